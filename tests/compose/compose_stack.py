@@ -22,7 +22,7 @@ BUILD_S = 900.0
 HEALTHY_S = 180.0
 
 
-def say(text: str) -> None:
+def report_progress(text: str) -> None:
     """Print a progress line. The make target runs pytest with -s, so the line is visible."""
     print(f"compose: {text}", flush=True)
 
@@ -39,7 +39,7 @@ def services() -> dict[str, dict[str, Any]]:
     return found
 
 
-def why_no_docker() -> str | None:
+def docker_problem() -> str | None:
     """Return None if Docker Engine and Compose v2 are available, or else the problem and its
     remedy.
     """
@@ -48,18 +48,20 @@ def why_no_docker() -> str | None:
     except FileNotFoundError:
         return "docker is not installed. Install Docker Engine with the Compose v2 plugin"
     if engine.returncode:
-        return f"no Docker Engine answers: {engine.stderr.strip().splitlines()[-1]}. Start it"
+        return (
+            f"Docker Engine is not responding: {engine.stderr.strip().splitlines()[-1]}. Start it"
+        )
     compose = run_command("docker", "compose", "version", "--short")
     if compose.returncode or not compose.stdout.strip().lstrip("v").startswith(("2.", "5.")):
         return "docker compose is missing or older than 2. Install the Compose v2 plugin"
     return None
 
 
-def can_have(image: str) -> bool:
+def image_available(image: str) -> bool:
     """Return True if the image is available locally or can be pulled."""
     if run_command("docker", "image", "inspect", image).returncode == 0:
         return True
-    say(f"pulling {image}")
+    report_progress(f"pulling {image}")
     try:
         return run_command("docker", "pull", "-q", image, timeout=300).returncode == 0
     except subprocess.TimeoutExpired:
@@ -68,7 +70,7 @@ def can_have(image: str) -> bool:
 
 def taken_ports(names: list[str]) -> list[str]:
     """Return a message for each published port of these services that is already in use."""
-    sentences = []
+    messages = []
     for name in names:
         for mapping in services()[name].get("ports", []):
             port = int(mapping.split(":")[1])
@@ -76,10 +78,10 @@ def taken_ports(names: list[str]) -> list[str]:
                 "docker", "ps", "--filter", f"publish={port}", "--format", "{{.Names}}"
             ).stdout.strip()
             if container:
-                sentences.append(f"port {port} is taken by the container {container}")
+                messages.append(f"port {port} is in use by the container {container}")
             elif (holder := holder_of(port)).pid:
-                sentences.append(f"port {port} is taken by {holder}")
-    return sentences
+                messages.append(f"port {port} is in use by {holder}")
+    return messages
 
 
 @dataclass
@@ -88,7 +90,7 @@ class Stack:
 
     project: str
     env_file: Path
-    leave_out: tuple[str, ...] = ()
+    excluded: tuple[str, ...] = ()
     env: dict[str, str] = field(default_factory=dict)
 
     def write_env(self, **changes: str) -> None:
@@ -104,7 +106,7 @@ class Stack:
 
     @property
     def names(self) -> list[str]:
-        return [name for name in services() if name not in self.leave_out]
+        return [name for name in services() if name not in self.excluded]
 
     def compose(self, *args: str, timeout: float = 120.0) -> subprocess.CompletedProcess[str]:
         return run_command(
@@ -112,13 +114,13 @@ class Stack:
             "--env-file", str(self.env_file), *args, timeout=timeout,
         )  # fmt: skip
 
-    def must(self, *args: str, timeout: float = 120.0) -> str:
-        answer = self.compose(*args, timeout=timeout)
-        assert answer.returncode == 0, (
-            f"docker compose {' '.join(args)} failed:\n{answer.stdout[-2000:]}"
-            f"{answer.stderr[-4000:]}\n{self.logs()}"
+    def run_checked(self, *args: str, timeout: float = 120.0) -> str:
+        result = self.compose(*args, timeout=timeout)
+        assert result.returncode == 0, (
+            f"docker compose {' '.join(args)} failed:\n{result.stdout[-2000:]}"
+            f"{result.stderr[-4000:]}\n{self.logs()}"
         )
-        return answer.stdout
+        return result.stdout
 
     def logs(self) -> str:
         """The last lines of every service, for a failure's message."""
@@ -126,32 +128,34 @@ class Stack:
 
     def states(self) -> dict[str, str]:
         """Return each service's state, such as `running (healthy)`."""
-        answer = self.must("ps", "-a", "--format", "json")
-        rows = [json.loads(line) for line in answer.splitlines() if line.startswith("{")]
+        result = self.run_checked("ps", "-a", "--format", "json")
+        rows = [json.loads(line) for line in result.splitlines() if line.startswith("{")]
         return {row["Service"]: f"{row['State']} ({row['Health']})" for row in rows}
 
     def up(self) -> None:
         began = time.monotonic()
-        self.must(
+        self.run_checked(
             "up", "-d", "--wait", "--wait-timeout", str(int(HEALTHY_S)), *self.names,
             timeout=HEALTHY_S + 60,
         )  # fmt: skip
-        say(f"{len(self.names)} services up and healthy ({time.monotonic() - began:.0f} s)")
+        report_progress(
+            f"{len(self.names)} services up and healthy ({time.monotonic() - began:.0f} s)"
+        )
 
     def down(self, *, volumes: bool) -> None:
-        self.must("down", "--remove-orphans", *(["-v"] if volumes else []))
+        self.run_checked("down", "--remove-orphans", *(["-v"] if volumes else []))
 
-    def left_over(self, what: str) -> list[str]:
+    def leftovers(self, kind: str) -> list[str]:
         """Return the IDs of this project's remaining objects of a kind: container, network or
         volume.
         """
         label = f"label=com.docker.compose.project={self.project}"
-        every = ["-a"] if what == "container" else []
-        listing = run_command("docker", what, "ls", *every, "--filter", label, "-q")
+        every = ["-a"] if kind == "container" else []
+        listing = run_command("docker", kind, "ls", *every, "--filter", label, "-q")
         return listing.stdout.split()
 
     def container(self, service: str) -> dict[str, Any]:
         """`docker inspect` of a service's container."""
-        identity = self.must("ps", "-aq", service).strip()
+        identity = self.run_checked("ps", "-aq", service).strip()
         inspected: dict[str, Any] = json.loads(run_command("docker", "inspect", identity).stdout)[0]
         return inspected

@@ -164,7 +164,7 @@ def check_grafana_files(docker: Path) -> None:
 def check_dashboard(dashboard: dict[str, Any], datasource_uids: set[str]) -> None:
     """Check what a schema cannot: IDs are unique, panels do not overlap, and data sources exist."""
     ids = [panel["id"] for panel in dashboard["panels"]]
-    assert len(ids) == len(set(ids)), "two panels have one id"
+    assert len(ids) == len(set(ids)), "two panels have the same id"
     taken: dict[tuple[int, int], str] = {}
     for panel in dashboard["panels"]:
         grid = panel["gridPos"]
@@ -172,6 +172,6 @@ def check_dashboard(dashboard: dict[str, Any], datasource_uids: set[str]) -> Non
         for x in range(grid["x"], grid["x"] + grid["w"]):
             for y in range(grid["y"], grid["y"] + grid["h"]):
                 other = taken.setdefault((x, y), panel["title"])
-                assert other == panel["title"], f"{panel['title']} lies on {other}"
+                assert other == panel["title"], f"{panel['title']} overlaps {other}"
         for target in panel.get("targets", []):
             assert target["datasource"]["uid"] in datasource_uids

@@ -22,12 +22,12 @@ from compose_stack import (
     BUILD_S,
     COMPOSE_FILE,
     Stack,
-    can_have,
+    docker_problem,
+    image_available,
+    report_progress,
     run_command,
-    say,
     services,
     taken_ports,
-    why_no_docker,
 )
 from grafana_schema import check_grafana_files
 from waiting import wait_until
@@ -44,29 +44,33 @@ GRAFANA = "http://127.0.0.1:3000"
 @pytest.fixture(scope="module")
 def built(tmp_path_factory: pytest.TempPathFactory) -> Stack:
     """Return a stack whose images are built and whose ports are free, without starting it."""
-    missing = why_no_docker()
+    missing = docker_problem()
     assert missing is None, missing
     file = services()
-    leave_out: tuple[str, ...] = ()
+    excluded: tuple[str, ...] = ()
     for name in ("redis", "prometheus", "grafana"):
         image = file[name]["image"]
-        if can_have(image):
+        if image_available(image):
             continue
-        assert name == "grafana", f"{image} is neither local nor can it be pulled"
-        leave_out = ("grafana",)
-        say("!" * 88)
-        say(f"GRAFANA IS LEFT OUT: {image} is neither local nor can it be pulled.")
-        say("The other ten services run for real; Grafana's files are checked by schema only.")
-        say("!" * 88)
-    stack = Stack("dss-e2e", tmp_path_factory.mktemp("compose") / ".env", leave_out)
+        assert name == "grafana", f"{image} is not local and cannot be pulled"
+        excluded = ("grafana",)
+        report_progress("!" * 88)
+        report_progress(f"GRAFANA IS LEFT OUT: {image} is not local and cannot be pulled.")
+        report_progress(
+            "The other ten services run for real; Grafana's files are checked by schema only."
+        )
+        report_progress("!" * 88)
+    stack = Stack("dss-e2e", tmp_path_factory.mktemp("compose") / ".env", excluded)
     stack.write_env()
     stack.compose("down", "-v", "--remove-orphans")
     taken = taken_ports(stack.names)
-    assert not taken, "; ".join(taken) + ". Stop it and repeat: make e2e-compose"
+    assert not taken, "; ".join(taken) + ". Stop it and run again: make e2e-compose"
     fresh = ["--no-cache"] if os.environ.get("DSS_COMPOSE_NO_CACHE") == "1" else []
     began = time.monotonic()
-    stack.must("build", *fresh, timeout=BUILD_S)
-    say(f"image built{' without cache' if fresh else ''} ({time.monotonic() - began:.0f} s)")
+    stack.run_checked("build", *fresh, timeout=BUILD_S)
+    report_progress(
+        f"image built{' without cache' if fresh else ''} ({time.monotonic() - began:.0f} s)"
+    )
     return stack
 
 
@@ -82,11 +86,11 @@ def stack(built: Stack) -> Iterator[Stack]:
 
 @pytest.mark.smoke
 def test_compose_file__accepted_and_has_eleven_services(built: Stack) -> None:
-    assert sorted(built.must("config", "--services").split()) == sorted(services())
+    assert sorted(built.run_checked("config", "--services").split()) == sorted(services())
     assert len(services()) == 11
 
 
-def test_broken_raft_peers__exit_78_and_nothing_but_that_one_line_at_each_try(
+def test_broken_raft_peers__every_start_exits_78_with_one_error_line(
     built: Stack, tmp_path: Path
 ) -> None:
     broken = Stack("dss-e2e-broken", tmp_path / ".env")
@@ -94,11 +98,11 @@ def test_broken_raft_peers__exit_78_and_nothing_but_that_one_line_at_each_try(
     try:
         broken.compose("up", "-d", "--no-build", "lock-1")
 
-        def refused_again() -> bool:
-            status = broken.must("ps", "-a", "--format", "{{.Status}}", "lock-1")
+        def exited_repeatedly() -> bool:
+            status = broken.run_checked("ps", "-a", "--format", "{{.Status}}", "lock-1")
             return "(78)" in status and broken.container("lock-1")["RestartCount"] >= 2
 
-        wait_until("the node was tried again and ended with 78", refused_again)
+        wait_until("the node restarts and exits with 78 again", exited_repeatedly)
         logs = broken.compose("logs", "--no-color", "--no-log-prefix", "lock-1").stdout
         lines = {line for line in logs.splitlines() if line.strip()}
         assert lines == {
@@ -150,19 +154,19 @@ def test_lock_leader_killed__lock_still_held_and_the_node_comes_back(stack: Stac
     groups = http("GET", f"{LOCK[0]}/v1/raft/status").json["groups"]
     leader = next(group["leader"] for group in groups if group["group_id"] == 1)
     others = [node for at, node in enumerate(LOCK, 1) if leader != f"lock-{at}"]
-    stack.must("kill", "-s", "KILL", leader)
+    stack.run_checked("kill", "-s", "KILL", leader)
 
     def kept() -> bool:
-        answer = http("GET", f"{others[0]}/v1/locks/e2e-kept")
-        return answer.status == 200 and held.json["token"] in (
-            holder["token"] for holder in answer.json["holders"]
+        response = http("GET", f"{others[0]}/v1/locks/e2e-kept")
+        return response.status == 200 and held.json["token"] in (
+            holder["token"] for holder in response.json["holders"]
         )
 
-    wait_until("another leader answers for the lock", kept)
+    wait_until("the new leader reports the lock", kept)
     other = http("POST", f"{others[1]}/v1/sessions", {"ttl_ms": 30_000}).json["session"]
     refused = http("POST", f"{others[1]}/v1/locks/e2e-kept/acquire", body | {"session": other})
     assert refused.status == 409, refused.body
-    stack.must("start", leader)
+    stack.run_checked("start", leader)
     wait_until(f"{leader} is healthy", lambda: stack.states()[leader] == "running (healthy)")
 
 
@@ -190,14 +194,14 @@ def test_cached_value__written_on_one_node_read_on_the_other_from_redis(stack: S
     assert (got.status, got.body) == (200, b"42")
     lines = [http("GET", f"{node}/v1/cache/e2e-price/line").json["state"] for node in CACHE]
     assert lines == ["S", "S"]
-    count = stack.must(
+    count = stack.run_checked(
         "exec", "-T", "redis", "sh", "-c", 'REDISCLI_AUTH="$REDIS_PASSWORD" redis-cli dbsize'
     )
     assert int(count) > 0
 
 
 @pytest.mark.smoke
-def test_prometheus__eight_targets_up_and_every_metric_we_draw_exists(stack: Stack) -> None:
+def test_prometheus__eight_targets_up_and_every_dashboard_metric_exists(stack: Stack) -> None:
     def up() -> bool:
         active = http("GET", f"{PROMETHEUS}/api/v1/targets").json["data"]["activeTargets"]
         return len(active) == 8 and all(target["health"] == "up" for target in active)
@@ -206,17 +210,17 @@ def test_prometheus__eight_targets_up_and_every_metric_we_draw_exists(stack: Sta
     rules = http("GET", f"{PROMETHEUS}/api/v1/rules").json["data"]["groups"]
     assert [group["name"] for group in rules] == ["dss"]
     texts = " ".join([*dashboard_queries(), json.dumps(rules)])
-    drawn = set(re.findall(r"\b(?:dss|process)_[a-z0-9_]+", texts))
+    used = set(re.findall(r"\b(?:dss|process)_[a-z0-9_]+", texts))
 
     def missing() -> list[str]:
         names = http("GET", f"{PROMETHEUS}/api/v1/label/__name__/values").json["data"]
-        return sorted(drawn - set(names))
+        return sorted(used - set(names))
 
     wait_until("every metric of the dashboard and the alerts exists", lambda: not missing())
     for expression in dashboard_queries():
         query = quote(expression.replace("$__rate_interval", "1m"))
-        answer = http("GET", f"{PROMETHEUS}/api/v1/query?query={query}")
-        assert answer.status == 200, f"{expression}: {answer.body!r}"
+        response = http("GET", f"{PROMETHEUS}/api/v1/query?query={query}")
+        assert response.status == 200, f"{expression}: {response.body!r}"
     firing = http("GET", f"{PROMETHEUS}/api/v1/alerts").json["data"]["alerts"]
     assert [a["labels"]["alertname"] for a in firing if a["state"] == "firing"] == []
 
@@ -228,8 +232,8 @@ def dashboard_queries() -> list[str]:
 
 def test_grafana__provisioned_and_its_files_valid(stack: Stack) -> None:
     check_grafana_files(COMPOSE_FILE.parent)
-    if "grafana" in stack.leave_out:
-        say("GRAFANA WAS LEFT OUT: only its files were checked")
+    if "grafana" in stack.excluded:
+        report_progress("GRAFANA WAS LEFT OUT: only its files were checked")
         return
     login = (stack.env["GRAFANA_ADMIN_USER"], stack.env["GRAFANA_ADMIN_PASSWORD"])
     sources = http("GET", f"{GRAFANA}/api/datasources", login=login)
@@ -243,14 +247,14 @@ def test_down__leaves_nothing_running_and_up_again_finds_the_data(stack: Stack) 
     sent = http("POST", f"{QUEUE[0]}/v1/queues/e2e/messages", {"body": "kept", "key": "k"})
     assert sent.status == 201, sent.body
     stack.down(volumes=False)
-    assert stack.left_over("container") == []
-    assert stack.left_over("network") == []
+    assert stack.leftovers("container") == []
+    assert stack.leftovers("network") == []
     stack.up()
     received = http("POST", f"{QUEUE[2]}/v1/queues/e2e/receive", {"max": 1, "wait_ms": 20_000})
     assert [message["body"] for message in received.json["messages"]] == ["kept"], received.body
     assert http("GET", f"{CACHE[1]}/v1/cache/e2e-price").body == b"42"
     stack.down(volumes=True)
-    for what in ("container", "network", "volume"):
-        assert stack.left_over(what) == [], what
+    for kind in ("container", "network", "volume"):
+        assert stack.leftovers(kind) == [], kind
     running = run_command("docker", "ps", "--format", "{{.Names}}").stdout.split()
     assert not [name for name in running if name.startswith("dss-e2e")]

@@ -17,7 +17,15 @@ from pathlib import Path
 import pytest
 from asking import http
 from cluster_process import dss
-from compose_stack import BUILD_S, Stack, run_command, say, services, taken_ports, why_no_docker
+from compose_stack import (
+    BUILD_S,
+    Stack,
+    docker_problem,
+    report_progress,
+    run_command,
+    services,
+    taken_ports,
+)
 from waiting import wait_until
 
 from dss.client import DssError, NewMessage, connect, sync
@@ -33,7 +41,7 @@ PRODUCERS = 12
 
 @pytest.fixture
 def stack(tmp_path: Path) -> Iterator[Stack]:
-    missing = why_no_docker()
+    missing = docker_problem()
     assert missing is None, missing
     others = tuple(name for name in services() if name not in LOCKS + QUEUES)
     made = Stack("dss-e2e-backlog", tmp_path / ".env", others)
@@ -41,7 +49,7 @@ def stack(tmp_path: Path) -> Iterator[Stack]:
     made.compose("down", "-v", "--remove-orphans")
     taken = taken_ports(made.names)
     assert not taken, "; ".join(taken)
-    made.must("build", "lock-1", timeout=BUILD_S)
+    made.run_checked("build", "lock-1", timeout=BUILD_S)
     try:
         made.up()
         yield made
@@ -102,12 +110,12 @@ def assert_no_node_died(stack: Stack, after: str) -> None:
         state = (container["RestartCount"], container["State"]["OOMKilled"])
         assert state == (0, False), f"{name} died {after}\n{stack.logs()}"
     peaks = [peak_mib(stack, name) for name in QUEUES]
-    say(f"{after}: no node died; the peaks of their resident memory are {peaks} MiB")
+    report_progress(f"{after}: no node died; the peaks of their resident memory are {peaks} MiB")
 
 
 def peak_mib(stack: Stack, name: str) -> int:
     """Return the process's largest resident size, which includes mapped files."""
-    status = stack.must("exec", "-T", name, "grep", "VmHWM", "/proc/1/status")
+    status = stack.run_checked("exec", "-T", name, "grep", "VmHWM", "/proc/1/status")
     return int(status.split()[1]) // 1_024
 
 
@@ -119,19 +127,19 @@ def fill(producers: Producers) -> None:
 def post(url: str, body: dict) -> dict:
     """Make a request that must succeed. It is retried only while a leader changes."""
 
-    def answered():
-        answer = http("POST", url, body)
-        return answer if answer.status not in (503, 504) else None
+    def attempt():
+        response = http("POST", url, body)
+        return response if response.status not in (503, 504) else None
 
-    answer = wait_until(f"a leader for {url}", answered)
-    assert answer.status < 300, answer.body.decode()
-    return answer.json
+    response = wait_until(f"a leader for {url}", attempt)
+    assert response.status < 300, response.body.decode()
+    return response.json
 
 
 def receive_and_ack(url: str) -> int:
     """Receive and ack as many messages as one HTTP request allows, and return their number."""
-    answer = post(f"{url}/v1/queues/jobs/receive", {"max": 1_000, "wait_ms": 10_000})
-    receipts = [message["receipt"] for message in answer["messages"]]
+    response = post(f"{url}/v1/queues/jobs/receive", {"max": 1_000, "wait_ms": 10_000})
+    receipts = [message["receipt"] for message in response["messages"]]
     if receipts:
         post(f"{url}/v1/queues/jobs/ack", {"receipts": receipts})
     return len(receipts)
@@ -158,7 +166,7 @@ def restore(stack: Stack, backup: Path) -> None:
     stack.down(volumes=True)
     assert run_command("chmod", "-R", "a+rX", str(backup)).returncode == 0
     for node in LOCKS + QUEUES:
-        stack.must(
+        stack.run_checked(
             "run", "--rm", "-v", f"{backup}:/backup:ro", "--entrypoint", "dss", node,
             "restore", "--from", "/backup", "--node",
         )  # fmt: skip
@@ -191,7 +199,7 @@ def test_full_cluster__refuses_sends_and_everything_else_works(stack, tmp_path, 
 
         # The killed node falls so far behind that it must install snapshots while its own state is
         # full.
-        stack.must("kill", "queue-3")
+        stack.run_checked("kill", "queue-3")
         wait_until("the others serve", lambda: http("GET", f"{URLS[0]}/readyz").status == 200)
         goal = producers.accepted // 3
         consumed = 0
@@ -202,10 +210,10 @@ def test_full_cluster__refuses_sends_and_everything_else_works(stack, tmp_path, 
         assert consume(48) > 0
         fill(producers)
         assert_no_node_died(stack, "after a restart and 48 concurrent receives")
-    say(f"the producers' errors, in messages: {dict(producers.errors)}")
+    report_progress(f"the producers' errors, in messages: {dict(producers.errors)}")
 
     before = stats()
-    say(f"the full queue holds {before['ready']} messages")
+    report_progress(f"the full queue holds {before['ready']} messages")
     held = before["ready"] + before["leased"]
     assert 0 <= held + before["acked"] - producers.accepted <= producers.errors["indeterminate"]
     backup = back_up(tmp_path / "backups")

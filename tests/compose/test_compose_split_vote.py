@@ -18,7 +18,15 @@ from typing import Any
 import pytest
 import yaml
 from asking import http
-from compose_stack import BUILD_S, COMPOSE_FILE, Stack, run_command, say, taken_ports, why_no_docker
+from compose_stack import (
+    BUILD_S,
+    COMPOSE_FILE,
+    Stack,
+    docker_problem,
+    report_progress,
+    run_command,
+    taken_ports,
+)
 from waiting import wait_until
 
 pytestmark = pytest.mark.compose
@@ -66,14 +74,16 @@ class SplitStack(Stack):
             # An attempt ends with an election. Vary the delay, or every attempt would start at the
             # same point of the interval.
             time.sleep((0.3 * attempt * PERIOD_MS - 1_000 * time.time()) % PERIOD_MS / 1_000)
-            self.must("up", "-d", "--no-build", *LOCKS)
+            self.run_checked("up", "-d", "--no-build", *LOCKS)
             first = wait_until("elections", lambda: [g["term"] for g in self.groups()], 90)
             while not any(group["leader"] for group in self.groups()):
                 terms = [group["term"] for group in self.groups()]
                 if len(terms) == len(first) and min(terms) >= max(first) + 3:
                     return
                 time.sleep(PERIOD_MS / 4_000)
-            say(f"{mode}: somebody won election {attempt}, from terms {first}; once more")
+            report_progress(
+                f"{mode}: attempt {attempt} elected a leader, from terms {first}; retrying"
+            )
             self.kill_in_one_term()
         raise AssertionError(f"no split vote in ten starts\n{self.logs()}")
 
@@ -83,9 +93,13 @@ class SplitStack(Stack):
         A graceful shutdown would transfer leadership, and the successor would be one term ahead and
         win the next election.
         """
-        wait_until("all follow", lambda: {bool(g["leader"]) for g in self.groups()} == {True}, 90)
-        self.must("kill", *LOCKS)
-        self.must("stop", *LOCKS)  # waits until the containers have exited
+        wait_until(
+            "all members know a leader",
+            lambda: {bool(g["leader"]) for g in self.groups()} == {True},
+            90,
+        )
+        self.run_checked("kill", *LOCKS)
+        self.run_checked("stop", *LOCKS)  # waits until the containers have exited
 
     def groups(self) -> list[dict[str, Any]]:
         """Return each member's status of groups 0 and 1, or [] unless all three report both."""
@@ -104,15 +118,15 @@ class SplitStack(Stack):
 
 @pytest.fixture(scope="module")
 def stack(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SplitStack]:
-    missing = why_no_docker()
+    missing = docker_problem()
     assert missing is None, missing
     made = SplitStack("dss-e2e-split", tmp_path_factory.mktemp("split") / ".env")
     made.write_env()
     made.set_mode("split-vote")
     made.compose("down", "-v", "--remove-orphans")
     taken = taken_ports(list(LOCKS))
-    assert not taken, "; ".join(taken) + ". Stop it and repeat: make e2e-compose"
-    made.must("build", timeout=BUILD_S)
+    assert not taken, "; ".join(taken) + ". Stop it and run again: make e2e-compose"
+    made.run_checked("build", timeout=BUILD_S)
     try:
         yield made
     finally:
@@ -128,12 +142,12 @@ def doctor(*options: str) -> subprocess.CompletedProcess[str]:
 
 
 def holders(url: str) -> list[Any]:
-    answer = http("GET", f"{url}/v1/locks/kept")
-    assert answer.status == 200, answer.body
-    return [holder["token"] for holder in answer.json["holders"]]
+    response = http("GET", f"{url}/v1/locks/kept")
+    assert response.status == 200, response.body
+    return [holder["token"] for holder in response.json["holders"]]
 
 
-def test_split_vote__found_and_ended_by_a_backoff_then_kept_through_one_that_needs_a_restart(
+def test_split_vote__fixed_by_backoff_then_by_restart_and_the_lock_survives(
     stack: SplitStack,
 ) -> None:
     stack.start("split-vote")
@@ -150,7 +164,9 @@ def test_split_vote__found_and_ended_by_a_backoff_then_kept_through_one_that_nee
     assert "backoff of lock-3: done" in fixed.stdout
     assert "restart" not in fixed.stdout
     assert stack.started() == before
-    say(f"split vote ended by a backoff, {time.monotonic() - began:.0f} s, window {WINDOW_S} s")
+    report_progress(
+        f"split vote ended by a backoff, {time.monotonic() - began:.0f} s, window {WINDOW_S} s"
+    )
     session = http("POST", f"{URLS[0]}/v1/sessions", {"ttl_ms": 3_600_000}).json["session"]
     body = {"session": session, "mode": "exclusive"}
     held = http("POST", f"{URLS[1]}/v1/locks/kept/acquire", body)
@@ -162,13 +178,15 @@ def test_split_vote__found_and_ended_by_a_backoff_then_kept_through_one_that_nee
     began = time.monotonic()
     fixed = doctor("--fix", "--json")
     assert fixed.returncode == 0, fixed.stdout + fixed.stderr + stack.logs()
-    told = [json.loads(line) for line in fixed.stdout.splitlines()]
-    actions = [(e["kind"], e["member"]) for e in told if e["event"] == "action"]
+    emitted = [json.loads(line) for line in fixed.stdout.splitlines()]
+    actions = [(e["kind"], e["member"]) for e in emitted if e["event"] == "action"]
     [restarted] = [member for kind, member in actions if kind == "restart"]
     assert actions[0] == ("backoff", restarted)
     after = stack.started()
     assert {name for name in LOCKS if before[name] != after[name]} == {restarted}
-    say(f"split vote ended by a restart of {restarted}, {time.monotonic() - began:.0f} s")
+    report_progress(
+        f"split vote ended by a restart of {restarted}, {time.monotonic() - began:.0f} s"
+    )
     assert holders(URLS[2]) == [held.json["token"]]
-    well = doctor()
-    assert well.returncode == 0, well.stdout
+    healthy = doctor()
+    assert healthy.returncode == 0, healthy.stdout

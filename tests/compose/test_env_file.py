@@ -28,23 +28,23 @@ EXAMPLE = (ROOT / ".env.example").read_text()
 
 def configured(file: Path, env_file: Path, shell: dict[str, str]) -> dict[str, dict[str, str]]:
     """Return the environment that Compose gives each service, or {} if Compose rejects the file."""
-    answer = subprocess.run(
+    result = subprocess.run(
         ["docker", "compose", "-f", str(file), "--env-file", str(env_file),
          "config", "--format", "json"],
         capture_output=True, text=True, timeout=60,
         env={"PATH": os.environ["PATH"], "HOME": os.environ.get("HOME", "/"), **shell},
     )  # fmt: skip
-    assert "is not a docker command" not in answer.stderr, "Docker's Compose plugin is missing"
-    if answer.returncode:
+    assert "is not a docker command" not in result.stderr, "Docker's Compose plugin is missing"
+    if result.returncode:
         return {}
     return {
         name: {key: str(value).replace("$$", "$") for key, value in found["environment"].items()}
-        for name, found in json.loads(answer.stdout)["services"].items()
+        for name, found in json.loads(result.stdout)["services"].items()
         if "environment" in found
     }
 
 
-def test_values__as_compose_says(tmp_path: Path) -> None:
+def test_values__match_what_compose_parses(tmp_path: Path) -> None:
     compose_file, env_file = tmp_path / "compose.yml", tmp_path / ".env"
     compose_file.write_text('services: {a: {image: x, environment: {A: "${A-}"}}}')
     for text, value in VALUES:
@@ -110,7 +110,7 @@ def test_check__agrees_with_what_compose_gives_a_node(case: str, tmp_path: Path)
     [("abcdefgh$ijklmnop", None), ("abcdefgh$$ijklmnop", "abcdefgh$ijklmnop"),
      ("'abcdefgh$ijklmnop'", "abcdefgh$ijklmnop"), ("abcd$1", "abcd$1")],
 )  # fmt: skip
-def test_dollar_in_a_password__what_grafana_gets(
+def test_dollar_in_a_password__check_agrees_with_what_grafana_receives(
     password: str, given: str | None, tmp_path: Path
 ) -> None:
     """`given` is None if Compose drops part of the password, which the check must report."""

@@ -42,5 +42,5 @@ def test_overlapping_panels__refused() -> None:
     broken = dashboard()
     extra = copy.deepcopy(broken["panels"][1]) | {"id": 999, "title": "on top"}
     broken["panels"].append(extra)
-    with pytest.raises(AssertionError, match="on top lies on"):
+    with pytest.raises(AssertionError, match="on top overlaps"):
         check_dashboard(broken, {"dss-prometheus"})

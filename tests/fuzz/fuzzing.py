@@ -31,28 +31,28 @@ from schemathesis.specs.openapi.checks import (
 
 WAIT_MS_MAX: Final = 40
 """Caps how long a case waits for a lock or a message. The document's own limit is far too long."""
-ANSWER_S: Final = 30
+RESPONSE_TIMEOUT_S: Final = 30
 SLOW_S: Final = 3
 """After a slower response, the operation's remaining cases in this round are skipped. For example,
 a node waits 5 s for a new member.
 """
 NAMES: Final = ("a", "b", "c", "orders/42", "ünï", "a b", "%2F", "x" * 40)
-ENDLESS: Final = frozenset({"/v1/locks:events"})
+STREAMING_PATHS: Final = frozenset({"/v1/locks:events"})
 """Paths that stream server-sent events, so the response never ends."""
 CHECKS: Final[list[CheckFunction]] = [
     status_code_conformance,
     content_type_conformance,
     response_schema_conformance,
 ]
-ROUND: Final = 1_000
+ROUND_CASES: Final = 1_000
 """The approximate number of cases in one pass over all operations. Each pass meets a new node
 state.
 """
-REAL: Final = 0.75
+REAL_FRACTION: Final = 0.75
 """The fraction of names, sessions and tokens that are replaced with real ones."""
 
 
-class Fuzz:
+class Fuzzer:
     """A fuzzer for the nodes of one role, which collects status counts and failures."""
 
     def __init__(self, urls: Sequence[str], number: int = 1) -> None:
@@ -62,12 +62,12 @@ class Fuzz:
         self._seed = number
         self._random = random.Random(number)
         self._http = requests.Session()
-        self._heard: dict[str, list[Any]] = {"session": [], "token": [], "receipt": []}
-        document = self._http.get(f"{urls[0]}/openapi.json", timeout=ANSWER_S).json()
-        _shorten(document)
+        self._seen: dict[str, list[Any]] = {"session": [], "token": [], "receipt": []}
+        document = self._http.get(f"{urls[0]}/openapi.json", timeout=RESPONSE_TIMEOUT_S).json()
+        _cap_waits(document)
         schema = schemathesis.openapi.from_dict(document)
         operations = [found.ok() for found in schema.get_all_operations()]
-        self.operations = [each for each in operations if each.path not in ENDLESS]
+        self.operations = [each for each in operations if each.path not in STREAMING_PATHS]
 
     @property
     def cases(self) -> int:
@@ -75,7 +75,7 @@ class Fuzz:
 
     def run(self, cases: int) -> None:
         """Run at least `cases` cases, spread over all operations."""
-        share = max(2, round(min(cases, ROUND) / len(self.operations) / 2))
+        share = max(2, round(min(cases, ROUND_CASES) / len(self.operations) / 2))
         while self.cases < cases:
             self._seed += 1
             for mode in (GenerationMode.POSITIVE, GenerationMode.NEGATIVE):
@@ -101,89 +101,100 @@ class Fuzz:
             if slow:
                 return
             if mode is GenerationMode.POSITIVE:
-                self._deepen(case)
+                self._use_real_values(case)
             began = time.monotonic()
             self._send(case)
             slow = time.monotonic() - began > SLOW_S
 
         one()
 
-    def _deepen(self, case: Case) -> None:
+    def _use_real_values(self, case: Case) -> None:
         """Replace most generated names, sessions and tokens with real ones."""
         for name in case.path_parameters or {}:
-            if self._random.random() < (REAL if case.method != "DELETE" else 1 - REAL):
-                pool = self._heard.get(name) or ([] if name == "node_id" else NAMES)
+            if self._random.random() < (
+                REAL_FRACTION if case.method != "DELETE" else 1 - REAL_FRACTION
+            ):
+                pool = self._seen.get(name) or ([] if name == "node_id" else NAMES)
                 if pool:
                     case.path_parameters[name] = self._random.choice(pool)
         if isinstance(case.body, dict):
-            for field, pool in self._heard.items():
-                if field in case.body and pool and self._random.random() < REAL:
+            for field, pool in self._seen.items():
+                if field in case.body and pool and self._random.random() < REAL_FRACTION:
                     case.body[field] = self._random.choice(pool)
-            if "locks" in case.body and self._random.random() < REAL:
+            if "locks" in case.body and self._random.random() < REAL_FRACTION:
                 case.body["locks"] = self._random.sample(NAMES, 2)
-            if "messages" in case.body and self._random.random() < REAL:
+            if "messages" in case.body and self._random.random() < REAL_FRACTION:
                 case.body = {"body": case.body.get("headers"), "key": self._random.choice(NAMES)}
-            if isinstance(case.body.get("receipts"), list) and self._random.random() < REAL:
-                case.body["receipts"] = self._heard["receipt"][-3:]
+            if (
+                isinstance(case.body.get("receipts"), list)
+                and self._random.random() < REAL_FRACTION
+            ):
+                case.body["receipts"] = self._seen["receipt"][-3:]
 
     def _send(self, case: Case) -> None:
-        what = f"{case.method} {case.path}"
+        route = f"{case.method} {case.path}"
         try:
             response = case.call(
-                base_url=self._random.choice(self._urls), session=self._http, timeout=ANSWER_S
+                base_url=self._random.choice(self._urls),
+                session=self._http,
+                timeout=RESPONSE_TIMEOUT_S,
             )
         except requests.RequestException as error:
             if isinstance(
                 error, requests.exceptions.InvalidHeader | requests.exceptions.InvalidURL
             ):
                 return  # the HTTP client cannot send this request
-            self._failed(f"{what}: {type(error).__name__}", case, str(error))
+            self._record_failure(f"{route}: {type(error).__name__}", case, str(error))
             return
         self.statuses[response.status_code] += 1
-        self._hear(response.content and _json(response))
+        self._remember(response.content and _json(response))
         if response.status_code == 500:
-            self._failed(f"{what}: 500", case, response.text[:300])
+            self._record_failure(f"{route}: 500", case, response.text[:300])
         try:
             case.validate_response(response, checks=CHECKS)
         except FailureGroup as group:
             for failure in group.exceptions:
-                self._told(what, failure, case, response.status_code, response.text)
+                self._record_check_failure(
+                    route, failure, case, response.status_code, response.text
+                )
         except Failure as failure:
-            self._told(what, failure, case, response.status_code, response.text)
+            self._record_check_failure(route, failure, case, response.status_code, response.text)
 
-    def _told(self, what: str, failure: Any, case: Case, status: int, text: str) -> None:
-        kind = f"{what}: {getattr(failure, 'title', type(failure).__name__)} ({status})"
-        self._failed(kind, case, f"{str(failure)[:600]}\n{text[:300]}")
+    def _record_check_failure(
+        self, route: str, failure: Any, case: Case, status: int, text: str
+    ) -> None:
+        kind = f"{route}: {getattr(failure, 'title', type(failure).__name__)} ({status})"
+        self._record_failure(kind, case, f"{str(failure)[:600]}\n{text[:300]}")
 
-    def _failed(self, kind: str, case: Case, detail: str) -> None:
+    def _record_failure(self, kind: str, case: Case, detail: str) -> None:
         self.failures.setdefault(kind, f"{kind}\n{case.as_curl_command()[:600]}\n{detail}\n")
 
-    def _hear(self, body: Any) -> None:
+    def _remember(self, body: Any) -> None:
         """Remember the sessions, tokens and receipts in a response for later cases."""
         if isinstance(body, dict):
-            for field, pool in self._heard.items():
+            for field, pool in self._seen.items():
                 if isinstance(body.get(field), str | int):
                     pool.append(body[field])
                     del pool[:-20]
             for message in body.get("messages") or ():
-                self._hear(message)
+                self._remember(message)
 
     def report(self) -> str:
         counts = ", ".join(f"{status}: {n}" for status, n in sorted(self.statuses.items()))
         return f"{self.cases} cases over {len(self.operations)} operations; {counts}"
 
 
-def _shorten(node: Any) -> None:
+def _cap_waits(node: Any) -> None:
     """Lower the maximum of every `wait_ms` in the OpenAPI document, in place."""
     if isinstance(node, dict):
         wait = node.get("wait_ms")
         if isinstance(wait, dict):
             node["wait_ms"] = {"type": "integer", "minimum": 0, "maximum": WAIT_MS_MAX}
         for value in node.values():
-            _shorten(value)
+            _cap_waits(value)
     elif isinstance(node, list):
         for value in node:
-            _shorten(value)
+            _cap_waits(value)
 
 
 def _json(response: Any) -> Any:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 from cluster_process import Cluster
-from fuzzing import Fuzz
+from fuzzing import Fuzzer
 from waiting import wait_until
 
 SAMPLE = 200
@@ -20,7 +20,7 @@ SAMPLE = 200
 SHARES = {"lock": 0.4, "queue": 0.33, "cache": 0.27}
 
 
-def of(path: Path, counts: tuple[int, int, int]) -> Iterator[Cluster]:
+def running_cluster(path: Path, counts: tuple[int, int, int]) -> Iterator[Cluster]:
     made = Cluster(path / "data", counts=counts)
     try:
         made.start()
@@ -31,33 +31,33 @@ def of(path: Path, counts: tuple[int, int, int]) -> Iterator[Cluster]:
 
 @pytest.fixture(scope="module")
 def small(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    yield from of(tmp_path_factory.mktemp("small"), (1, 1, 1))
+    yield from running_cluster(tmp_path_factory.mktemp("small"), (1, 1, 1))
 
 
 @pytest.fixture(scope="module")
 def large(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    yield from of(tmp_path_factory.mktemp("large"), (3, 3, 2))
+    yield from running_cluster(tmp_path_factory.mktemp("large"), (3, 3, 2))
 
 
-def judge(cluster: Cluster, role: str, fuzz: Fuzz) -> None:
-    print(f"\n{role}: {fuzz.report()}")
-    assert not fuzz.failures, "\n".join([*fuzz.failures.values(), cluster.report()])
+def assert_no_failures(cluster: Cluster, role: str, fuzzer: Fuzzer) -> None:
+    print(f"\n{role}: {fuzzer.report()}")
+    assert not fuzzer.failures, "\n".join([*fuzzer.failures.values(), cluster.report()])
     wait_until("every node is ready afterwards", cluster.all_ready, 60)
 
 
 @pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize("role", SHARES)
-def test_sample__only_declared_answers(small: Cluster, role: str) -> None:
-    fuzz = Fuzz(small.urls(role))
-    fuzz.run(SAMPLE)
-    judge(small, role, fuzz)
+def test_small_sample__all_responses_conform(small: Cluster, role: str) -> None:
+    fuzzer = Fuzzer(small.urls(role))
+    fuzzer.run(SAMPLE)
+    assert_no_failures(small, role, fuzzer)
 
 
 @pytest.mark.fuzz
 @pytest.mark.parametrize("role", SHARES)
-def test_many__only_declared_answers(large: Cluster, role: str) -> None:
+def test_full_run__all_responses_conform(large: Cluster, role: str) -> None:
     number = int(os.environ.get("FUZZ_SEED", "1"))
-    fuzz = Fuzz(large.urls(role), number)
-    fuzz.run(round(int(os.environ.get("FUZZ_CASES", "20000")) * SHARES[role]) + 1)
-    judge(large, role, fuzz)
+    fuzzer = Fuzzer(large.urls(role), number)
+    fuzzer.run(round(int(os.environ.get("FUZZ_CASES", "20000")) * SHARES[role]) + 1)
+    assert_no_failures(large, role, fuzzer)

@@ -16,8 +16,8 @@ from cluster_process import request
 
 from dss.core.ring.ring import Ring
 
-PAUSE_S = 0.04
-PATIENCE_S = 120
+REQUEST_INTERVAL_S = 0.04
+TIMEOUT_S = 120
 """Guards against hangs. It is generous because a Sentinel that was starved of CPU suspends its work
 for 30 s (TILT mode).
 """
@@ -34,7 +34,7 @@ class Key:
         self._values: dict[int, bytes] = {}
         self._lock = threading.Lock()
 
-    def judge(self, least: int, version: int, value: bytes) -> str:
+    def check(self, min_version: int, version: int, value: bytes) -> str:
         """Record a response, and return a description of the violation, or "" if there is none.
 
         `min_version` is the value that `newest` had before the request was sent.
@@ -42,8 +42,9 @@ class Key:
         with self._lock:
             self.newest = max(self.newest, version)
             known = self._values.setdefault(version, value)
-        if version < least:
-            return f"{value!r} of version {version}, after {self._values[least]!r} of {least}"
+        if version < min_version:
+            newer = self._values[min_version]
+            return f"{value!r} of version {version}, after {newer!r} of {min_version}"
         return "" if known == value else f"version {version} is both {known!r} and {value!r}"
 
 
@@ -56,45 +57,54 @@ class Client(threading.Thread):
         self.method = method
         self.key = key
         self.node = node
-        self.answers = 0
-        self.answered_at = time.monotonic()
-        self.longest_s = 0.0
+        self.responses = 0
+        self.last_response_s = time.monotonic()
+        self.longest_gap_s = 0.0
 
     def run(self) -> None:
         numbers = itertools.count()
-        while not self.load.ended.wait(PAUSE_S):
-            if wrong := self.ask(b"%d" % next(numbers) if self.method == "PUT" else None):
-                self.load.wrong.append(f"{self.method} {self.key.name} at {self.node}: {wrong}")
+        while not self.load.stopped.wait(REQUEST_INTERVAL_S):
+            if violation := self.send_request(
+                b"%d" % next(numbers) if self.method == "PUT" else None
+            ):
+                self.load.violations.append(
+                    f"{self.method} {self.key.name} at {self.node}: {violation}"
+                )
 
-    def ask(self, value: bytes | None) -> str:
+    def send_request(self, value: bytes | None) -> str:
         """Send one request, and return a description of any violation in the response, or ""."""
-        least, url = self.key.newest, self.load.cluster.url(self.node)
+        min_version, url = self.key.newest, self.load.cluster.url(self.node)
         reply = request(self.method, f"{url}/v1/cache/{self.key.name}", raw=value)
         if reply.status in (0, 429, 503, 504):
             return ""
         now = time.monotonic()
-        self.longest_s, self.answered_at = max(self.longest_s, now - self.answered_at), now
-        self.answers += 1
-        if reply.status == 404 and (self.load.may_forget or not least):
+        self.longest_gap_s, self.last_response_s = (
+            max(self.longest_gap_s, now - self.last_response_s),
+            now,
+        )
+        self.responses += 1
+        if reply.status == 404 and (self.load.allow_misses or not min_version):
             return ""
         if reply.status >= 300:
             return str(reply)
-        return self.key.judge(least, int(reply.headers["etag"].strip('"')), value or reply.body)
+        return self.key.check(
+            min_version, int(reply.headers["etag"].strip('"')), value or reply.body
+        )
 
 
 class CacheLoad:
     """A context manager that runs the clients, and fails on exit if any of them saw a violation.
 
-    Each home node has two keys. One is written through the first node, the other through the
+    Each node is the home of two keys. One is written through the first node, the other through the
     second.
     """
 
     def __init__(self, cluster: CacheNodes) -> None:
         self.cluster = cluster
-        self.ended = threading.Event()
-        self.may_forget = False
+        self.stopped = threading.Event()
+        self.allow_misses = False
         """True if a miss is acceptable, because the test has made the backing store lose data."""
-        self.wrong: list[str] = []
+        self.violations: list[str] = []
         self.clients: list[Client] = []
         nodes = cluster.names("cache")
         ring, names = Ring(nodes), (f"k{n}" for n in itertools.count())
@@ -109,26 +119,28 @@ class CacheLoad:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self.ended.set()
+        self.stopped.set()
         for client in self.clients:
-            client.join(PATIENCE_S)
-        assert self.wrong == [], "\n".join([*self.wrong[:20], self.cluster.report()])
+            client.join(TIMEOUT_S)
+        assert self.violations == [], "\n".join([*self.violations[:20], self.cluster.report()])
 
-    def goes_on(self, what: str, served: Callable[[Client], bool] = lambda client: True) -> None:
+    def wait_for_progress(
+        self, phase: str, served: Callable[[Client], bool] = lambda client: True
+    ) -> None:
         """Wait until the clients that `served` selects get responses.
 
         Print the longest time that they went without a response since the previous call.
         """
-        before = {client: client.answers for client in self.clients if served(client)}
+        before = {client: client.responses for client in self.clients if served(client)}
         self.cluster.until(
-            lambda: all(client.answers > old + 3 for client, old in before.items()),
-            f"{what}: the keys are served",
-            PATIENCE_S,
+            lambda: all(client.responses > old + 3 for client, old in before.items()),
+            f"{phase}: clients get responses",
+            TIMEOUT_S,
         )
         read_s, written_s = (
-            max(client.longest_s for client in before if client.method == method)
+            max(client.longest_gap_s for client in before if client.method == method)
             for method in ("GET", "PUT")
         )
-        print(f"\n{what:<50} not read {read_s:5.2f} s, not written {written_s:5.2f} s", end="")
+        print(f"\n{phase:<50} read gap {read_s:5.2f} s, write gap {written_s:5.2f} s", end="")
         for client in self.clients:
-            client.longest_s, client.answered_at = 0.0, time.monotonic()
+            client.longest_gap_s, client.last_response_s = 0.0, time.monotonic()

@@ -41,7 +41,7 @@ class CacheNodes(NodeProcesses):
     def env_of(self, name: str) -> dict[str, str]:
         return self._env[name]
 
-    def lead_through(self, proxy: FaultProxy, redis_port: int) -> None:
+    def route_through(self, proxy: FaultProxy, redis_port: int) -> None:
         """Route peer and Redis connections through the proxy. Call this before `start`.
 
         The proxy's rules refer to the backing store as `redis`.
@@ -54,7 +54,7 @@ class CacheNodes(NodeProcesses):
             (port,) = proxy.listen([(name, "redis", redis_port)])
             env.update(CACHE_PEERS=json.dumps(peers), MEMORY_URL=f"redis://127.0.0.1:{port}/0")
 
-    def stood_in_for(self, *names: str) -> list[str]:
+    def failed_over_nodes(self, *names: str) -> list[str]:
         """Return the nodes for which the given nodes currently act as failover homes."""
         found = []
         for name in names:
@@ -62,7 +62,7 @@ class CacheNodes(NodeProcesses):
             found += reply.body["stands_in_for"] if reply.status == 200 else []
         return found
 
-    def total(self, metric: str) -> float:
+    def metric_total(self, metric: str) -> float:
         """Return the sum of a metric over all nodes. Every node must export the metric."""
         total = 0.0
         for url in self.urls("cache"):
@@ -83,30 +83,30 @@ class CacheClient(threading.Thread):
         super().__init__(daemon=True)
         self.cluster = cluster
         self.number = number
-        self.ended = stop
+        self.stopped = stop
         self.names = cluster.names("cache")
-        self.turn = number
+        self.next_node = number
         self.done = 0
         self.failures: list[str] = []
         self.longest_s = 0.0
         self.connections: dict[str, http.client.HTTPConnection] = {}
 
     def run(self) -> None:
-        while not self.ended.is_set():
+        while not self.stopped.is_set():
             self.done += 1
             key, value = f"of-{self.number}-{self.done % 20}", b"%d" % self.done
-            self.ask("PUT", key, value)
-            found = self.ask("GET", key)
+            self.send_request("PUT", key, value)
+            found = self.send_request("GET", key)
             if found != value:
                 self.failures.append(f"{key}: read {found!r} after {value!r} was written")
         for connection in self.connections.values():
             connection.close()
 
-    def ask(self, method: str, key: str, body: bytes | None = None) -> bytes:
+    def send_request(self, method: str, key: str, body: bytes | None = None) -> bytes:
         """Send a request to the next node that accepts a connection, and return the body."""
         for _ in range(100):
-            self.turn += 1
-            name = self.names[self.turn % len(self.names)]
+            self.next_node += 1
+            name = self.names[self.next_node % len(self.names)]
             began = time.monotonic()
             try:
                 connection = self.connect(name)
@@ -127,7 +127,7 @@ class CacheClient(threading.Thread):
             if reply.getheader("Connection") == "close":
                 self.connections.pop(name).close()
             return data
-        raise AssertionError("nobody takes a connection")
+        raise AssertionError("no node accepts a connection")
 
     def connect(self, name: str) -> http.client.HTTPConnection:
         if name not in self.connections:

@@ -24,7 +24,7 @@ TIMEOUT_S = 1.5
 partitioned node.
 """
 
-KEPT_S = 0.4
+IDLE_MAX_S = 0.4
 """The longest idle time after which a connection is reused.
 
 A node that shuts down keeps idle connections open for 0.5 s and answers `Connection: close` on the
@@ -45,11 +45,11 @@ _ROUTES = {
 
 
 class LockClient(Protocol):
-    def ask(
+    def request(
         self, url: str, op: str, name: str, args: dict[str, Any], key: str
     ) -> tuple[int, Any]: ...
 
-    def begin(self) -> None:
+    def start_session(self) -> None:
         """Reset the sequence numbers for a new session."""
 
     def next_key(self) -> str:
@@ -66,13 +66,15 @@ class HttpClient:
         self._connections: dict[str, http.client.HTTPConnection] = {}
         self._used_s: dict[str, float] = {}
 
-    def begin(self) -> None:
+    def start_session(self) -> None:
         pass
 
     def next_key(self) -> str:
         return uuid.uuid4().hex
 
-    def ask(self, url: str, op: str, name: str, args: dict[str, Any], key: str) -> tuple[int, Any]:
+    def request(
+        self, url: str, op: str, name: str, args: dict[str, Any], key: str
+    ) -> tuple[int, Any]:
         method, path = _ROUTES[op]
         path = path.format(name=quote(name, safe=""), session=args.get("session", ""))
         body = None if op in ("get", "session.end") else json.dumps(args).encode()
@@ -90,34 +92,34 @@ class HttpClient:
             reply = connection.getresponse()
             data = reply.read()
         except (OSError, http.client.HTTPException) as error:
-            self._leave(url)
+            self._disconnect(url)
             return UNKNOWN, repr(error)
         self._used_s[url] = time.monotonic()
         if reply.will_close:
-            self._leave(url)
+            self._disconnect(url)
         return reply.status, json.loads(data) if data else {}
 
     def _connection(self, url: str) -> http.client.HTTPConnection:
         connection = self._connections.get(url)
         if connection is not None and connection.sock is not None:
             idle_s = time.monotonic() - self._used_s[url]
-            if idle_s < KEPT_S and not select.select([connection.sock], [], [], 0)[0]:
+            if idle_s < IDLE_MAX_S and not select.select([connection.sock], [], [], 0)[0]:
                 return connection
-            self._leave(url)  # idle for too long, or closed by the node
-        place = urlsplit(url)
+            self._disconnect(url)  # idle for too long, or closed by the node
+        parts = urlsplit(url)
         connection = http.client.HTTPConnection(
-            str(place.hostname), place.port, timeout=self._timeout_s
+            str(parts.hostname), parts.port, timeout=self._timeout_s
         )
         connection.connect()
         self._connections[url] = connection
         return connection
 
-    def _leave(self, url: str) -> None:
+    def _disconnect(self, url: str) -> None:
         self._connections.pop(url).close()
 
     def close(self) -> None:
         for url in list(self._connections):
-            self._leave(url)
+            self._disconnect(url)
 
 
 class StreamClient:
@@ -128,54 +130,56 @@ class StreamClient:
         self._http: aiohttp.ClientSession | None = None
         self._stream: aiohttp.ClientWebSocketResponse | None = None
         self._url = ""
-        self._request = 0
-        self._number = 0
+        self._request_id = 0
+        self._seq = 0
 
-    def begin(self) -> None:
-        self._number = 0
+    def start_session(self) -> None:
+        self._seq = 0
 
     def next_key(self) -> str:
-        self._number += 1
-        return str(self._number)
+        self._seq += 1
+        return str(self._seq)
 
-    def ask(self, url: str, op: str, name: str, args: dict[str, Any], key: str) -> tuple[int, Any]:
+    def request(
+        self, url: str, op: str, name: str, args: dict[str, Any], key: str
+    ) -> tuple[int, Any]:
         sent = {**args, **({"name": name} if name else {})}
         if key:
             sent |= {"seq": int(key), "ack": int(key) - 1}
-        return self._loop.run_until_complete(self._ask(url, op, sent))
+        return self._loop.run_until_complete(self._send(url, op, sent))
 
-    async def _ask(self, url: str, op: str, args: dict[str, Any]) -> tuple[int, Any]:
-        if self._stream is None or self._stream.closed or self._request % 20 == 0:
-            await self._leave()
+    async def _send(self, url: str, op: str, args: dict[str, Any]) -> tuple[int, Any]:
+        if self._stream is None or self._stream.closed or self._request_id % 20 == 0:
+            await self._disconnect()
             self._url = url
         try:
             stream = await asyncio.wait_for(self._connected(), TIMEOUT_S)
         except (OSError, TimeoutError, aiohttp.ClientError) as error:
-            await self._leave()
+            await self._disconnect()
             return NOT_SENT, repr(error)
-        self._request += 1
+        self._request_id += 1
         try:
             async with asyncio.timeout(TIMEOUT_S + args.get("wait_ms", 0) / 1_000):
-                await stream.send_bytes(msgspec.msgpack.encode([[self._request, op, args]]))
-                return await self._answer(stream)
+                await stream.send_bytes(msgspec.msgpack.encode([[self._request_id, op, args]]))
+                return await self._read_response(stream)
         except (OSError, TimeoutError, aiohttp.ClientError) as error:
             # After a reset error, aiohttp has written nothing: the node had already closed the
             # stream.
             sent = not isinstance(error, aiohttp.ClientConnectionResetError)
-            await self._leave()
+            await self._disconnect()
             return (UNKNOWN if sent else NOT_SENT), repr(error)
 
-    async def _answer(self, stream: aiohttp.ClientWebSocketResponse) -> tuple[int, Any]:
+    async def _read_response(self, stream: aiohttp.ClientWebSocketResponse) -> tuple[int, Any]:
         while True:
             message = await stream.receive()
             if message.type is not aiohttp.WSMsgType.BINARY:
                 # Close code 1001 means that unanswered requests were not executed
                 # (docs/streams.md).
                 code = stream.close_code
-                await self._leave()
+                await self._disconnect()
                 return (NOT_SENT if code == 1001 else UNKNOWN), f"closed with {code}"
             for number, status, body in msgspec.msgpack.decode(message.data):
-                if number == self._request:
+                if number == self._request_id:
                     return int(status), body
 
     async def _connected(self) -> aiohttp.ClientWebSocketResponse:
@@ -185,18 +189,18 @@ class StreamClient:
             self._stream = await self._http.ws_connect(f"{self._url}/v1/locks:stream")
         return self._stream
 
-    async def _leave(self) -> None:
+    async def _disconnect(self) -> None:
         stream, self._stream = self._stream, None
         if stream is not None:
             with contextlib.suppress(TimeoutError, OSError, aiohttp.ClientError):
                 await asyncio.wait_for(stream.close(), 0.5)
 
-    async def _end(self) -> None:
-        await self._leave()
+    async def _close(self) -> None:
+        await self._disconnect()
         if self._http is not None:
             await self._http.close()
         await asyncio.sleep(0.01)  # the transports need another loop iteration to close
 
     def close(self) -> None:
-        self._loop.run_until_complete(self._end())
+        self._loop.run_until_complete(self._close())
         self._loop.close()

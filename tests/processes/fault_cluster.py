@@ -17,7 +17,7 @@ from dss.topology.model import cluster_of
 from dss.topology.render_local import render_local
 from dss.topology.variables import PEER_LISTS
 
-LOCKS = 1
+LOCK_GROUP = 1
 """The ID of the Raft group that stores locks."""
 
 
@@ -55,8 +55,8 @@ class FaultCluster(NodeProcesses):
         ports = {node.id: node.peer_port for node in rendered}
         pairs = list(permutations(self.names(self.role), 2))
         found = self.proxy.listen([(a, b, ports[b]) for a, b in pairs])
-        seen_at = dict(zip(pairs, found, strict=True))
-        made = {}
+        proxy_ports = dict(zip(pairs, found, strict=True))
+        envs = {}
         for node in rendered:
             if not self.counts[node.role]:
                 continue
@@ -64,16 +64,16 @@ class FaultCluster(NodeProcesses):
             for name in PEER_LISTS.keys() - lists.keys():
                 peers = json.loads(node.env[name])
                 for peer in peers:
-                    peer["peer_port"] = seen_at.get((node.id, peer["id"]), peer["peer_port"])
+                    peer["peer_port"] = proxy_ports.get((node.id, peer["id"]), peer["peer_port"])
                 lists[name] = json.dumps(peers)
-            made[node.id] = {
+            envs[node.id] = {
                 **environment(),
                 **node.env,
                 **lists,
                 "DATA_DIR": str(self.dir_of(node.id)),
                 **self.env,
             }
-        return made
+        return envs
 
     def env_of(self, name: str) -> dict[str, str]:
         return self._env[name]
@@ -104,11 +104,11 @@ class FaultCluster(NodeProcesses):
         other = list(other)
         return [(a, b) for a in one for b in other if a != b]
 
-    def isolate(self, names: Iterable[str], what: str = DROP) -> None:
+    def isolate(self, names: Iterable[str], mode: str = DROP) -> None:
         """Partition the given nodes from the rest, in both directions."""
         names = list(names)
         rest = self.others(*names)
-        self.proxy.change(self.between(names, rest) + self.between(rest, names), what)
+        self.proxy.change(self.between(names, rest) + self.between(rest, names), mode)
 
     def heal(self) -> None:
         pairs = list(permutations(self.names(self.role), 2))
@@ -120,7 +120,7 @@ class FaultCluster(NodeProcesses):
         """Return one node's status of the lock group, or None if the node does not report it."""
         reply = request("GET", f"{self.url(name)}/v1/raft/status", timeout=2)
         groups = reply.body["groups"] if reply.status == 200 else []
-        return next((group for group in groups if group["group_id"] == LOCKS), None)
+        return next((group for group in groups if group["group_id"] == LOCK_GROUP), None)
 
     def leader_of(self, names: Iterable[str]) -> str | None:
         """Return the node among `names` that claims leadership in the highest term, if any."""

@@ -21,7 +21,7 @@ from dss.storage.durable_mark import DurableMark, Position
 from dss.storage.files import OsFiles
 from dss.storage.records import Reader, frame
 
-REFUSED = re.compile(r"(\S+\.wal) at byte (\d+): (.+) its peers have the data\.")
+CORRUPTION_ERROR = re.compile(r"(\S+\.wal) at byte (\d+): (.+) its peers have the data\.")
 """Matches the corruption error's file, offset and remedy: docs/troubleshooting.md."""
 
 
@@ -30,36 +30,36 @@ SMALL_DISK_MIB = 64
 
 
 @contextlib.contextmanager
-def mounted_small_disk(place: Path) -> Iterator[str]:
+def mounted_small_disk(mount_point: Path) -> Iterator[str]:
     """Mount a small tmpfs at `path`, which requires root.
 
     Yield "" on success. Otherwise yield the reason, and leave `path` as a plain directory.
     """
-    place.mkdir()
+    mount_point.mkdir()
     size = f"size={SMALL_DISK_MIB}m"
-    command = ["mount", "-t", "tmpfs", "-o", size, "dss-faults", str(place)]
+    command = ["mount", "-t", "tmpfs", "-o", size, "dss-faults", str(mount_point)]
     done = subprocess.run(command, capture_output=True, text=True)
     if done.returncode:
-        yield f"NO SMALL FILE SYSTEM, so no full disk: {done.stderr.strip()}"
+        yield f"cannot mount a tmpfs for the full-disk test: {done.stderr.strip()}"
         return
     try:
         yield ""
     finally:
-        subprocess.run(["umount", "-l", str(place)], check=True)
+        subprocess.run(["umount", "-l", str(mount_point)], check=True)
 
 
-def fill(place: Path) -> Path:
+def fill(mount_point: Path) -> Path:
     """Fill the file system, including space that a node frees, and return the filler file."""
-    filler = place / "filler"
+    filler = mount_point / "filler"
     with open(filler, "wb", buffering=0) as file:
 
         def full() -> bool:
             with contextlib.suppress(OSError):
                 while file.write(bytes(4096)):
                     pass
-            return shutil.disk_usage(place).free < 4096
+            return shutil.disk_usage(mount_point).free < 4096
 
-        wait_until(f"{place} is full", full, 10)
+        wait_until(f"{mount_point} is full", full, 10)
     return filler
 
 
@@ -98,7 +98,7 @@ def tear_tail(data: Path) -> int:
     return len(half)
 
 
-def cut_below_bound(data: Path) -> int:
+def truncate_below_durable_mark(data: Path) -> int:
     """Truncate the log below its durable mark, and return the new file size."""
     log = read_log(data)
     assert log.bound.offset > 4_000, log
@@ -125,17 +125,17 @@ def stop_writes(pid: int) -> None:
     resource.prlimit(pid, resource.RLIMIT_FSIZE, (0, hard))
 
 
-def refuses_to_start(cluster: FaultCluster, name: str) -> str:
+def assert_refuses_to_start(cluster: FaultCluster, name: str) -> str:
     """Assert that the node exits with code 1 on startup, and return its error line.
 
     Exactly one line must name the damaged file, the offset and the remedy.
     """
-    said = len(cluster.logs[name])
+    log_start = len(cluster.logs[name])
     cluster.start_node(name)
-    code = cluster.ended(name)
-    lines = cluster.logs[name][said:]
+    code = cluster.wait_for_exit(name)
+    lines = cluster.logs[name][log_start:]
     assert code == 1, lines
-    found = [line for line in lines if REFUSED.search(line)]
+    found = [line for line in lines if CORRUPTION_ERROR.search(line)]
     assert len(found) == 1, lines
     assert str(cluster.dir_of(name)) in found[0]
     assert "re-admitted with an empty data directory" in found[0]
@@ -149,25 +149,25 @@ def start_empty(cluster: FaultCluster, name: str) -> None:
         shutil.rmtree(path) if path.is_dir() else path.unlink()
     cluster.start_node(name)
 
-    def says() -> bool:
+    def asks_for_replacement() -> bool:
         reply = request("GET", f"{cluster.url(name)}/readyz", timeout=5)
         return reply.status == 503 and f"dss members replace {name}" in json.dumps(reply.body)
 
-    cluster.until(says, f"{name} says what to do", 30)
+    cluster.until(asks_for_replacement, f"{name} asks to be replaced", 30)
 
 
 def replace(cluster: FaultCluster, name: str) -> None:
     """Run `dss members replace`, and check that the node becomes a voter of both groups."""
-    words = ("members", "replace", name, "--json", "--endpoints", cluster.endpoints())
+    args = ("members", "replace", name, "--json", "--endpoints", cluster.endpoints())
 
     def done() -> str | None:
-        run = dss(*words, timeout=60)
+        run = dss(*args, timeout=60)
         if '"unavailable"' in run.stderr:  # not connected yet: peers redial every second
             return None
         assert run.returncode == 0, run.stdout + run.stderr + cluster.report()
         return str(run.stdout)
 
-    groups = json.loads(cluster.until(done, f"{name} is let in again", 10))["groups"]
+    groups = json.loads(cluster.until(done, f"{name} is replaced", 10))["groups"]
     roles = {m["node_id"]: m["role"] for group in groups for m in group["members"]}
     assert roles[name] == "voter", groups
     cluster.until(cluster.all_ready, "every node is ready", 30)

@@ -21,8 +21,8 @@ def check(name: str, operations: Sequence[Operation]) -> None:
     assert is_linearizable(LOCK, operations), f"{name} is not linearizable"
     first = min(operation.called for operation in operations)
     # Prepend a holder that never releases the lock.
-    stranger = spec.AcquireOp("stranger", "stranger", "exclusive", spec.GRANTED, 1)
-    before = Operation(first - 2, first - 1, stranger)
+    phantom_holder = spec.AcquireOp("stranger", "stranger", "exclusive", spec.GRANTED, 1)
+    before = Operation(first - 2, first - 1, phantom_holder)
     assert not is_linearizable(LOCK, [before, *operations])
 
 
@@ -50,5 +50,5 @@ def tokens_increase(operations: Sequence[Operation]) -> bool:
     return True
 
 
-def unknown(operations: Sequence[Operation]) -> int:
+def count_unknown(operations: Sequence[Operation]) -> int:
     return sum(math.isinf(operation.returned) for operation in operations)

@@ -21,7 +21,7 @@ from typing import Any
 
 from fault_clients import NOT_SENT, UNKNOWN, HttpClient, LockClient, StreamClient
 from fault_cluster import FaultCluster
-from fault_history import SEMAPHORE_LIMIT, check, tokens_increase, unknown
+from fault_history import SEMAPHORE_LIMIT, check, count_unknown, tokens_increase
 
 from simulation.linearize import Operation
 from simulation.locks import spec
@@ -29,11 +29,11 @@ from simulation.locks import spec
 KINDS = ("plain", "keyed", "stream", "plain", "keyed", "stream")
 SETTLE_S = 60.0
 """The time within which every request must get a response once the cluster has healed."""
-PAUSE_S = 0.01
+CYCLE_INTERVAL_S = 0.01
 SESSION_MS = 120_000
 
 
-class Load:
+class LockWorkload:
     """Clients, one per entry of `KINDS`, that use the locks under `prefix` until `end()` is called.
 
     Call `verify()` afterwards to check their history.
@@ -53,7 +53,7 @@ class Load:
         }
         self.history: dict[str, list[Operation]] = {name: [] for name in self.modes}
         self.granted = 0
-        self.raised = False
+        self.shares_responses = False
         """True if the cluster started at feature level 2 or higher, where all attempts of a request
         share one response.
         """
@@ -62,7 +62,7 @@ class Load:
         """Every 429 or 503 response. These requests had no effect."""
         self.failures: list[str] = []
         """Every response with an unknown outcome, and every broken connection."""
-        self.waits: list[tuple[float, str, float]] = []
+        self.latencies: list[tuple[float, str, float]] = []
         """For each request: its start time, the node's URL, and its latency beyond `wait_ms` in
         seconds.
         """
@@ -84,82 +84,84 @@ class Load:
 
     def _run(self, number: int, kind: str) -> None:
         client: LockClient = StreamClient() if kind == "stream" else HttpClient()
-        user = _User(self, client, kind != "plain", random.Random(number))
+        worker = _Client(self, client, kind != "plain", random.Random(number))
         try:
             while not self.stopped.is_set():
-                user.session()
+                worker.run_session()
         except Exception as error:
             self.errors.append(f"{kind} client {number}: {error!r}")
             raise
         finally:
             client.close()
 
-    def note(self, name: str, began: float, ended: float, what: spec.LockOp) -> None:
+    def record(self, name: str, began: float, ended: float, op: spec.LockOp) -> None:
         with self.lock:
-            self.history[name].append(Operation(began, ended, what))
+            self.history[name].append(Operation(began, ended, op))
 
     def slowest_ms(self, names: Sequence[str], since: float) -> int:
         """Return the highest latency of the given nodes for requests that started after `since`."""
         urls = {self.cluster.url(name) for name in names}
-        waits = [took_s for began, url, took_s in self.waits if url in urls and began > since]
-        return round(max(waits, default=0) * 1_000)
+        latencies = [
+            took_s for began, url, took_s in self.latencies if url in urls and began > since
+        ]
+        return round(max(latencies, default=0) * 1_000)
 
-    def judge(self) -> None:
+    def verify(self) -> None:
         """Assert that every lock's history is linearizable and that its tokens increase."""
         assert not self.errors, f"{self.errors}\n{self.cluster.report()}"
         for name, operations in self.history.items():
             check(name, operations)
             assert tokens_increase(operations), name
         total = sum(map(len, self.history.values()))
-        lost = sum(map(unknown, self.history.values()))
+        lost = sum(map(count_unknown, self.history.values()))
         print(
             f"\n{total} operations, {self.granted} grants, {len(self.refused)} times 503, "
-            f"{len(self.failures)} without an answer, {lost} of them for good, "
-            f"{self.superseded} superseded by their own copies: linearizable"
+            f"{len(self.failures)} without a response, {lost} never resolved, "
+            f"{self.superseded} superseded by their own retries: linearizable"
         )
 
 
-class _User:
+class _Client:
     """One client, which opens a session and then acquires and releases one lock at a time."""
 
     def __init__(
-        self, load: Load, client: LockClient, repeats: bool, chance: random.Random
+        self, load: LockWorkload, client: LockClient, retries: bool, rng: random.Random
     ) -> None:
-        self.load, self.client, self.repeats, self.chance = load, client, repeats, chance
-        self.mine = ""
+        self.load, self.client, self.retries, self.rng = load, client, retries, rng
+        self.session_id = ""
         """The session ID. Nodes and the history show only its prefix, `handle`."""
 
     @property
     def handle(self) -> str:
-        return self.mine[:8]
+        return self.session_id[:8]
 
-    def session(self) -> None:
+    def run_session(self) -> None:
         """Use one session until an outcome is unknown or the load stops, and then end it."""
         load = self.load
-        status, body = self._once("session.create", "", {"ttl_ms": SESSION_MS})
+        status, body = self._attempt("session.create", "", {"ttl_ms": SESSION_MS})
         if status != 201:
             time.sleep(0.05)
             return
-        self.mine = str(body["session"])
-        self.client.begin()
+        self.session_id = str(body["session"])
+        self.client.start_session()
         while not load.stopped.is_set() and self._cycle():
-            time.sleep(PAUSE_S)
+            time.sleep(CYCLE_INTERVAL_S)
         began = time.monotonic()
         while True:
-            status, body = self._once("session.end", "", {"session": self.mine})
+            status, body = self._attempt("session.end", "", {"session": self.session_id})
             if status in (200, 404, 409):  # ended by this attempt or an earlier one
                 break
             assert time.monotonic() - began < SETTLE_S, f"a session cannot be ended: {body}"
             time.sleep(0.05)
         for name in load.modes:
-            load.note(name, began, time.monotonic(), spec.EndOp(self.handle))
+            load.record(name, began, time.monotonic(), spec.EndOp(self.handle))
 
-    def _once(self, op: str, name: str, args: dict[str, Any], key: str = "") -> tuple[int, Any]:
-        url = self.chance.choice(self.load.urls)
+    def _attempt(self, op: str, name: str, args: dict[str, Any], key: str = "") -> tuple[int, Any]:
+        url = self.rng.choice(self.load.urls)
         began = time.monotonic()
-        status, body = self.client.ask(url, op, name, args, key)
+        status, body = self.client.request(url, op, name, args, key)
         took_s = time.monotonic() - began - args.get("wait_ms", 0) / 1_000
-        self.load.waits.append((began, url, took_s))
+        self.load.latencies.append((began, url, took_s))
         if status == 503 and body["code"] == "stopping" and "wait_ms" in args:
             pass  # a stopping node sends its waiters to another node, see docs/locks.md
         elif status in (429, 503):
@@ -170,93 +172,95 @@ class _User:
 
     def _cycle(self) -> bool:
         """Acquire, maybe inspect, and release a lock. Return False on an unknown outcome."""
-        load, chance = self.load, self.chance
-        name = chance.choice(list(load.modes))
-        mode = chance.choice(load.modes[name])
-        args: dict[str, Any] = {"session": self.mine, "mode": mode}
-        if wait_ms := chance.choice((0, 0, 200, 1_000)):
+        load, rng = self.load, self.rng
+        name = rng.choice(list(load.modes))
+        mode = rng.choice(load.modes[name])
+        args: dict[str, Any] = {"session": self.session_id, "mode": mode}
+        if wait_ms := rng.choice((0, 0, 200, 1_000)):
             args["wait_ms"] = wait_ms
         if mode == "semaphore":
-            args |= {"permits": chance.choice((1, 1, 2)), "limit": SEMAPHORE_LIMIT}
+            args |= {"permits": rng.choice((1, 1, 2)), "limit": SEMAPHORE_LIMIT}
         began = time.monotonic()
-        status, body = self._ask("acquire", name, args)
+        status, body = self._request("acquire", name, args)
         ended = time.monotonic()
         if status == 200:
             load.granted += 1
             token = int(body["token"])
-            load.note(name, began, ended, self._acquired(args, spec.GRANTED, token))
-            if chance.random() < 0.3:
+            load.record(name, began, ended, self._acquired(args, spec.GRANTED, token))
+            if rng.random() < 0.3:
                 self._verify(name, token)
             return self._release(name, token)
         if status == 409:
             assert body["code"] == spec.BUSY, body
-            load.note(name, began, ended, self._acquired(args, spec.BUSY))
-            if chance.random() < 0.3:
+            load.record(name, began, ended, self._acquired(args, spec.BUSY))
+            if rng.random() < 0.3:
                 self._read(name)
             return True
         if status != UNKNOWN:
             return True  # the request had no effect
-        load.note(name, began, math.inf, self._acquired(args, spec.GRANTED))
+        load.record(name, began, math.inf, self._acquired(args, spec.GRANTED))
         return False
 
-    def _acquired(self, args: dict[str, Any], answer: str, token: int = 0) -> spec.AcquireOp:
+    def _acquired(self, args: dict[str, Any], result: str, token: int = 0) -> spec.AcquireOp:
         permits, limit = args.get("permits", 1), args.get("limit", 0)
-        return spec.AcquireOp(self.handle, "", args["mode"], answer, token, permits, limit)
+        return spec.AcquireOp(self.handle, "", args["mode"], result, token, permits, limit)
 
     def _release(self, name: str, token: int) -> bool:
         began = time.monotonic()
         while True:
-            status, body = self._ask("release", name, {"session": self.mine, "token": token})
+            status, body = self._request(
+                "release", name, {"session": self.session_id, "token": token}
+            )
             ended = time.monotonic()
             released = spec.ReleaseOp(self.handle, "", token, spec.DONE)
             if status == 200:
-                self.load.note(name, began, ended, released)
+                self.load.record(name, began, ended, released)
                 return True
             if status == UNKNOWN:
-                self.load.note(name, began, math.inf, released)
+                self.load.record(name, began, math.inf, released)
                 return False
-            assert status != 409, f"{name} was lost before it was given back: {body}"
-            assert ended - began < SETTLE_S, f"a lock cannot be given back: {body}"
+            assert status != 409, f"{name} was lost before it was released: {body}"
+            assert ended - began < SETTLE_S, f"a lock cannot be released: {body}"
             time.sleep(0.05)
 
-    def _ask(self, op: str, name: str, args: dict[str, Any]) -> tuple[int, Any]:
+    def _request(self, op: str, name: str, args: dict[str, Any]) -> tuple[int, Any]:
         """Send a request, retrying if this client retries, and return the status and body.
 
         Only a client that does not retry returns UNKNOWN. A 503 means that the request had no
         effect.
         """
-        began, doubtful = time.monotonic(), False
-        key = self.client.next_key() if self.repeats else ""
+        began, maybe_executed = time.monotonic(), False
+        key = self.client.next_key() if self.retries else ""
         while True:
-            status, body = self._once(op, name, args, key)
+            status, body = self._attempt(op, name, args, key)
             if status == UNKNOWN or status == 504:
-                if not self.repeats:
+                if not self.retries:
                     return UNKNOWN, body
-                doubtful = True
+                maybe_executed = True
             elif key and status == 409 and body["code"] == "superseded":
                 # Below level 2, a delayed attempt of this same request, forwarded by a node that
                 # was paused, takes over the wait. The key still has only one final response.
-                assert not self.load.raised, f"a repeat has superseded the first: {body}"
+                assert not self.load.shares_responses, f"a retry superseded its own request: {body}"
                 self.load.superseded += 1
             elif status < 429:
                 return status, body
             elif status not in (429, 503, NOT_SENT):
                 raise AssertionError(f"{op} {name}: {status} {body}")
-            elif not doubtful and op == "acquire" and not self.repeats:
+            elif not maybe_executed and op == "acquire" and not self.retries:
                 return status, body
-            assert time.monotonic() - began < SETTLE_S, f"no answer: {status} {body}"
+            assert time.monotonic() - began < SETTLE_S, f"no response: {status} {body}"
             time.sleep(0.03)
 
     def _verify(self, name: str, token: int) -> None:
         began = time.monotonic()
-        status, body = self._once("verify", name, {"token": token})
+        status, body = self._attempt("verify", name, {"token": token})
         if status == 200:
-            what = spec.VerifyOp(token, body["valid"], own=True, newest=body["newest"] or 0)
-            self.load.note(name, began, time.monotonic(), what)
+            op = spec.VerifyOp(token, body["valid"], own=True, newest=body["newest"] or 0)
+            self.load.record(name, began, time.monotonic(), op)
 
     def _read(self, name: str) -> None:
         began = time.monotonic()
-        status, body = self._once("get", name, {})
+        status, body = self._attempt("get", name, {})
         if status == 200:
             seen = spec.read_op(body)
             # Nodes of older releases show the full session ID, also as the default owner.
@@ -264,4 +268,4 @@ class _User:
                 (session[:8], "" if owner == session else owner, token, count, permits)
                 for session, owner, token, count, permits in seen.holders
             )
-            self.load.note(name, began, time.monotonic(), spec.ReadOp(seen.mode, holders))
+            self.load.record(name, began, time.monotonic(), spec.ReadOp(seen.mode, holders))

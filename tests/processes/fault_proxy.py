@@ -36,7 +36,7 @@ class Rule:
     """What happens to bytes from one node to another."""
 
     def __init__(self) -> None:
-        self.what = PASS
+        self.mode = PASS
         self.delay_ms = 0
 
 
@@ -59,19 +59,19 @@ class Proxy:
             near, far = _Pipe(self, dialer, target), _Pipe(self, target, dialer)
             near.other, far.other = far, near
             task = loop.create_task(_connect(far, port))
-            near.keep = far.keep = task
+            near.connect_task = far.connect_task = task
             return near
 
         server = await loop.create_server(accepted, "127.0.0.1", 0)
         return int(server.sockets[0].getsockname()[1])
 
-    def change(self, source: str, target: str, what: str, delay_ms: int) -> None:
+    def change(self, source: str, target: str, mode: str, delay_ms: int) -> None:
         rule = self.rule(source, target)
-        was, rule.what, rule.delay_ms = rule.what, what, delay_ms
-        if was != what:
+        was, rule.mode, rule.delay_ms = rule.mode, mode, delay_ms
+        if was != mode:
             for pipe in list(self.pipes):
                 if (pipe.source, pipe.target) == (source, target):
-                    pipe.changed()
+                    pipe.apply_rule()
 
     def reset(self, one: str, other: str, refuse: bool) -> None:
         pair = frozenset((one, other))
@@ -86,7 +86,7 @@ async def _connect(far: _Pipe, port: int) -> None:
         await asyncio.get_running_loop().create_connection(lambda: far, "127.0.0.1", port)
     except OSError:
         far.ended = True
-        far.end_other()
+        far.close_other()
 
 
 class _Pipe(asyncio.Protocol):
@@ -97,13 +97,13 @@ class _Pipe(asyncio.Protocol):
         self.source, self.target = source, target
         self.rule = proxy.rule(source, target)
         self.other: _Pipe
-        self.keep: asyncio.Task[None]
+        self.connect_task: asyncio.Task[None]
         self.transport: asyncio.Transport | None = None
-        self.waiting: list[bytes] = []
+        self.buffered: list[bytes] = []
         """Bytes not yet forwarded, because they are held or the other side is not connected yet."""
         self.lost = False
         self.ended = False
-        self.due = 0.0
+        self.due_s = 0.0
         """The time at which the last delayed bytes are forwarded. Later bytes must not overtake
         them.
         """
@@ -117,61 +117,61 @@ class _Pipe(asyncio.Protocol):
         if frozenset((self.source, self.target)) in self.proxy.refused or self.other.ended:
             self.abort()
             return
-        self.other.changed()
+        self.other.apply_rule()
 
     def data_received(self, data: bytes) -> None:
-        if self.rule.what == DROP:
+        if self.rule.mode == DROP:
             self.lost = True
-        elif self.rule.what == HOLD or self.waiting or self.other.transport is None:
-            self.waiting.append(data)
-            if sum(map(len, self.waiting)) > HELD_BYTES_MAX and self.transport is not None:
+        elif self.rule.mode == HOLD or self.buffered or self.other.transport is None:
+            self.buffered.append(data)
+            if sum(map(len, self.buffered)) > HELD_BYTES_MAX and self.transport is not None:
                 self.transport.pause_reading()
         else:
             loop = asyncio.get_running_loop()
             now = loop.time()
-            if self.rule.delay_ms or now < self.due:
-                self.due = max(now + self.rule.delay_ms / 1_000, self.due + 1e-6)
-                loop.call_at(self.due, self._late, data)
+            if self.rule.delay_ms or now < self.due_s:
+                self.due_s = max(now + self.rule.delay_ms / 1_000, self.due_s + 1e-6)
+                loop.call_at(self.due_s, self._forward_delayed, data)
             else:
                 self.other.transport.write(data)
 
-    def _late(self, data: bytes) -> None:
-        if self.rule.what == DROP:
+    def _forward_delayed(self, data: bytes) -> None:
+        if self.rule.mode == DROP:
             self.lost = True
-        elif self.rule.what == HOLD:
-            self.waiting.append(data)
+        elif self.rule.mode == HOLD:
+            self.buffered.append(data)
         elif self.other.transport is not None:
             self.other.transport.write(data)
 
-    def changed(self) -> None:
+    def apply_rule(self) -> None:
         """Apply the current rule after it has changed or the other side has connected."""
-        if self.rule.what == DROP:
-            self.lost = self.lost or bool(self.waiting)
-            self.waiting.clear()
-        if self.rule.what != PASS:
+        if self.rule.mode == DROP:
+            self.lost = self.lost or bool(self.buffered)
+            self.buffered.clear()
+        if self.rule.mode != PASS:
             return
         if self.lost:
             self.abort()
             return
         if self.other.transport is not None:
-            for data in self.waiting:
+            for data in self.buffered:
                 self.other.transport.write(data)
-            self.waiting.clear()
+            self.buffered.clear()
             if self.transport is not None:
                 self.transport.resume_reading()
         if self.ended:
-            self.end_other()
+            self.close_other()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.ended = True
         self.transport = None
         self.proxy.pipes.discard(self)
-        if self.rule.what == PASS:
-            self.end_other()
+        if self.rule.mode == PASS:
+            self.close_other()
         else:
             self.proxy.pipes.add(self)  # close the other side when the link heals
 
-    def end_other(self) -> None:
+    def close_other(self) -> None:
         self.proxy.pipes.discard(self)
         if self.other.transport is not None:
             self.other.transport.close()
@@ -193,20 +193,20 @@ async def serve() -> None:
     """Execute the JSON commands on standard input until EOF."""
     proxy = Proxy()
     loop = asyncio.get_running_loop()
-    orders = asyncio.StreamReader()
-    await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(orders), sys.stdin)
-    while line := await orders.readline():
-        order = json.loads(line)
-        answer: Any = None
-        if order["do"] == "listen":
-            answer = [await proxy.listen(*pair) for pair in order["pairs"]]
-        elif order["do"] == "change":
-            for source, target in order["pairs"]:
-                proxy.change(source, target, order["what"], order["delay_ms"])
+    commands = asyncio.StreamReader()
+    await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(commands), sys.stdin)
+    while line := await commands.readline():
+        command = json.loads(line)
+        result: Any = None
+        if command["do"] == "listen":
+            result = [await proxy.listen(*pair) for pair in command["pairs"]]
+        elif command["do"] == "change":
+            for source, target in command["pairs"]:
+                proxy.change(source, target, command["mode"], command["delay_ms"])
         else:
-            for one, other in order["pairs"]:
-                proxy.reset(one, other, order["refuse"])
-        print(json.dumps(answer), flush=True)
+            for one, other in command["pairs"]:
+                proxy.reset(one, other, command["refuse"])
+        print(json.dumps(result), flush=True)
 
 
 class FaultProxy:
@@ -220,12 +220,12 @@ class FaultProxy:
         )
         self._lock = threading.Lock()
 
-    def _order(self, **order: Any) -> Any:
+    def _command(self, **command: Any) -> Any:
         with self._lock:
             process = self._process
             assert process.stdin is not None
             assert process.stdout is not None
-            process.stdin.write(json.dumps(order) + "\n")
+            process.stdin.write(json.dumps(command) + "\n")
             process.stdin.flush()
             line = process.stdout.readline()
             assert line, "the fault proxy has ended"
@@ -233,13 +233,13 @@ class FaultProxy:
 
     def listen(self, pairs: Iterable[tuple[str, str, int]]) -> list[int]:
         """Open a proxy port for each (dialer, target, target port), and return the port numbers."""
-        return list(self._order(do="listen", pairs=list(pairs)))
+        return list(self._command(do="listen", pairs=list(pairs)))
 
-    def change(self, pairs: Iterable[tuple[str, str]], what: str, delay_ms: int = 0) -> None:
-        self._order(do="change", pairs=list(pairs), what=what, delay_ms=delay_ms)
+    def change(self, pairs: Iterable[tuple[str, str]], mode: str, delay_ms: int = 0) -> None:
+        self._command(do="change", pairs=list(pairs), mode=mode, delay_ms=delay_ms)
 
     def reset(self, pairs: Iterable[tuple[str, str]], *, refuse: bool) -> None:
-        self._order(do="reset", pairs=list(pairs), refuse=refuse)
+        self._command(do="reset", pairs=list(pairs), refuse=refuse)
 
     def stop(self) -> None:
         process = self._process

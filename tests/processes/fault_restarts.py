@@ -13,9 +13,9 @@ def levels(cluster: FaultCluster) -> set[int]:
     return {int(group["feature_level"]) for group in groups}
 
 
-def restart_in_turn(cluster: FaultCluster) -> None:
+def rolling_restart(cluster: FaultCluster) -> None:
     for name in cluster.names("queue"):
         cluster.send([name], signal.SIGTERM)
-        assert cluster.ended(name) == 0, cluster.report()
+        assert cluster.wait_for_exit(name) == 0, cluster.report()
         cluster.start_node(name)
         cluster.wait_ready()

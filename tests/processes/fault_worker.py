@@ -25,12 +25,12 @@ from dss.client.queues.batches import Result
 
 LEASE_S: Final = 3.0
 """Replaces the SDK's 15 s lease, so that a killed process's messages are redelivered sooner."""
-SPOILED_TRIES: Final = 3
+POISON_TRIES: Final = 3
 WORK_S: Final = 0.002
 SETTLED: Final = ("ack", "nack", "reject", "release")
 
 
-class Diary:
+class Journal:
     """An append-only log of the events of each delivery, keyed by receipt."""
 
     def __init__(self, path: str) -> None:
@@ -39,75 +39,77 @@ class Diary:
         """For each receipt, the time until which the lease is certainly valid, despite any fault.
         """
 
-    def note(self, what: str, receipt: str, **more: Any) -> None:
-        line = json.dumps({"what": what, "receipt": receipt, "at": time.monotonic(), **more})
+    def record(self, kind: str, receipt: str, **kwargs: Any) -> None:
+        line = json.dumps({"kind": kind, "receipt": receipt, "at": time.monotonic(), **kwargs})
         os.write(self._file, line.encode() + b"\n")
 
-    def follow(self) -> None:
+    def instrument(self) -> None:
         """Patch `Queue` to record every receive and every settlement in this process."""
         receive = Queue.receive
 
-        async def received(queue: Queue, *args: Any, **more: Any) -> list[Message]:
-            asked_s = time.monotonic()
-            messages = await receive(queue, *args, **more)
+        async def recording_receive(queue: Queue, *args: Any, **kwargs: Any) -> list[Message]:
+            requested_s = time.monotonic()
+            messages = await receive(queue, *args, **kwargs)
             for one in messages:
-                self._leased_s[one.receipt] = asked_s + LEASE_S
-                told = {"id": one.id, "token": one.token}
-                self.note("receive", one.receipt, **told, tries=one.tries, nth=one.deliveries)
+                self._leased_s[one.receipt] = requested_s + LEASE_S
+                fields = {"id": one.id, "token": one.token}
+                self.record("receive", one.receipt, **fields, tries=one.tries, nth=one.deliveries)
             return messages
 
-        Queue.receive = received  # type: ignore[method-assign]
+        Queue.receive = recording_receive  # type: ignore[method-assign]
         for op in (*SETTLED, "extend"):
-            setattr(Queue, op, self._followed(op, getattr(Queue, op)))
+            setattr(Queue, op, self._wrap(op, getattr(Queue, op)))
 
-    def _followed(self, op: str, ask: Callable[..., Awaitable[list[Result]]]) -> Any:
-        async def asked(queue: Queue, *messages: Message | str, **more: Any) -> list[Result]:
-            asked_s = time.monotonic()
+    def _wrap(self, op: str, method: Callable[..., Awaitable[list[Result]]]) -> Any:
+        async def recording_call(
+            queue: Queue, *messages: Message | str, **kwargs: Any
+        ) -> list[Result]:
+            requested_s = time.monotonic()
             if op == "release":
                 for receipt in map(_receipt, messages):
-                    self.note("releasing", receipt)
+                    self.record("releasing", receipt)
             try:
-                results = await ask(queue, *messages, **more)
+                results = await method(queue, *messages, **kwargs)
             except DssError as error:  # a call with a single message raises
-                self._lost([Result(messages[0], error)])
+                self._record_stale([Result(messages[0], error)])
                 raise
-            self._lost(results)
+            self._record_stale(results)
             for receipt in (_receipt(result.item) for result in results if result.ok):
                 if op == "extend":
-                    self._leased_s[receipt] = asked_s + LEASE_S
+                    self._leased_s[receipt] = requested_s + LEASE_S
                 else:  # a retried call succeeds even after the lease has expired
-                    sure = time.monotonic() < self._leased_s.get(receipt, 0.0)
-                    self.note(op, receipt, sure=sure)
+                    confirmed = time.monotonic() < self._leased_s.get(receipt, 0.0)
+                    self.record(op, receipt, confirmed=confirmed)
             return results
 
-        return asked
+        return recording_call
 
-    def _lost(self, results: list[Result]) -> None:
+    def _record_stale(self, results: list[Result]) -> None:
         """Record the stale receipts, whose messages other processes may now hold."""
         for result in results:
             if result.error is not None and result.error.code == "stale_receipt":
-                self.note("stale", _receipt(result.item))
+                self.record("stale", _receipt(result.item))
 
 
 def _receipt(message: Message | str) -> str:
     return message if isinstance(message, str) else message.receipt
 
 
-class Spoiled(Exception):
+class PoisonError(Exception):
     """The message cannot be processed until the test marks it as fixed."""
 
 
-def main(kind: str, queue: str, path: str, mended: str) -> None:
+def main(kind: str, queue: str, path: str, fixed_marker: str) -> None:
     leases.LEASE_S = LEASE_S  # type: ignore[misc]
-    diary = Diary(path)
-    diary.follow()
+    journal = Journal(path)
+    journal.instrument()
 
-    def work(message: Message, spoiled: bool) -> None:
-        diary.note("begin", message.receipt)
+    def work(message: Message, poison: bool) -> None:
+        journal.record("begin", message.receipt)
         time.sleep(WORK_S)
-        if spoiled and not Path(mended).exists():
-            raise Spoiled("not mended yet")
-        diary.note("done", message.receipt)
+        if poison and not Path(fixed_marker).exists():
+            raise PoisonError("not fixed yet")
+        journal.record("done", message.receipt)
 
     if kind == "worker":
         run_worker(queue, work)
@@ -122,8 +124,8 @@ def run_worker(queue: str, work: Callable[[Message, bool], None]) -> None:
     def good(key: str, number: int) -> None:
         work(worker.message, False)
 
-    @worker.task("spoiled", retries=SPOILED_TRIES - 1, pause=0.05)
-    def spoiled(key: str, number: int) -> None:
+    @worker.task("poison", retries=POISON_TRIES - 1, pause=0.05)
+    def poison(key: str, number: int) -> None:
         work(worker.message, True)
 
     worker.main()
@@ -148,12 +150,12 @@ async def _loop(queue: Queue, work: Callable[[Message, bool], None]) -> None:
         async with queue.consume(prefetch=8) as messages:
             async for message in messages:
                 try:
-                    work(message, message.body["task"] == "spoiled")
-                except Spoiled as error:
-                    if message.tries < SPOILED_TRIES:
+                    work(message, message.body["task"] == "poison")
+                except PoisonError as error:
+                    if message.tries < POISON_TRIES:
                         raise
                     await queue.reject(message, reason=str(error))
-    except Spoiled:
+    except PoisonError:
         pass
 
 

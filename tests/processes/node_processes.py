@@ -57,7 +57,7 @@ class NodeProcesses(Cluster):
         The kernel kills the child when the thread that created it exits (PR_SET_PDEATHSIG).
         """
         assert threading.current_thread() is threading.main_thread()
-        assert not self.pid(name), f"{name} runs"
+        assert not self.pid(name), f"{name} is already running"
         process = self.nodes[name] = subprocess.Popen(
             [self.python, "-m", "dss.cli.main", "node"],
             stdin=subprocess.DEVNULL,
@@ -80,19 +80,21 @@ class NodeProcesses(Cluster):
             lines.extend(line.rstrip("\n") for line in stdout)
 
     def _collect(self, process: subprocess.Popen[str]) -> None:
-        raise AssertionError("there is no dss up here")
+        raise AssertionError("this cluster does not use dss up")
 
     def wait_ready(self) -> None:
         def ready() -> bool:
-            assert self.running() == self.all_names(), f"a node has ended\n{self.report()}"
+            assert self.running() == self.all_names(), f"a node has exited\n{self.report()}"
             return self.all_ready()
 
         self.until(ready, "every node is ready", READY_S)
 
-    def until(self, look: Callable[[], T | None], what: str, timeout_s: float = 30) -> T:
+    def until(
+        self, condition: Callable[[], T | None], description: str, timeout_s: float = 30
+    ) -> T:
         """Call `wait_until`, and add every node's log to a failure."""
         try:
-            return wait_until(what, look, timeout_s)
+            return wait_until(description, condition, timeout_s)
         except AssertionError as error:
             raise AssertionError(f"{error}\n{self.report()}") from None
 
@@ -102,15 +104,15 @@ class NodeProcesses(Cluster):
 
     def kill(self, name: str) -> int:
         pid = self.pid(name)
-        assert pid, f"{name} does not run\n{self.report()}"
+        assert pid, f"{name} is not running\n{self.report()}"
         self.nodes[name].kill()
         self.nodes[name].wait()
         return pid
 
-    def ended(self, name: str, timeout_s: float = 30) -> int:
+    def wait_for_exit(self, name: str, timeout_s: float = 30) -> int:
         """Wait for a node to exit, and return its exit code. `logs` then has all of its output."""
         process = self.nodes[name]
-        self.until(lambda: process.poll() is not None, f"{name} ends", timeout_s)
+        self.until(lambda: process.poll() is not None, f"{name} exits", timeout_s)
         self._readers[process].join(5)
         return process.returncode
 

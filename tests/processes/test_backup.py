@@ -47,7 +47,7 @@ class Nodes(NodeProcesses):
     def env_of(self, name: str) -> dict[str, str]:
         return environment() | self._envs[name] | self.env
 
-    def plant(self, backup: str, *names: str) -> None:
+    def seed_from(self, backup: str, *names: str) -> None:
         for name in names or self.all_names():
             write_seed(Folder(Path(backup)), load_node_config(self.env_of(name)))
 
@@ -59,7 +59,7 @@ class Nodes(NodeProcesses):
         env = {"DSS_ENDPOINTS": self.urls("lock")[-1], "DSS_TOKEN": token}
         return dss(*arguments, env=env, timeout=120)
 
-    def ask(self, name: str, method: str, path: str, body: Any = None) -> Any:
+    def call(self, name: str, method: str, path: str, body: Any = None) -> Any:
         """Retry a request until it succeeds, because leaders can change on a busy machine."""
 
         def once() -> Any:
@@ -70,32 +70,32 @@ class Nodes(NodeProcesses):
 
         return self.until(once, f"{method} {path}", 60).body
 
-    def says(self, name: str, words: str) -> None:
+    def wait_for_readiness_text(self, name: str, text: str) -> None:
         url = f"{self.url(name)}/readyz"
-        self.until(lambda: words in str(request("GET", url).body), f"{name}: {words}", 90)
+        self.until(lambda: text in str(request("GET", url).body), f"{name}: {text}", 90)
 
-    def let_in(self, name: str) -> None:
+    def readmit(self, name: str) -> None:
         def once() -> bool:
-            is_in = request("GET", f"{self.url(name)}/readyz").status == 200
-            return is_in or self.dss("members", "replace", name).returncode == 0
+            is_ready = request("GET", f"{self.url(name)}/readyz").status == 200
+            return is_ready or self.dss("members", "replace", name).returncode == 0
 
-        self.until(once, f"{name} is let in", 120)
+        self.until(once, f"{name} is readmitted", 120)
 
     def lock(self, name: str) -> int:
-        session = self.ask("lock-1", "POST", "/v1/sessions", {"ttl_ms": 600_000})["session"]
+        session = self.call("lock-1", "POST", "/v1/sessions", {"ttl_ms": 600_000})["session"]
         path = f"/v1/locks/{name}/acquire"
-        return self.ask("lock-1", "POST", path, {"session": session})["token"]
+        return self.call("lock-1", "POST", path, {"session": session})["token"]
 
     def put(self, body: str) -> None:
-        self.ask("queue-1", "POST", "/v1/queues/jobs/messages", {"body": body, "dedup_id": body})
+        self.call("queue-1", "POST", "/v1/queues/jobs/messages", {"body": body, "dedup_id": body})
 
     def receive(self, wanted: set[str]) -> dict[str, int]:
         """Receive without acking until all `wanted` bodies are seen. Return each one's token."""
         seen: dict[str, int] = {}
 
         def more() -> bool:
-            asked = {"max": 100, "visibility_ms": 5_000}
-            got = self.ask("queue-1", "POST", "/v1/queues/jobs/receive", asked)["messages"]
+            options = {"max": 100, "visibility_ms": 5_000}
+            got = self.call("queue-1", "POST", "/v1/queues/jobs/receive", options)["messages"]
             seen.update({each["body"]: each["token"] for each in got})
             return wanted <= seen.keys()
 
@@ -106,7 +106,7 @@ class Nodes(NodeProcesses):
         return super().stop(number)
 
 
-class Old(NamedTuple):
+class SourceBackup(NamedTuple):
     backup: str
     sent: set[str]
     """The message bodies that were sent before the backup started."""
@@ -115,13 +115,13 @@ class Old(NamedTuple):
 
 
 @pytest.fixture(scope="module")
-def old(tmp_path_factory: pytest.TempPathFactory) -> Old:
+def old(tmp_path_factory: pytest.TempPathFactory) -> SourceBackup:
     """A backup that was made under load, right after a queue node was killed."""
     path = tmp_path_factory.mktemp("backup")
     nodes, done = Nodes(path / "old", 1, 3), threading.Event()
 
     def at_level_3(name: str) -> bool:
-        groups = nodes.ask(name, "GET", "/v1/raft/status")["groups"]
+        groups = nodes.call(name, "GET", "/v1/raft/status")["groups"]
         return all(group["feature_level"] >= 3 for group in groups)
 
     def load() -> None:
@@ -132,8 +132,10 @@ def old(tmp_path_factory: pytest.TempPathFactory) -> Old:
     with ThreadPoolExecutor(1) as pool:
         try:
             nodes.start()
-            nodes.until(lambda: all(map(at_level_3, nodes.all_names())), "levels rise", 60)
-            nodes.ask("queue-1", "PUT", "/v1/queues/jobs", {})
+            nodes.until(
+                lambda: all(map(at_level_3, nodes.all_names())), "the feature levels rise", 60
+            )
+            nodes.call("queue-1", "PUT", "/v1/queues/jobs", {})
             sent = {f"job {number}" for number in range(40)}
             for body in sent:
                 nodes.put(body)
@@ -153,9 +155,9 @@ def old(tmp_path_factory: pytest.TempPathFactory) -> Old:
             done.set()
             nodes.stop()
     [line] = made.stdout.splitlines()
-    told = json.loads(line)
-    assert told["location"] == str(path / "to" / told["name"])
-    return Old(told["location"], sent, token_max)
+    summary = json.loads(line)
+    assert summary["location"] == str(path / "to" / summary["name"])
+    return SourceBackup(summary["location"], sent, token_max)
 
 
 Make = Callable[[str, int, int], Nodes]
@@ -174,11 +176,11 @@ def make(tmp_path: Path) -> Iterator[Make]:
         nodes.stop()
 
 
-def test_restored_cluster_loses_disks__they_are_filled_by_leaders_not_by_the_backup(
-    old: Old, make: Make
+def test_restored_cluster_loses_disks__nodes_recover_from_leaders_not_from_the_backup(
+    old: SourceBackup, make: Make
 ) -> None:
     new = make("new", 3, 3)
-    new.plant(old.backup)
+    new.seed_from(old.backup)
     new.start()
     token = new.lock("held")
     assert old.token_max < token < 2**53
@@ -189,38 +191,38 @@ def test_restored_cluster_loses_disks__they_are_filled_by_leaders_not_by_the_bac
         new.lose_disk(name)
         gone = dss("restore", "--from", f"{old.backup}-deleted", "--node", env=new.env_of(name))
         assert (gone.returncode, "starting empty" in gone.stdout) == (0, True), gone.stderr
-        new.plant(old.backup, name)
+        new.seed_from(old.backup, name)
         new.start_node(name)
     for name in lost:
-        new.says(name, f"dss members replace {name}")
-        assert new.ask(name, "GET", "/v1/raft/status")["groups"] == []
-        new.let_in(name)
+        new.wait_for_readiness_text(name, f"dss members replace {name}")
+        assert new.call(name, "GET", "/v1/raft/status")["groups"] == []
+        new.readmit(name)
     new.wait_ready()
 
     assert new.lock("next") > token
     seen = new.receive(old.sent | {"since"})
     assert "too late" not in seen
     assert min(seen.values()) > old.token_max
-    new.until(lambda: not list(new.data_dir.glob("*/restore*")), "the copies are removed")
+    new.until(lambda: not list(new.data_dir.glob("*/restore*")), "the restore files are removed")
 
 
 def test_one_backup_restored_twice__only_on_empty_nodes_and_with_larger_tokens(
-    old: Old, make: Make
+    old: SourceBackup, make: Make
 ) -> None:
     new = make("new", 1, 1)
-    new.plant(old.backup)
+    new.seed_from(old.backup)
     new.start()
     new.stop()
     new.start()
     token_max = max(new.lock("held"), *new.receive(old.sent).values())
 
     new.lose_disk("lock-1")
-    new.plant(old.backup, "lock-1")
+    new.seed_from(old.backup, "lock-1")
     new.start_node("lock-1")
-    new.says("lock-1", "queue-1 has data")
+    new.wait_for_readiness_text("lock-1", "queue-1 has data")
     new.lose_disk("queue-1")
     new.start_node("queue-1")
-    new.says("lock-1", "queue-1 has none")
+    new.wait_for_readiness_text("lock-1", "queue-1 has none")
     new.lose_disk("queue-1")
     done = dss("restore", "--from", old.backup, "--node", env=new.env_of("queue-1"))
     assert done.returncode == 0, done.stderr
@@ -238,13 +240,13 @@ def test_empty_cluster_with_the_same_id__prunes_only_its_own_backups(
         return json.loads(made.stdout)
 
     def supports_dedup() -> bool:
-        groups = nodes.ask("queue-1", "GET", "/v1/raft/status")["groups"]
+        groups = nodes.call("queue-1", "GET", "/v1/raft/status")["groups"]
         return all(group["feature_level"] >= 3 for group in groups)
 
     def start_and_send(*bodies: str) -> None:
         nodes.start()
         nodes.until(supports_dedup, "the feature level rises", 60)
-        nodes.ask("queue-1", "PUT", "/v1/queues/jobs", {})
+        nodes.call("queue-1", "PUT", "/v1/queues/jobs", {})
         for body in bodies:
             nodes.put(body)
 

@@ -53,7 +53,7 @@ def bearer(token: str) -> dict[str, str]:
     return {"Authorization": f"Bearer {token}"}
 
 
-def test_plain_http__401_without_403_with_a_clients_and_200_with_an_admins(
+def test_plain_http__requires_a_token_and_admin_routes_require_an_admin_token(
     guarded: Cluster,
 ) -> None:
     url = f"{guarded.url('lock-1')}/v1/raft/backoff"
@@ -103,7 +103,7 @@ def test_command_line__takes_dss_token(guarded: Cluster) -> None:
     assert queue.returncode == 0, queue.stderr
 
 
-def test_new_tokens_file__old_tokens_end_and_new_ones_begin_within_seconds(
+def test_tokens_file_replaced__takes_effect_within_seconds(
     guarded: Cluster,
 ) -> None:
     path = Path(guarded.env["AUTH_TOKENS_FILE"])
@@ -116,9 +116,11 @@ def test_new_tokens_file__old_tokens_end_and_new_ones_begin_within_seconds(
         )
         assert request("GET", url, headers=bearer(CLIENT)).status == 401
         path.write_text("[{")
-        wait_until("the fault in the log", lambda: "line 1, column 3" in guarded.report(), 6)
+        wait_until("the error in the log", lambda: "line 1, column 3" in guarded.report(), 6)
         assert request("GET", url, headers=bearer(NEW)).status == 200
         assert NEW not in guarded.report()
     finally:
         write_tokens(path, ops=ADMIN, app=CLIENT)
-    wait_until("the old one", lambda: request("GET", url, headers=bearer(CLIENT)).status == 200, 6)
+    wait_until(
+        "the old token", lambda: request("GET", url, headers=bearer(CLIENT)).status == 200, 6
+    )

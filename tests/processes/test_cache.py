@@ -28,7 +28,7 @@ def state(url: str, key: str) -> Any:
     return reply.body["state"]
 
 
-def test_write_here__modified_here_and_invalid_there(
+def test_write__line_is_modified_on_the_writer_and_invalid_on_the_other_node(
     cluster: Cluster,
 ) -> None:
     one, two = cluster.urls("cache")
@@ -73,7 +73,7 @@ def test_command_with_more_keys_than_a_batch__all_are_written_and_read(cluster: 
     assert done.stdout.splitlines()[1:] == ["many-bytes  (binary: use --json)"]
 
 
-def test_home_that_does_not_answer__its_keys_are_served_elsewhere(cluster: Cluster) -> None:
+def test_unresponsive_home__its_keys_fail_over(cluster: Cluster) -> None:
     one = cluster.url("cache-1")
     key = next(
         key
@@ -88,7 +88,7 @@ def test_home_that_does_not_answer__its_keys_are_served_elsewhere(cluster: Clust
             assert (reply.status, reply.body["code"]) == (404, "not_found"), reply
     finally:
         os.kill(stopped, signal.SIGCONT)
-    answered = wait_until(
-        "an answer", lambda: request("GET", f"{one}/v1/cache/{key}").status == 404, 30
+    served = wait_until(
+        "a response", lambda: request("GET", f"{one}/v1/cache/{key}").status == 404, 30
     )
-    assert answered
+    assert served

@@ -31,33 +31,33 @@ class Counter(threading.Thread):
         super().__init__(daemon=True)
         self.cluster = cluster
         self.key = key
-        self.ended = stop
-        self.written = self.turn = 0
-        self.wrong: list[str] = []
-        self.answered_at = time.monotonic()
+        self.stopped = stop
+        self.written = self.next_node = 0
+        self.violations: list[str] = []
+        self.last_response_s = time.monotonic()
         self.longest_s = 0.0
 
     def run(self) -> None:
         number = 0
-        while not self.ended.is_set():
+        while not self.stopped.is_set():
             number += 1
-            if self.ask("PUT", b"%d" % number) is not None:
+            if self.send_request("PUT", b"%d" % number) is not None:
                 self.written = number
-            least = self.written
-            found = self.ask("GET")
-            if found is not None and not least <= int(found) <= number:
-                self.wrong.append(f"{self.key}: read {found!r}, {least} was acknowledged")
+            min_value = self.written
+            found = self.send_request("GET")
+            if found is not None and not min_value <= int(found) <= number:
+                self.violations.append(f"{self.key}: read {found!r}, {min_value} was acknowledged")
 
-    def ask(self, method: str, body: bytes | None = None) -> Any:
-        self.turn += 1
+    def send_request(self, method: str, body: bytes | None = None) -> Any:
+        self.next_node += 1
         names = self.cluster.names("cache")
-        url = self.cluster.url(names[self.turn % len(names)])
+        url = self.cluster.url(names[self.next_node % len(names)])
         reply = request(method, f"{url}/v1/cache/{self.key}", raw=body, timeout=7)
         if reply.status not in (200, 201):
             time.sleep(0.02)
             return None
         now = time.monotonic()
-        self.longest_s, self.answered_at = max(self.longest_s, now - self.answered_at), now
+        self.longest_s, self.last_response_s = max(self.longest_s, now - self.last_response_s), now
         return reply.body
 
 
@@ -79,7 +79,7 @@ def pause(cluster: CacheNodes, name: str, url: str) -> int:
         time.sleep(0.1)
 
 
-def test_nodes_are_killed_and_paused__their_keys_are_served_and_no_read_is_old(
+def test_nodes_killed_and_paused__keys_fail_over_and_no_read_is_stale(
     caches: CacheNodes,
 ) -> None:
     names, stop = caches.names("cache"), threading.Event()
@@ -88,15 +88,17 @@ def test_nodes_are_killed_and_paused__their_keys_are_served_and_no_read_is_old(
         [key for key in (f"k{n}" for n in range(1_000)) if ring.home(key) == name][:KEYS]
         for name in names
     ]
-    own = next(key for key in (f"own{n}" for n in range(1_000)) if ring.home(key) == "cache-3")
-    counters = [Counter(caches, key, stop) for at_home in keys for key in at_home]
+    probe_key = next(
+        key for key in (f"own{n}" for n in range(1_000)) if ring.home(key) == "cache-3"
+    )
+    counters = [Counter(caches, key, stop) for home_keys in keys for key in home_keys]
     for counter in counters:
         counter.start()
 
-    def go_on(what: str) -> None:
+    def wait_for_progress(phase: str) -> None:
         before = [counter.written for counter in counters]
         caches.until(
-            lambda: all(c.written > old + 3 for c, old in zip(counters, before, strict=True)), what
+            lambda: all(c.written > old + 3 for c, old in zip(counters, before, strict=True)), phase
         )
 
     def longest_s() -> float:
@@ -106,34 +108,37 @@ def test_nodes_are_killed_and_paused__their_keys_are_served_and_no_read_is_old(
         return longest
 
     try:
-        go_on("all begin")
-        print(f"\nbefore: {longest_s():.2f} s without an answer at most")
+        wait_for_progress("all clients make progress")
+        print(f"\nbefore: {longest_s():.2f} s without a response at most")
         caches.kill("cache-2")
-        go_on("a killed node's keys are served elsewhere")
-        assert caches.stood_in_for("cache-1", "cache-3") == ["cache-2"], caches.report()
+        wait_for_progress("a killed node's keys are served elsewhere")
+        assert caches.failed_over_nodes("cache-1", "cache-3") == ["cache-2"], caches.report()
         print(f"a node is killed: {longest_s():.2f} s")
-        said = dss("status", "--endpoints", caches.url("cache-1")).stdout
-        assert "the keys of cache-2 are served by cache-" in said
+        output = dss("status", "--endpoints", caches.url("cache-1")).stdout
+        assert "the keys of cache-2 are served by cache-" in output
         caches.start_node("cache-2")
-        caches.until(caches.all_ready, "it serves again")
-        caches.until(lambda: caches.stood_in_for(*names) == [], "nobody stands in any more")
-        go_on("it has its keys again")
-        print(f"it comes back: {longest_s():.2f} s")
-        pid = pause(caches, "cache-1", f"{caches.url('cache-3')}/v1/cache/{own}")
+        caches.until(caches.all_ready, "cache-2 serves again")
+        caches.until(lambda: caches.failed_over_nodes(*names) == [], "no node is failed over")
+        wait_for_progress("the node serves its keys again")
+        print(f"the node restarts: {longest_s():.2f} s")
+        pid = pause(caches, "cache-1", f"{caches.url('cache-3')}/v1/cache/{probe_key}")
         try:
             caches.until(
-                lambda: caches.stood_in_for("cache-2", "cache-3") == ["cache-1"], "taken over"
+                lambda: caches.failed_over_nodes("cache-2", "cache-3") == ["cache-1"],
+                "cache-1 fails over",
             )
         finally:
             os.kill(pid, signal.SIGCONT)
         caches.until(
-            lambda: caches.all_ready() and caches.stood_in_for(*names) == [], "it begins anew"
+            lambda: caches.all_ready() and caches.failed_over_nodes(*names) == [], "cache-1 rejoins"
         )
-        go_on("it has its keys again")
-        print(f"a node is paused and goes on: {longest_s():.2f} s")
+        wait_for_progress("the node serves its keys again")
+        print(f"a node is paused and resumed: {longest_s():.2f} s")
     finally:
         stop.set()
         for counter in counters:
             counter.join(30)
-    assert [wrong for counter in counters for wrong in counter.wrong] == [], caches.report()
-    assert caches.total("dss_cache_unknown_total") == 0, caches.report()
+    assert [violation for counter in counters for violation in counter.violations] == [], (
+        caches.report()
+    )
+    assert caches.metric_total("dss_cache_unknown_total") == 0, caches.report()

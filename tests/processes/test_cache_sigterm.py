@@ -12,12 +12,12 @@ from cluster_process import request
 
 pytestmark = pytest.mark.slow
 
-AWAY_S = 3.0
+DOWNTIME_S = 3.0
 """Longer than any request may wait, so requests during the downtime must be served by other nodes.
 """
 
 
-def stands_in(cluster: CacheNodes, name: str) -> list[str]:
+def failed_over_nodes(cluster: CacheNodes, name: str) -> list[str]:
     reply = request("GET", f"{cluster.url(name)}/v1/cache:stats")
     return list(reply.body["stands_in_for"]) if reply.status == 200 else []
 
@@ -30,24 +30,24 @@ def test_node_is_terminated_under_load_and_comes_back__no_request_fails(
     for client in clients:
         client.start()
 
-    def go_on() -> None:
+    def wait_for_progress() -> None:
         before = [client.done for client in clients]
         caches.until(
             lambda: all(c.done > old + 40 for c, old in zip(clients, before, strict=True)),
-            "every client goes on",
+            "every client makes progress",
         )
 
     try:
-        go_on()
+        wait_for_progress()
         caches.send(["cache-2"], signal.SIGTERM)
-        assert caches.ended("cache-2") == 0, caches.report()
-        assert stands_in(caches, "cache-3") == ["cache-2"], caches.report()
-        time.sleep(AWAY_S)
-        go_on()
+        assert caches.wait_for_exit("cache-2") == 0, caches.report()
+        assert failed_over_nodes(caches, "cache-3") == ["cache-2"], caches.report()
+        time.sleep(DOWNTIME_S)
+        wait_for_progress()
         caches.start_node("cache-2")
-        caches.until(caches.all_ready, "it serves again")
-        caches.until(lambda: stands_in(caches, "cache-3") == [], "nobody stands in any more")
-        go_on()
+        caches.until(caches.all_ready, "cache-2 serves again")
+        caches.until(lambda: failed_over_nodes(caches, "cache-3") == [], "no node is failed over")
+        wait_for_progress()
     finally:
         stop.set()
         for client in clients:

@@ -67,7 +67,7 @@ def gunicorn(endpoints: str) -> Iterator[str]:
             server.wait(60)
 
 
-def test_cache_node_is_killed__nobody_is_logged_out_and_no_counter_restarts(tmp_path: Path) -> None:
+def test_cache_node_is_killed__no_user_is_logged_out_and_no_counter_resets(tmp_path: Path) -> None:
     with ExitStack() as stack:
         caches = CacheNodes(tmp_path / "data", 2)
         stack.callback(caches.stop)

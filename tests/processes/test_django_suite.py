@@ -16,7 +16,7 @@ pytestmark = pytest.mark.slow
 
 django = pytest.importorskip("django", reason="the extra `django` is not installed")
 
-OURS = sorted((Path(__file__).parent / "django_suite").glob("*.py"))
+TEST_MODULES = sorted((Path(__file__).parent / "django_suite").glob("*.py"))
 """The test modules to add. Each is copied into the Django test package of the same name."""
 TESTS_MIN = 180
 """Django 5.2 has 54 cache tests and 140 session tests."""
@@ -29,14 +29,14 @@ def source(pytestconfig: pytest.Config) -> Path:
     folder = pytestconfig.cache.mkdir("django-source")
     name = f"django-{django.get_version()}"
     if not (folder / name / "tests").is_dir():
-        wanted = f"django=={django.get_version()}"
+        requirement = f"django=={django.get_version()}"
         got = subprocess.run(
             [sys.executable, "-m", "pip", "download", "--no-deps", "--no-binary", "django",
-             "--dest", folder, wanted],
+             "--dest", folder, requirement],
             capture_output=True, text=True, timeout=300,
         )  # fmt: skip
         if "No matching distribution" in got.stderr:
-            pytest.skip(f"no package index has the source of {wanted}")
+            pytest.skip(f"no package index has the source of {requirement}")
         assert got.returncode == 0, got.stderr
         with tarfile.open(folder / f"{name}.tar.gz") as archive:
             archive.extractall(folder, filter="data")
@@ -44,11 +44,11 @@ def source(pytestconfig: pytest.Config) -> Path:
 
 
 def test_djangos_own_tests__pass(cluster: Cluster, source: Path) -> None:
-    for module in OURS:
+    for module in TEST_MODULES:
         shutil.copy(module, source / module.stem / "dss.py")
     result = subprocess.run(
         [sys.executable, "runtests.py", "--settings=test_sqlite", "--parallel=1",
-         *(f"{module.stem}.dss" for module in OURS)],
+         *(f"{module.stem}.dss" for module in TEST_MODULES)],
         cwd=source, capture_output=True, text=True, timeout=300,
         env=environment() | {"DSS_ENDPOINTS": cluster.endpoints()},
     )  # fmt: skip

@@ -59,7 +59,7 @@ def events(stdout: str) -> list[dict[str, Any]]:
 # --- without split votes ---------------------------------------------------------------------
 
 
-def test_healthy_cluster__said_at_once(cluster: Cluster) -> None:
+def test_healthy_cluster__reported_immediately(cluster: Cluster) -> None:
     done = doctor(cluster.endpoints())
     assert done.returncode == 0, done.stdout + done.stderr
     *groups, verdict = done.stdout.splitlines()
@@ -82,7 +82,7 @@ def test_endpoint_of_another_role__finds_the_lock_nodes_by_the_cluster_list(
     assert (verdict["event"], verdict["verdict"], verdict["exit_code"]) == ("verdict", "healthy", 0)
 
 
-def test_nobody_there__exit_code_69_and_one_line() -> None:
+def test_no_node_reachable__exit_code_69_and_one_line() -> None:
     done = doctor(f"http://127.0.0.1:{free_base_port()}")
     assert done.returncode == 69
     assert "connection refused" in done.stderr
@@ -90,7 +90,7 @@ def test_nobody_there__exit_code_69_and_one_line() -> None:
 
 
 @pytest.mark.parametrize("window", ["0.5", "ten", "-1"])
-def test_window_that_cannot_be__refused(window: str) -> None:
+def test_invalid_window__refused(window: str) -> None:
     done = dss("doctor", "--window", window)
     assert done.returncode == 2
     assert "--window" in done.stderr
@@ -105,18 +105,20 @@ def test_members_that_hang__degraded_then_uncertain_then_healthy(own_cluster: Cl
     others = [name for name in pids if name != leader]
     try:
         os.kill(pids[others[0]], signal.SIGSTOP)
-        wait_until("the doctor misses one", lambda: doctor(endpoints).returncode == 1, 40)
+        wait_until(
+            "the doctor reports a missing node", lambda: doctor(endpoints).returncode == 1, 40
+        )
         done = doctor(endpoints)
         assert done.returncode == 1, done.stdout
         assert done.stdout.splitlines()[-1].startswith("degraded: locks are available, but")
         assert f"{others[0]}: not responding at {own_cluster.url(others[0])}" in done.stdout
         os.kill(pids[others[1]], signal.SIGSTOP)
-        wait_until("the leader misses its quorum", lambda: not _leads(own_cluster, leader), 20)
+        wait_until("the leader loses its quorum", lambda: not _leads(own_cluster, leader), 20)
         done = doctor(endpoints, "--fix")
         assert done.returncode == 75, done.stdout
         assert "locks: Uncertain: " in done.stdout
         assert "Start those nodes first" in done.stdout.splitlines()[-1]
-        assert "making" not in done.stdout, "it acted upon what it cannot see"
+        assert "making" not in done.stdout, "the doctor acted on an uncertain diagnosis"
     finally:
         for name in others:
             os.kill(pids[name], signal.SIGCONT)
@@ -174,7 +176,7 @@ def lock_groups(cluster: Cluster) -> list[dict[str, Any]]:
 
 
 @pytest.mark.parametrize("splitting", [SPLIT_VOTE], indirect=True)
-def test_split_vote__found_then_ended_by_backing_off_and_what_was_held_is_held(
+def test_split_vote__detected_and_fixed_by_backoff_and_locks_survive(
     splitting: Cluster,
 ) -> None:
     endpoints = lock_endpoints(splitting)
@@ -185,8 +187,8 @@ def test_split_vote__found_then_ended_by_backing_off_and_what_was_held_is_held(
     found = doctor(endpoints)
     assert found.returncode == 1, found.stdout + splitting.report()
     assert "locks: ElectionStuck: split vote: lock-1, lock-2 and lock-3 campaigned" in found.stdout
-    said = f"Next: dss doctor --fix --endpoints {endpoints} makes lock-"
-    assert said in found.stdout.splitlines()[-1]
+    expected = f"Next: dss doctor --fix --endpoints {endpoints} makes lock-"
+    assert expected in found.stdout.splitlines()[-1]
 
     fixed = doctor(endpoints, "--fix")
     assert fixed.returncode == 0, fixed.stdout + splitting.report()
@@ -217,18 +219,18 @@ def test_split_vote__found_then_ended_by_backing_off_and_what_was_held_is_held(
 
 
 @pytest.mark.parametrize("splitting", [NO_BACKOFF], indirect=True)
-def test_split_vote_that_backing_off_does_not_end__one_process_restarted_by_dss_up(
+def test_split_vote_that_survives_backoff__dss_up_restarts_one_process(
     splitting: Cluster,
 ) -> None:
     before = splitting.pids()
     fixed = doctor(lock_endpoints(splitting), "--fix", "--json")
     assert fixed.returncode == 0, fixed.stdout + splitting.report()
-    told = events(fixed.stdout)
-    actions = [(e["kind"], e["member"]) for e in told if e["event"] == "action"]
+    emitted = events(fixed.stdout)
+    actions = [(e["kind"], e["member"]) for e in emitted if e["event"] == "action"]
     [restarted] = [member for kind, member in actions if kind == "restart"]
     assert actions[0] == ("backoff", restarted)
     assert [kind for kind, _ in actions].count("recovered") >= 1
-    assert {e["message"] for e in told if e["event"] == "outcome"} == {
+    assert {e["message"] for e in emitted if e["event"] == "outcome"} == {
         f"backoff of {restarted}: done", f"restart of {restarted}: done",
     }  # fmt: skip
     splitting.wait_ready()
@@ -237,7 +239,7 @@ def test_split_vote_that_backing_off_does_not_end__one_process_restarted_by_dss_
     assert all(after.values())
 
 
-class LoneNodes:
+class UnsupervisedNodes:
     """Three lock nodes without a supervisor."""
 
     def __init__(self, data: Path) -> None:
@@ -274,21 +276,21 @@ class LoneNodes:
             process.wait()
 
 
-def test_split_vote_of_nodes_without_a_supervisor__the_restarted_one_is_started_again(
+def test_split_vote_without_a_supervisor__the_restarted_node_comes_back(
     tmp_path: Path,
 ) -> None:
-    lone = LoneNodes(tmp_path)
+    nodes = UnsupervisedNodes(tmp_path)
     try:
-        wait_until("split votes", lambda: split_votes_began(lone.endpoints), 60)
-        fixed = doctor(lone.endpoints, "--fix")
+        wait_until("split votes", lambda: split_votes_began(nodes.endpoints), 60)
+        fixed = doctor(nodes.endpoints, "--fix")
         logs = "\n".join(log.read_text()[-2000:] for log in sorted(tmp_path.glob("*.log")))
         assert fixed.returncode == 0, fixed.stdout + logs
         assert "restart of lock-3: done" in fixed.stdout
-        assert lone.processes["lock-3"].wait(1) == 0
-        pids = lone.pids()
-        assert pids["lock-3"] not in (0, lone.processes["lock-3"].pid)
-        assert pids["lock-1"] == lone.processes["lock-1"].pid
-        assert pids["lock-2"] == lone.processes["lock-2"].pid
+        assert nodes.processes["lock-3"].wait(1) == 0
+        pids = nodes.pids()
+        assert pids["lock-3"] not in (0, nodes.processes["lock-3"].pid)
+        assert pids["lock-1"] == nodes.processes["lock-1"].pid
+        assert pids["lock-2"] == nodes.processes["lock-2"].pid
         assert (tmp_path / "lock-3.log").stat().st_size > 0
     finally:
-        lone.stop()
+        nodes.stop()

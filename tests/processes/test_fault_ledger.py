@@ -25,10 +25,10 @@ def delivery(receipt: str, token: int, *, nth: int = 1, tries: int = 1, then: st
 
     `then` lists the events after the receive. `ack?` is an ack confirmed after the lease expired.
     """
-    came = {"id": receipt[0], "token": token, "nth": nth, "tries": tries}
-    events: list[Event] = [("receive", receipt, came)]
-    for what in then.split():
-        events.append((what.removesuffix("?"), receipt, {"sure": not what.endswith("?")}))
+    fields = {"id": receipt[0], "token": token, "nth": nth, "tries": tries}
+    events: list[Event] = [("receive", receipt, fields)]
+    for kind in then.split():
+        events.append((kind.removesuffix("?"), receipt, {"confirmed": not kind.endswith("?")}))
     return events
 
 
@@ -45,29 +45,29 @@ C = [
 ]
 
 
-def judge(tmp_path: Path, events: list[Event], dead: tuple[DeadLetter, ...] = DEAD) -> None:
-    diary = tmp_path / "worker.diary"
+def verify(tmp_path: Path, events: list[Event], dead: tuple[DeadLetter, ...] = DEAD) -> None:
+    journal = tmp_path / "worker.journal"
     lines = [
-        json.dumps({"what": what, "receipt": receipt, "at": at, **more})
-        for at, (what, receipt, more) in enumerate(events)
+        json.dumps({"kind": kind, "receipt": receipt, "at": at, **more})
+        for at, (kind, receipt, more) in enumerate(events)
     ]
-    diary.write_text("".join(f"{line}\n" for line in lines))
+    journal.write_text("".join(f"{line}\n" for line in lines))
     ledger = Ledger()
     ledger.sent |= SENT
-    ledger.read([diary])
-    ledger.judge(dead)
+    ledger.read([journal])
+    ledger.verify(dead)
 
 
-def test_right_history__is_taken(tmp_path: Path) -> None:
-    judge(tmp_path, A + B + C)
+def test_valid_history__accepted(tmp_path: Path) -> None:
+    verify(tmp_path, A + B + C)
 
 
 @pytest.mark.parametrize(
-    ("events", "why"),
+    ("events", "expected"),
     [
         (A + C, "lost"),
-        (A + B + C + delivery("b2", 9, nth=2, tries=2, then="begin done"), "after its end"),
-        (B + A + C, "before the last one was done"),
+        (A + B + C + delivery("b2", 9, nth=2, tries=2, then="begin done"), "after ack or reject"),
+        (B + A + C, "before its predecessor was done"),
         (delivery("b1", 0, then="begin done ack") + A + C, "began with"),
         (A + B + C[:3] + delivery("c2", 7, nth=2, then="begin reject"), "try 2 to 2"),
         (
@@ -79,17 +79,17 @@ def test_right_history__is_taken(tmp_path: Path) -> None:
     ],
     ids=["lost", "after_ack", "early", "order", "try_not_counted", "release_counted", "untried"],
 )  # fmt: skip
-def test_wrong_history__is_refused(tmp_path: Path, events: list[Event], why: str) -> None:
-    with pytest.raises(AssertionError, match=why):
-        judge(tmp_path, events)
+def test_invalid_history__rejected(tmp_path: Path, events: list[Event], expected: str) -> None:
+    with pytest.raises(AssertionError, match=expected):
+        verify(tmp_path, events)
 
 
-def test_dead_and_not_spoiled__is_refused(tmp_path: Path) -> None:
+def test_dead_letter_that_is_not_poison__rejected(tmp_path: Path) -> None:
     died = DeadLetter(id="b", age=1.0, tries=20, deliveries=20)
-    with pytest.raises(AssertionError, match="dead and not spoiled"):
-        judge(tmp_path, A + B + C, (*DEAD, died))
+    with pytest.raises(AssertionError, match="dead letters differ from the poison"):
+        verify(tmp_path, A + B + C, (*DEAD, died))
 
 
-def test_late_ack_whose_answer_is_a_repeat__may_be_followed_by_a_delivery(tmp_path: Path) -> None:
+def test_ack_confirmed_after_lease_expiry__redelivery_is_allowed(tmp_path: Path) -> None:
     late = delivery("b1", 5, then="begin done ack?")
-    judge(tmp_path, A + late + delivery("b2", 6, nth=2, tries=2, then="begin done ack") + C)
+    verify(tmp_path, A + late + delivery("b2", 6, nth=2, tries=2, then="begin done ack") + C)

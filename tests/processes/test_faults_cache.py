@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 import redis
-from cache_load import PATIENCE_S, CacheLoad
+from cache_load import TIMEOUT_S, CacheLoad
 from cache_nodes import CacheNodes
 from cluster_process import Reply, request
 from fault_proxy import DROP, HOLD, PASS, FaultProxy
@@ -28,7 +28,7 @@ from dss.core.mesi.audit import AUDIT_MS
 from dss.core.ring.ring import SLOTS
 
 pytestmark = pytest.mark.faults
-RESTING = [f"resting-{n}" for n in range(12)]
+IDLE_KEYS = [f"resting-{n}" for n in range(12)]
 """Keys that the workload does not touch, because its next write would hide a stale value or a copy
 that the directory does not know about.
 """
@@ -41,84 +41,86 @@ def stack() -> Iterator[ExitStack]:
         yield made
 
 
-def tell(port: int, *command: object) -> Any:
+def redis_command(port: int, *command: object) -> Any:
     """Send a command to Redis or a Sentinel, retrying until it responds, and return the result."""
 
-    def answer() -> Any:
-        client = redis.Redis("127.0.0.1", port, decode_responses=True, socket_timeout=PATIENCE_S)
+    def attempt() -> Any:
+        client = redis.Redis("127.0.0.1", port, decode_responses=True, socket_timeout=TIMEOUT_S)
         with client, suppress(redis.ConnectionError):
             return [client.execute_command(*command)]
 
-    return wait_until(f"an answer to {command}", answer, PATIENCE_S)[0]
+    return wait_until(f"a response to {command}", attempt, TIMEOUT_S)[0]
 
 
 def pid_of(port: int) -> int:
-    return int(tell(port, "INFO")["process_id"])
+    return int(redis_command(port, "INFO")["process_id"])
 
 
-def answered(caches: CacheNodes, node: str, method: str, key: str, value: bytes | None) -> Reply:
-    def answer() -> Reply | None:
+def request_until_served(
+    caches: CacheNodes, node: str, method: str, key: str, value: bytes | None
+) -> Reply:
+    def attempt() -> Reply | None:
         reply = request(method, f"{caches.url(node)}/v1/cache/{key}", raw=value)
         return reply if reply.status in (200, 201, 204, 404) else None
 
-    return caches.until(answer, f"{method} {key} at {node}", PATIENCE_S)
+    return caches.until(attempt, f"{method} {key} at {node}", TIMEOUT_S)
 
 
-def write_resting(caches: CacheNodes, value: bytes | None) -> None:
+def write_idle_keys(caches: CacheNodes, value: bytes | None) -> None:
     """Write `value` to all idle keys, or delete them if `value` is None."""
-    for key in RESTING:
-        answered(caches, "cache-1", "PUT" if value else "DELETE", key, value)
+    for key in IDLE_KEYS:
+        request_until_served(caches, "cache-1", "PUT" if value else "DELETE", key, value)
 
 
-def read_resting(caches: CacheNodes) -> set[bytes | None]:
+def read_idle_keys(caches: CacheNodes) -> set[bytes | None]:
     """Return the values of the idle keys on all nodes. Every node caches the keys as a result."""
-    asked = itertools.product(caches.names("cache"), RESTING)
-    replies = [answered(caches, node, "GET", key, None) for node, key in asked]
+    pairs = itertools.product(caches.names("cache"), IDLE_KEYS)
+    replies = [request_until_served(caches, node, "GET", key, None) for node, key in pairs]
     return {reply.body if reply.status == 200 else None for reply in replies}
 
 
 def assert_audit_finds_nothing(caches: CacheNodes) -> None:
     time.sleep(AUDIT_MS / 1000 + 0.5)  # let each node report its cached copies to the audit
-    assert caches.total("dss_cache_unknown_total") == 0, caches.report()
+    assert caches.metric_total("dss_cache_unknown_total") == 0, caches.report()
 
 
 def both_ways(one: str, *others: str) -> list[tuple[str, str]]:
     return [pair for other in others for pair in ((one, other), (other, one))]
 
 
-def cut_off_and_heal(caches: CacheNodes, load: CacheLoad, proxy: FaultProxy) -> None:
+def partition_and_heal(caches: CacheNodes, load: CacheLoad, proxy: FaultProxy) -> None:
     links = both_ways("cache-2", "cache-1", "cache-3")
     proxy.change(links, DROP)
     time.sleep(3)  # longer than the node's leases, and than a failover would take
-    load.goes_on(
-        "a node is cut off from the others",
+    load.wait_for_progress(
+        "a node is partitioned from its peers",
         lambda client: (client.node == "cache-2") == (client.key.home == "cache-2"),
     )
     proxy.change(links, PASS)
-    load.goes_on("its links are back")
+    load.wait_for_progress("the partition is healed")
 
-    write_resting(caches, b"old")
-    assert read_resting(caches) == {b"old"}
+    write_idle_keys(caches, b"old")
+    assert read_idle_keys(caches) == {b"old"}
     links += both_ways("cache-2", "redis")
     proxy.change(links, HOLD)  # its writes reach Redis after those of its failover home
-    load.goes_on(
-        "a node is cut off from the others and from Redis",
+    load.wait_for_progress(
+        "a node is partitioned from its peers and from Redis",
         lambda client: client.node != "cache-2",
     )
-    assert "cache-2" in caches.stood_in_for("cache-1", "cache-3"), caches.report()
-    write_resting(caches, b"new")
+    assert "cache-2" in caches.failed_over_nodes("cache-1", "cache-3"), caches.report()
+    write_idle_keys(caches, b"new")
     proxy.change(links, PASS)
     caches.until(
-        lambda: caches.all_ready() and not caches.stood_in_for(*caches.names("cache")),
-        "it has its keys again",
-        PATIENCE_S,
+        lambda: caches.all_ready() and not caches.failed_over_nodes(*caches.names("cache")),
+        "the node serves its keys again",
+        TIMEOUT_S,
     )
-    load.goes_on("its links are back")
-    assert read_resting(caches) == {b"new"}
+    load.wait_for_progress("the partition is healed")
+    assert read_idle_keys(caches) == {b"new"}
 
 
 @pytest.mark.smoke
-def test_node_is_cut_off_then_redis_restarts_and_is_flushed__no_read_is_old(
+def test_node_partitioned_then_redis_restarted_and_flushed__no_stale_read(
     tmp_path: Path, stack: ExitStack
 ) -> None:
     first = stack.enter_context(ExitStack())
@@ -126,35 +128,37 @@ def test_node_is_cut_off_then_redis_restarts_and_is_flushed__no_read_is_old(
     proxy = FaultProxy()
     stack.callback(proxy.stop)
     caches = CacheNodes(tmp_path / "data", 3)
-    caches.lead_through(proxy, port)
+    caches.route_through(proxy, port)
     stack.callback(caches.stop)
     caches.start()
     with CacheLoad(caches) as load:
-        load.goes_on("no fault")
-        cut_off_and_heal(caches, load, proxy)
+        load.wait_for_progress("no fault")
+        partition_and_heal(caches, load, proxy)
 
-        write_resting(caches, b"old")
+        write_idle_keys(caches, b"old")
         os.kill(pid_of(port), signal.SIGKILL)
         first.close()
         first.enter_context(redis_server(tmp_path, port=port))
-        load.goes_on("Redis is killed and started again")
-        assert read_resting(caches) == {b"old"}
-        assert caches.total(REGRESSED) == 0
+        load.wait_for_progress("Redis is killed and started again")
+        assert read_idle_keys(caches) == {b"old"}
+        assert caches.metric_total(REGRESSED) == 0
 
-        load.may_forget = True
-        tell(port, "FLUSHALL")
-        load.goes_on("FLUSHALL")
-        assert caches.total(REGRESSED) > 0
-        write_resting(caches, b"new")  # nodes still cache these keys, but Redis has lost them
-        assert read_resting(caches) == {b"new"}
+        load.allow_misses = True
+        redis_command(port, "FLUSHALL")
+        load.wait_for_progress("FLUSHALL")
+        assert caches.metric_total(REGRESSED) > 0
+        write_idle_keys(caches, b"new")  # nodes still cache these keys, but Redis has lost them
+        assert read_idle_keys(caches) == {b"new"}
     assert_audit_finds_nothing(caches)
     # A slot that Redis has lost cannot fail over, so even unused slots must be registered again.
-    caches.until(lambda: len(tell(port, "KEYS", "*:slot:*")) == SLOTS, "all are back", PATIENCE_S)
+    caches.until(
+        lambda: len(redis_command(port, "KEYS", "*:slot:*")) == SLOTS, "all slots exist", TIMEOUT_S
+    )
     caches.kill("cache-2")
-    write_resting(caches, b"served")
+    write_idle_keys(caches, b"served")
 
 
-def test_sentinel_fails_over_to_an_older_copy__no_read_is_old(
+def test_sentinel_fails_over_to_a_lagging_replica__no_stale_read(
     tmp_path: Path, stack: ExitStack
 ) -> None:
     for name in ("master", "replica"):
@@ -165,34 +169,42 @@ def test_sentinel_fails_over_to_an_older_copy__no_read_is_old(
     replica = stack.enter_context(
         redis_server(tmp_path / "replica", "--replicaof", "127.0.0.1", str(master))
     )
-    wait_until("a replica", lambda: tell(replica, "INFO")["master_link_status"] == "up", PATIENCE_S)
-    guide = stack.enter_context(sentinel(tmp_path, master, "sentinel failover-timeout main 10000"))
-    wait_until("it is known", lambda: bool(tell(guide, "SENTINEL", "REPLICAS", "main")), PATIENCE_S)
-    caches = CacheNodes(tmp_path / "data", 3, f"redis+sentinel://127.0.0.1:{guide}/main/0")
+    wait_until(
+        "a replica", lambda: redis_command(replica, "INFO")["master_link_status"] == "up", TIMEOUT_S
+    )
+    sentinel_port = stack.enter_context(
+        sentinel(tmp_path, master, "sentinel failover-timeout main 10000")
+    )
+    wait_until(
+        "the Sentinel knows the replica",
+        lambda: bool(redis_command(sentinel_port, "SENTINEL", "REPLICAS", "main")),
+        TIMEOUT_S,
+    )
+    caches = CacheNodes(tmp_path / "data", 3, f"redis+sentinel://127.0.0.1:{sentinel_port}/main/0")
     stack.callback(caches.stop)
     caches.start()
 
-    def replica_has_them() -> bool:
-        return len(tell(replica, "KEYS", "*:line:resting-*")) == len(RESTING)
+    def replica_has_idle_keys() -> bool:
+        return len(redis_command(replica, "KEYS", "*:line:resting-*")) == len(IDLE_KEYS)
 
     with CacheLoad(caches) as load:
-        write_resting(caches, b"old")
-        wait_until("the replica has the values", replica_has_them, PATIENCE_S)
-        behind = pid_of(replica)
-        os.kill(behind, signal.SIGSTOP)
+        write_idle_keys(caches, b"old")
+        wait_until("the replica has the values", replica_has_idle_keys, TIMEOUT_S)
+        replica_pid = pid_of(replica)
+        os.kill(replica_pid, signal.SIGSTOP)
         try:
-            tell(master, "CLIENT", "KILL", "TYPE", "replica")
-            write_resting(caches, None)  # so that no node can serve a read from its cache
-            load.goes_on("no fault")
-            load.may_forget = True
+            redis_command(master, "CLIENT", "KILL", "TYPE", "replica")
+            write_idle_keys(caches, None)  # so that no node can serve a read from its cache
+            load.wait_for_progress("no fault")
+            load.allow_misses = True
             os.kill(pid_of(master), signal.SIGKILL)
         finally:
-            os.kill(behind, signal.SIGCONT)
+            os.kill(replica_pid, signal.SIGCONT)
         # Lower the timeout only now: on a busy machine, the Sentinel could have failed over a live
         # master.
-        tell(guide, "SENTINEL", "SET", "main", "down-after-milliseconds", 2_000)
-        load.goes_on("the master is killed, its replica is behind")
-        assert replica_has_them()
-        assert read_resting(caches) == {None}
-        assert caches.total(REGRESSED) > 0
+        redis_command(sentinel_port, "SENTINEL", "SET", "main", "down-after-milliseconds", 2_000)
+        load.wait_for_progress("the master is killed, its replica is behind")
+        assert replica_has_idle_keys()
+        assert read_idle_keys(caches) == {None}
+        assert caches.metric_total(REGRESSED) > 0
     assert_audit_finds_nothing(caches)

@@ -11,26 +11,26 @@ from pathlib import Path
 import pytest
 from fault_cluster import FaultCluster
 from fault_disk import (
-    cut_below_bound,
+    assert_refuses_to_start,
     fill,
-    refuses_to_start,
     replace,
     start_empty,
     stop_writes,
     tear_tail,
+    truncate_below_durable_mark,
 )
+from fault_lock_scenario import lock_scenario, running_cluster
 from fault_proxy import DROP
-from fault_scene import scene, started
 
 pytestmark = pytest.mark.faults
 
 
 @pytest.fixture
 def trio(tmp_path: Path) -> Iterator[FaultCluster]:
-    yield from started(tmp_path, 3)
+    yield from running_cluster(tmp_path, 3)
 
 
-def test_full_disk__node_stops_and_says_so_and_comes_back(small_disk: Path, tmp_path: Path) -> None:
+def test_full_disk__node_exits_with_an_error_and_recovers(small_disk: Path, tmp_path: Path) -> None:
     victim = "lock-3"
     cluster = FaultCluster(
         tmp_path / "data",
@@ -40,70 +40,70 @@ def test_full_disk__node_stops_and_says_so_and_comes_back(small_disk: Path, tmp_
     )
     try:
         cluster.start()
-        with scene(cluster) as play:
-            with play.fault("full disk", cluster.others(victim)):
+        with lock_scenario(cluster) as scenario:
+            with scenario.fault("full disk", cluster.others(victim)):
                 filler = fill(small_disk)
-                assert cluster.ended(victim, 60) == 1
+                assert cluster.wait_for_exit(victim, 60) == 1
             lines = cluster.logs[victim]
             assert any(os.strerror(errno.ENOSPC) in line for line in lines), cluster.report()
             assert not any("Traceback" in line for line in lines), cluster.report()
             filler.unlink()
             cluster.start_node(victim)
-            play.whole_again("room on the disk again")
+            scenario.heal_and_wait("disk space freed")
     finally:
         cluster.stop()
 
 
 @pytest.mark.parametrize("leads", [True, False])
-def test_write_to_the_log_fails__node_stops_and_says_so_and_comes_back(
+def test_log_write_fails__node_exits_with_an_error_and_recovers(
     trio: FaultCluster, leads: bool
 ) -> None:
-    with scene(trio) as play:
+    with lock_scenario(trio) as scenario:
         leader = trio.lock_leader()
         victim = leader if leads else trio.others(leader)[0]
-        said = len(trio.logs[victim])
+        log_start = len(trio.logs[victim])
         title = f"no write of the {'leader' if leads else 'follower'} succeeds (RLIMIT_FSIZE 0)"
-        with play.fault(title, trio.others(victim)):
+        with scenario.fault(title, trio.others(victim)):
             stop_writes(trio.pid(victim))
-            assert trio.ended(victim) == 1
-        lines = trio.logs[victim][said:]
+            assert trio.wait_for_exit(victim) == 1
+        lines = trio.logs[victim][log_start:]
         assert any("the log cannot be written" in line for line in lines), lines
         assert any(os.strerror(errno.EFBIG) in line for line in lines), lines
         assert not any("Traceback" in line for line in lines), lines
         trio.start_node(victim)
-        play.whole_again("room for the log again")
+        scenario.heal_and_wait("log writable again")
 
 
-def test_torn_tail__is_cut_off_and_the_node_goes_on(trio: FaultCluster) -> None:
-    with scene(trio) as play:
+def test_torn_tail__is_truncated_and_the_node_recovers(trio: FaultCluster) -> None:
+    with lock_scenario(trio) as scenario:
         leader = trio.lock_leader()
-        said = len(trio.logs[leader])
-        with play.fault("torn tail of the killed leader's log", trio.others(leader), 0.2):
+        log_start = len(trio.logs[leader])
+        with scenario.fault("torn tail of the killed leader's log", trio.others(leader), 0.2):
             trio.kill(leader)
             torn_bytes = tear_tail(trio.dir_of(leader))
         trio.start_node(leader)
-        play.whole_again()
+        scenario.heal_and_wait()
         line = f"truncated a torn write of {torn_bytes} bytes at the end of the log"
-        assert any(line in text for text in trio.logs[leader][said:]), trio.report()
+        assert any(line in text for text in trio.logs[leader][log_start:]), trio.report()
 
 
-def test_log_cut_short__node_refuses_to_start_and_is_let_in_again(trio: FaultCluster) -> None:
-    with scene(trio) as play:
+def test_truncated_log__node_refuses_to_start_and_is_replaced(trio: FaultCluster) -> None:
+    with lock_scenario(trio) as scenario:
         victim = trio.others(trio.lock_leader())[0]
-        with play.fault("log cut short below the durable mark", trio.others(victim), 0.2):
+        with scenario.fault("log truncated below the durable mark", trio.others(victim), 0.2):
             trio.kill(victim)
-            cut_below_bound(trio.dir_of(victim))
-            line = refuses_to_start(trio, victim)
+            truncate_below_durable_mark(trio.dir_of(victim))
+            line = assert_refuses_to_start(trio, victim)
         assert "it was durable up to" in line
         start_empty(trio, victim)
         replace(trio, victim)
-        play.whole_again("let in again")
+        scenario.heal_and_wait("member replaced")
 
 
-def test_wiped_disk__node_does_not_count_before_it_is_let_in_again(trio: FaultCluster) -> None:
-    with scene(trio) as play:
+def test_wiped_disk__node_does_not_count_toward_quorum_until_replaced(trio: FaultCluster) -> None:
+    with lock_scenario(trio) as scenario:
         victim = trio.lock_leader()
-        with play.fault("disk of the killed leader wiped", trio.others(victim), 0.2):
+        with scenario.fault("disk of the killed leader wiped", trio.others(victim), 0.2):
             trio.kill(victim)
             start_empty(trio, victim)
         leader = trio.lock_leader()
@@ -112,15 +112,15 @@ def test_wiped_disk__node_does_not_count_before_it_is_let_in_again(trio: FaultCl
         trio.isolate([third], DROP)
         alone_at = time.monotonic()
         time.sleep(2.5)
-        assert play.watch.asked_since(trio.names("lock"), alone_at) == 0
+        assert scenario.monitor.grants_since(trio.names("lock"), alone_at) == 0
         assert trio.leader_of(trio.names("lock")) is None
         trio.heal()
-        play.watch.served([leader, third], time.monotonic())
-        with play.fault("the wiped one is let in again", [leader, third], 0.2):
+        scenario.monitor.wait_until_serving([leader, third], time.monotonic())
+        with scenario.fault("the wiped node is replaced", [leader, third], 0.2):
             replace(trio, victim)
-        play.whole_again()
+        scenario.heal_and_wait()
         # After the replacement, the same two nodes form a quorum.
-        with play.fault("the third one cut off after its return", [leader, victim]):
+        with scenario.fault("third node partitioned after the replacement", [leader, victim]):
             trio.isolate([third], DROP)
-        play.whole_again("wiped disk")
+        scenario.heal_and_wait("wiped disk")
         trio.until(trio.all_ready, "every node is ready", 30)

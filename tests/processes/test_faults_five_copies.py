@@ -5,8 +5,8 @@ import signal
 import pytest
 from cluster_process import request
 from fault_cluster import FaultCluster
-from fault_restarts import levels, restart_in_turn
-from fault_work import at_work
+from fault_queue_scenario import queue_scenario
+from fault_restarts import levels, rolling_restart
 
 from dss.base.levels import FEATURE_LEVEL
 
@@ -19,41 +19,41 @@ def five(tmp_path):
     made = FaultCluster(tmp_path / "data", 5, role="queue", env=env)
     try:
         made.start()
-        made.until(lambda: levels(made) == {FEATURE_LEVEL}, "the groups' level rises")
+        made.until(lambda: levels(made) == {FEATURE_LEVEL}, "the feature level rises")
         assert request("PUT", f"{made.url('queue-1')}/v1/queues/probe", {}).status == 201
         yield made
     finally:
         made.stop()
 
 
-def takes_no_message(cluster, name):
+def send_fails(cluster, name):
     url = f"{cluster.url(name)}/v1/queues/probe/messages"
     return request("POST", url, {"body": 1, "key": "k"}, timeout=60).status in (503, 504)
 
 
 @pytest.mark.faults
-def test_three_of_five_work_on__two_acknowledge_nothing(five, tmp_path):
-    with at_work(five, tmp_path, victim=TWO[0]) as scene:
+def test_five_replicas__three_make_progress_and_two_acknowledge_nothing(five, tmp_path):
+    with queue_scenario(five, tmp_path, victim=TWO[0]) as scenario:
         five.send(TWO, signal.SIGSTOP)
-        scene.goes_on()
+        scenario.wait_for_progress()
         five.send(TWO, signal.SIGCONT)
 
         five.isolate(TWO)
-        scene.goes_on()
-        assert takes_no_message(five, TWO[0])
+        scenario.wait_for_progress()
+        assert send_fails(five, TWO[0])
         five.isolate(["queue-3"])
-        assert takes_no_message(five, "queue-1")
+        assert send_fails(five, "queue-1")
         five.heal()
 
         for name in TWO:
             five.kill(name)
-        scene.goes_on()
+        scenario.wait_for_progress()
         five.kill("queue-3")
-        assert takes_no_message(five, "queue-1")
+        assert send_fails(five, "queue-1")
         five.start_node(TWO[0])
-        scene.goes_on()
+        scenario.wait_for_progress()
         for name in ("queue-3", TWO[1]):
             five.start_node(name)
         five.wait_ready()
 
-        restart_in_turn(five)
+        rolling_restart(five)

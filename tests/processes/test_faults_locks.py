@@ -11,68 +11,70 @@ from pathlib import Path
 
 import pytest
 from fault_cluster import FaultCluster
-from fault_disk import flip_bit, refuses_to_start, replace, start_empty
+from fault_disk import assert_refuses_to_start, flip_bit, replace, start_empty
+from fault_lock_scenario import lock_scenario, running_cluster
 from fault_proxy import HOLD
-from fault_scene import scene, started
 
 pytestmark = pytest.mark.faults
 
 
 @pytest.fixture
 def trio(tmp_path: Path) -> Iterator[FaultCluster]:
-    yield from started(tmp_path, 3)
+    yield from running_cluster(tmp_path, 3)
 
 
 @pytest.mark.smoke
 def test_leader_killed_and_leader_stopped__history_is_linearizable_and_nothing_lost(
     trio: FaultCluster,
 ) -> None:
-    with scene(trio) as play:
+    with lock_scenario(trio) as scenario:
         leader = trio.lock_leader()
-        with play.fault("kill -9 of the leader", trio.others(leader), 0.5):
+        with scenario.fault("kill -9 of the leader", trio.others(leader), 0.5):
             trio.kill(leader)
         trio.start_node(leader)
-        play.whole_again()
+        scenario.heal_and_wait()
         leader = trio.lock_leader()
-        with play.fault("SIGSTOP of the leader", trio.others(leader)):
+        with scenario.fault("SIGSTOP of the leader", trio.others(leader)):
             trio.send([leader], signal.SIGSTOP)
         trio.send([leader], signal.SIGCONT)
-        play.whole_again("SIGCONT of the old leader")
+        scenario.heal_and_wait("SIGCONT of the old leader")
 
 
-def test_leader_hears_nobody__another_one_leads_and_history_is_linearizable(
+def test_leader_receives_nothing__new_leader_is_elected_and_history_is_linearizable(
     trio: FaultCluster,
 ) -> None:
-    with scene(trio) as play:
+    with lock_scenario(trio) as scenario:
         leader = trio.lock_leader()
         rest = trio.others(leader)
-        with play.fault("one-way cut: the leader hears nobody", rest):
+        with scenario.fault("one-way cut: the leader receives nothing", rest):
             trio.proxy.change(trio.between(rest, [leader]), HOLD)
         assert trio.leader_of(rest) is not None
-        play.whole_again("one-way cut of the leader")
+        scenario.heal_and_wait("one-way cut of the leader")
 
 
 def test_rolling_restart_under_load__no_request_fails(trio: FaultCluster) -> None:
-    with scene(trio) as play:
-        play.rolling_restart()
-    assert play.load.failures == []
-    assert play.load.refused == []
+    with lock_scenario(trio) as scenario:
+        scenario.rolling_restart()
+    assert scenario.load.failures == []
+    assert scenario.load.refused == []
 
 
-def test_flipped_bit__node_refuses_to_start_and_is_let_in_again(trio: FaultCluster) -> None:
-    with scene(trio) as play:
+def test_flipped_bit__node_refuses_to_start_and_is_replaced(trio: FaultCluster) -> None:
+    with lock_scenario(trio) as scenario:
         victim = trio.lock_leader()
-        with play.fault("flipped bit in the log of the killed leader", trio.others(victim), 0.2):
+        with scenario.fault(
+            "flipped bit in the log of the killed leader", trio.others(victim), 0.2
+        ):
             trio.kill(victim)
             flip_bit(trio.dir_of(victim))
-            line = refuses_to_start(trio, victim)
+            line = assert_refuses_to_start(trio, victim)
         assert "checksum mismatch" in line or "does not fit" in line, line
         start_empty(trio, victim)
         replace(trio, victim)
-        play.whole_again()
+        scenario.heal_and_wait()
         # The replaced node counts toward the quorum, so another node can fail.
         other = next(n for n in trio.others(victim) if n != trio.lock_leader())
-        with play.fault("SIGKILL of another one after its return", trio.others(other), 0.2):
+        with scenario.fault("SIGKILL of another node after replacement", trio.others(other), 0.2):
             trio.kill(other)
         trio.start_node(other)
         trio.until(trio.all_ready, "every node is ready", 30)

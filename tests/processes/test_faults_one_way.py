@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 from cluster_process import Reply, request
 from fault_cluster import FaultCluster
+from fault_lock_scenario import running_cluster
 from fault_proxy import DROP, HOLD
 from fault_report import Row, report
-from fault_scene import started
 
 pytestmark = pytest.mark.faults
-SOON_S = 2.0
+FAIL_FAST_S = 2.0
 """The follower waits for the maximum election timeout (0.9 s). The rest is slack for a busy
 machine.
 """
@@ -23,7 +23,7 @@ machine.
 
 @pytest.fixture
 def trio(tmp_path: Path) -> Iterator[FaultCluster]:
-    yield from started(tmp_path, 3)
+    yield from running_cluster(tmp_path, 3)
 
 
 def session_at(url: str) -> str:
@@ -38,9 +38,9 @@ def timed_write(url: str) -> tuple[Reply, float]:
     return reply, time.monotonic() - began
 
 
-@pytest.mark.parametrize("what", [DROP, HOLD])
-def test_follower_is_not_heard__its_writes_end_soon_and_its_waits_go_on(
-    trio: FaultCluster, what: str
+@pytest.mark.parametrize("mode", [DROP, HOLD])
+def test_follower_cannot_send__its_writes_fail_fast_and_its_waits_continue(
+    trio: FaultCluster, mode: str
 ) -> None:
     leader = trio.lock_leader()
     follower, third = trio.others(leader)
@@ -57,23 +57,23 @@ def test_follower_is_not_heard__its_writes_end_soon_and_its_waits_go_on(
     trio.until(lambda: request("GET", f"{far}/v1/locks/x").body.get("waiting"), "the acquire waits")
     time.sleep(0.3)  # let the leader's response reach the follower through the proxy
     assert not waited, f"before any cut: {waited[0].body}"
-    trio.proxy.change(trio.between([follower], [leader, third]), what)
+    trio.proxy.change(trio.between([follower], [leader, third]), mode)
 
     sent, sent_s = timed_write(near)  # the follower cannot know whether this write arrived
     assert (sent.status, sent.body["code"]) == (504, "indeterminate"), sent
-    assert sent_s < SOON_S
+    assert sent_s < FAIL_FAST_S
     later, later_s = timed_write(near)
     assert (later.status, later.body["code"]) == (503, "no_quorum"), later
     assert "is not receiving" in later.body["detail"]
-    assert later_s < SOON_S
+    assert later_s < FAIL_FAST_S
 
-    assert not waited, f"the leader has this one, and the follower hears its end: {waited[0].body}"
+    assert not waited, f"the queued acquire must keep waiting: {waited[0].body}"
     freed = request(
         "POST", f"{far}/v1/locks/x/release", {"session": holder, "token": taken.body["token"]}
     )
     assert freed.status == 200, freed
-    wait.join(SOON_S)
-    assert waited, "granted, and nobody told"
+    wait.join(FAIL_FAST_S)
+    assert waited, "the waiter was not notified of its grant"
     assert waited[0].status == 200, waited
 
     healed = time.monotonic()
@@ -81,7 +81,7 @@ def test_follower_is_not_heard__its_writes_end_soon_and_its_waits_go_on(
     trio.until(lambda: timed_write(near)[0].status == 201, "the follower's writes are served")
     assert trio.lock_leader() == leader
     slowest_ms = round(1_000 * max(sent_s, later_s))
-    title = f"a follower is not heard ({what}): its own writes"
+    title = f"a follower cannot send ({mode}): its own writes"
     report.append(Row(title, 3, slowest_ms, slowest_ms, slowest_ms))
     served_ms = round(1_000 * (time.monotonic() - healed))
     report.append(Row(f"{title}: healed, served", 3, served_ms, served_ms, None))

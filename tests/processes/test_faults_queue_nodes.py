@@ -13,7 +13,7 @@ import pytest
 from cluster_process import dss, request
 from fault_cluster import FaultCluster
 from fault_disk import fill
-from fault_work import at_work
+from fault_queue_scenario import queue_scenario
 
 from dss.base.ids import FIRST_PARTITION_GROUP
 from dss.base.levels import FEATURE_LEVEL
@@ -24,7 +24,7 @@ PARTITIONS = 6
 SNAPSHOT_EVERY = 300
 
 
-class Growing(FaultCluster):
+class GrowingCluster(FaultCluster):
     """A cluster that starts with three queue nodes. A later node is only in its own peer list."""
 
     def __init__(self, data_dir: Path, dirs: Mapping[str, Path]) -> None:
@@ -52,21 +52,21 @@ class Growing(FaultCluster):
         assert done.returncode == expect, done.stdout + done.stderr + self.report()
         return json.loads(done.stdout if expect == 0 else done.stderr)
 
-    def carried(self) -> dict[str, int]:
+    def replica_counts(self) -> dict[str, int]:
         """Return the number of partitions in which each node is a voter."""
-        return Counter(voter for row in self.led() for voter in row["voters"])
+        return Counter(voter for row in self.partitions() for voter in row["voters"])
 
-    def led(self) -> list[dict[str, Any]]:
+    def partitions(self) -> list[dict[str, Any]]:
         """Return each partition's status as its leader reports it."""
         replies = [request("GET", f"{url}/v1/partitions", timeout=5) for url in self.urls("queue")]
-        answers = [reply.body["items"] for reply in replies if reply.status == 200]
-        return [row for items in answers for row in items if "voters" in row]
+        pages = [reply.body["items"] for reply in replies if reply.status == 200]
+        return [row for items in pages for row in items if "voters" in row]
 
     def settled(self) -> bool:
         """Return True if every partition's voters are its assigned replicas."""
-        led = self.led()
-        return len(led) == PARTITIONS and all(
-            sorted(row["voters"]) == sorted(row["replicas"]) for row in led
+        partitions = self.partitions()
+        return len(partitions) == PARTITIONS and all(
+            sorted(row["voters"]) == sorted(row["replicas"]) for row in partitions
         )
 
     def lose_disk(self, name: str) -> None:
@@ -82,79 +82,85 @@ def dirs() -> dict[str, Path]:
 
 
 @pytest.fixture
-def cluster(tmp_path: Path, dirs: dict[str, Path]) -> Iterator[Growing]:
-    made = Growing(tmp_path / "data", dirs)
+def cluster(tmp_path: Path, dirs: dict[str, Path]) -> Iterator[GrowingCluster]:
+    made = GrowingCluster(tmp_path / "data", dirs)
     try:
         made.start()
-        made.until(lambda: _levels(made) == {FEATURE_LEVEL}, "the groups' level rises")
+        made.until(lambda: _levels(made) == {FEATURE_LEVEL}, "the feature level rises")
         yield made
     finally:
         made.stop()
 
 
-def _levels(cluster: Growing) -> set[int]:
+def _levels(cluster: GrowingCluster) -> set[int]:
     groups = (group for name in cluster.running() for group in cluster.raft_groups(name))
     return {int(group["feature_level"]) for group in groups}
 
 
-def test_lost_disk__is_filled_from_the_other_copies(cluster: Growing, tmp_path: Path) -> None:
-    with at_work(cluster, tmp_path, victim="queue-2") as scene:
+def test_lost_disk__is_rebuilt_from_the_other_replicas(
+    cluster: GrowingCluster, tmp_path: Path
+) -> None:
+    with queue_scenario(cluster, tmp_path, victim="queue-2") as scenario:
         cluster.lose_disk("queue-2")
-        scene.goes_on()
+        scenario.wait_for_progress()
         assert "dss members replace queue-2" in str(
-            cluster.until(lambda: _reason(cluster, "queue-2"), "it says what to do")
+            cluster.until(lambda: _reason(cluster, "queue-2"), "queue-2 asks to be replaced")
         )
         plan = cluster.members("replace", "queue-2")
         assert len(plan["new_copies"]) == PARTITIONS
         cluster.wait_ready()
-        assert cluster.carried() == dict.fromkeys(cluster.names("queue"), PARTITIONS)
+        assert cluster.replica_counts() == dict.fromkeys(cluster.names("queue"), PARTITIONS)
         # The replaced node counts toward the quorum, so another node can fail.
         cluster.kill("queue-3")
-        scene.goes_on()
+        scenario.wait_for_progress()
         cluster.start_node("queue-3")
 
 
-def _reason(cluster: Growing, name: str) -> str | None:
+def _reason(cluster: GrowingCluster, name: str) -> str | None:
     ready = request("GET", f"{cluster.url(name)}/readyz", timeout=2)
     return json.dumps(ready.body) if "disk was lost" in json.dumps(ready.body) else None
 
 
-def test_three_four_five_three__a_node_dies_in_the_middle_of_each(
-    cluster: Growing, tmp_path: Path
+def test_scale_from_three_to_five_and_back__survives_a_crash_during_each_step(
+    cluster: GrowingCluster, tmp_path: Path
 ) -> None:
-    with at_work(cluster, tmp_path, victim="queue-2") as scene:
+    with queue_scenario(cluster, tmp_path, victim="queue-2") as scenario:
         cluster.grow(5)
-        scene.goes_on()
-        for number, dies in ((4, "queue-4"), (5, "queue-1")):
+        scenario.wait_for_progress()
+        for number, victim in ((4, "queue-4"), (5, "queue-1")):
             plan = cluster.members("add", f"queue-{number}", "--dry-run")
-            copies = 3 * PARTITIONS
-            assert len(plan["new_copies"]) == copies // number
+            replicas = 3 * PARTITIONS
+            assert len(plan["new_copies"]) == replicas // number
             assert cluster.members("add", f"queue-{number}", "--wait", "0", expect=75)
-            dies_and_comes_back(cluster, dies)
-            scene.goes_on()
+            crash_and_restart(cluster, victim)
+            scenario.wait_for_progress()
             cluster.members("add", f"queue-{number}")
-            carried = cluster.carried()
-            assert len(carried) == number
-            assert max(carried.values()) - min(carried.values()) <= 1
-        for number, dies in ((5, "queue-2"), (1, "queue-3")):
+            replica_counts = cluster.replica_counts()
+            assert len(replica_counts) == number
+            assert max(replica_counts.values()) - min(replica_counts.values()) <= 1
+        for number, victim in ((5, "queue-2"), (1, "queue-3")):
             assert cluster.members("remove", f"queue-{number}", "--wait", "0", expect=75)
-            dies_and_comes_back(cluster, dies)
-            scene.goes_on()
-            cluster.until(cluster.settled, "all is in place", 60)
-            assert f"queue-{number}" not in cluster.carried()
-        assert cluster.carried() == dict.fromkeys(("queue-2", "queue-3", "queue-4"), PARTITIONS)
+            crash_and_restart(cluster, victim)
+            scenario.wait_for_progress()
+            cluster.until(cluster.settled, "all replicas are in place", 60)
+            assert f"queue-{number}" not in cluster.replica_counts()
+        assert cluster.replica_counts() == dict.fromkeys(
+            ("queue-2", "queue-3", "queue-4"), PARTITIONS
+        )
         assert cluster.members("remove", "queue-4", expect=1)["code"] == "too_few"
         for name in ("queue-1", "queue-5"):  # they host no replicas
             cluster.kill(name)
-        scene.goes_on()
+        scenario.wait_for_progress()
         for name in ("queue-1", "queue-5"):
             cluster.start_node(name)
 
 
-def dies_and_comes_back(cluster: Growing, name: str) -> None:
+def crash_and_restart(cluster: GrowingCluster, name: str) -> None:
     cluster.kill(name)
     cluster.start_node(name)
-    cluster.until(lambda: request("GET", f"{cluster.url(name)}/healthz").status == 200, "it lives")
+    cluster.until(
+        lambda: request("GET", f"{cluster.url(name)}/healthz").status == 200, f"{name} is up"
+    )
 
 
 @pytest.fixture
@@ -164,30 +170,30 @@ def dir_on_small_disk(dirs: dict[str, Path], small_disk: Path) -> Path:
     return small_disk
 
 
-def test_full_disk_of_the_node_that_takes_copies_in__the_move_waits_and_ends_with_room_again(
-    dir_on_small_disk: Path, cluster: Growing, tmp_path: Path
+def test_full_disk_on_the_new_node__replica_move_waits_until_space_is_freed(
+    dir_on_small_disk: Path, cluster: GrowingCluster, tmp_path: Path
 ) -> None:
-    with at_work(cluster, tmp_path, victim="queue-2") as scene:
+    with queue_scenario(cluster, tmp_path, victim="queue-2") as scenario:
         cluster.grow(4)
         # With logs this long, a new replica must write a snapshot to catch up.
-        cluster.until(lambda: _shortest_log(cluster) > SNAPSHOT_EVERY, "there is much to copy")
+        cluster.until(lambda: _shortest_log(cluster) > SNAPSHOT_EVERY, "the logs are long enough")
         filler = fill(dir_on_small_disk)
         assert cluster.members("add", "queue-4", "--wait", "0", expect=75)
 
-        def leader_says_why() -> bool:
+        def leader_logs_reason() -> bool:
             lines = [line for name in cluster.names("queue") for line in list(cluster.logs[name])]
             return any("queue-4 has too little disk left for a replica" in line for line in lines)
 
-        cluster.until(leader_says_why, "a move waits for disk space")
+        cluster.until(leader_logs_reason, "a move waits for disk space")
         assert cluster.nodes["queue-4"].poll() is None, cluster.report()
         assert not cluster.settled()
-        scene.goes_on()
+        scenario.wait_for_progress()
         filler.unlink()
-        cluster.until(cluster.settled, "all is in place", 60)
-        assert cluster.carried()["queue-4"] == 3 * PARTITIONS // 4
+        cluster.until(cluster.settled, "all replicas are in place", 60)
+        assert cluster.replica_counts()["queue-4"] == 3 * PARTITIONS // 4
 
 
-def _shortest_log(cluster: Growing) -> int:
+def _shortest_log(cluster: GrowingCluster) -> int:
     return min(
         int(group["last_index"])
         for group in cluster.raft_groups("queue-1")

@@ -21,17 +21,17 @@ from cluster_process import request
 from fault_clients import NOT_SENT, HttpClient
 from fault_cluster import FaultCluster
 from fault_disk import (
-    cut_below_bound,
+    assert_refuses_to_start,
     fill,
     flip_bit,
     mounted_small_disk,
-    refuses_to_start,
     stop_writes,
     tear_tail,
+    truncate_below_durable_mark,
 )
 from fault_proxy import DROP, HOLD, PASS
-from fault_restarts import levels, restart_in_turn
-from fault_work import Scene, at_work
+from fault_queue_scenario import QueueScenario, queue_scenario
+from fault_restarts import levels, rolling_restart
 
 from dss.base.levels import FEATURE_LEVEL
 from dss.client import sync
@@ -45,9 +45,9 @@ VICTIM = "queue-1"
 @pytest.fixture(scope="module")
 def small_disk(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Path, str]]:
     """Yield the directory for the victim's data, and the reason if mounting a tmpfs failed."""
-    place = tmp_path_factory.mktemp("disks") / "small"
-    with mounted_small_disk(place) as problem:
-        yield place, problem
+    mount_point = tmp_path_factory.mktemp("disks") / "small"
+    with mounted_small_disk(mount_point) as problem:
+        yield mount_point, problem
 
 
 @pytest.fixture(scope="module")
@@ -63,7 +63,7 @@ def nodes(
     )
     try:
         made.start()
-        made.until(lambda: levels(made) == {FEATURE_LEVEL}, "the groups' level rises")
+        made.until(lambda: levels(made) == {FEATURE_LEVEL}, "the feature level rises")
         yield made
     finally:
         made.stop()
@@ -84,221 +84,221 @@ def cluster(nodes: FaultCluster) -> FaultCluster:
 # --- processes ------------------------------------------------------------------------------
 
 
-def node_and_workers_killed(scene: Scene) -> None:
+def node_and_workers_killed(scenario: QueueScenario) -> None:
     """Kill a node and one process of each workload. Other processes take over their messages."""
-    scene.catch_one_of_each()
-    scene.send_one_of_each(signal.SIGKILL)
-    scene.cluster.kill(VICTIM)
-    scene.others_take_over()
-    scene.goes_on()
-    scene.cluster.start_node(VICTIM)
+    scenario.pause_first_workers()
+    scenario.signal_first_workers(signal.SIGKILL)
+    scenario.cluster.kill(VICTIM)
+    scenario.wait_for_takeover()
+    scenario.wait_for_progress()
+    scenario.cluster.start_node(VICTIM)
 
 
-def node_and_workers_stopped(scene: Scene) -> None:
+def node_and_workers_paused(scenario: QueueScenario) -> None:
     """Pause a node and one process of each workload until the leases expire, so their acks are
     late.
     """
-    scene.catch_one_of_each()
-    scene.cluster.send([VICTIM], signal.SIGSTOP)
-    scene.others_take_over()
-    scene.goes_on()
-    scene.cluster.send([VICTIM], signal.SIGCONT)
-    scene.send_one_of_each(signal.SIGCONT)
+    scenario.pause_first_workers()
+    scenario.cluster.send([VICTIM], signal.SIGSTOP)
+    scenario.wait_for_takeover()
+    scenario.wait_for_progress()
+    scenario.cluster.send([VICTIM], signal.SIGCONT)
+    scenario.signal_first_workers(signal.SIGCONT)
 
 
-def all_restarted_in_turn(scene: Scene) -> None:
+def graceful_restarts(scenario: QueueScenario) -> None:
     """Send SIGTERM to one process per workload, which releases its messages, then each node."""
-    for work in scene.works:
-        first = next(iter(work.crew))
-        work.catch(first)
-        work.send_home(first)
-        assert not work.read().in_hand(first), "it kept what others could have"
-    restart_in_turn(scene.cluster)
-    scene.goes_on()
+    for workload in scenario.workloads:
+        first = next(iter(workload.processes))
+        workload.pause_while_busy(first)
+        workload.stop_worker(first)
+        assert not workload.read().held_by(first), "the worker did not release its messages"
+    rolling_restart(scenario.cluster)
+    scenario.wait_for_progress()
 
 
-def all_nodes_killed(scene: Scene) -> None:
+def all_nodes_killed(scenario: QueueScenario) -> None:
     """Kill all nodes at once, and leave a torn record at the end of each log."""
-    names = scene.cluster.others()
-    scene.cluster.send(names, signal.SIGKILL)
+    names = scenario.cluster.others()
+    scenario.cluster.send(names, signal.SIGKILL)
     for name in names:
-        scene.cluster.nodes[name].wait()
-        tear_tail(scene.cluster.dir_of(name))
-        scene.cluster.start_node(name)
+        scenario.cluster.nodes[name].wait()
+        tear_tail(scenario.cluster.dir_of(name))
+        scenario.cluster.start_node(name)
 
 
 # --- the network ----------------------------------------------------------------------------
 
 
-def node_cut_off(scene: Scene) -> None:
+def node_partitioned(scenario: QueueScenario) -> None:
     """Partition a node by dropping its traffic, then delaying it, then refusing its connections."""
-    cluster = scene.cluster
-    for what in (DROP, HOLD):
-        cluster.isolate([VICTIM], what)
-        scene.goes_on()
+    cluster = scenario.cluster
+    for mode in (DROP, HOLD):
+        cluster.isolate([VICTIM], mode)
+        scenario.wait_for_progress()
         cluster.heal()
-        scene.goes_on()
+        scenario.wait_for_progress()
     pairs = cluster.between([VICTIM], cluster.others(VICTIM))
     cluster.proxy.reset(pairs, refuse=True)
-    scene.goes_on()
+    scenario.wait_for_progress()
     cluster.proxy.reset(pairs, refuse=False)
 
 
-def node_cut_one_way(scene: Scene) -> None:
+def node_partitioned_one_way(scenario: QueueScenario) -> None:
     """Block a node's outbound traffic, and then its inbound traffic."""
-    cluster = scene.cluster
+    cluster = scenario.cluster
     rest = cluster.others(VICTIM)
     for cut in (cluster.between([VICTIM], rest), cluster.between(rest, [VICTIM])):
         cluster.proxy.change(cut, HOLD)
-        scene.goes_on()
+        scenario.wait_for_progress()
         cluster.heal()
 
 
-def two_cut_from_each_other_and_slow_links(scene: Scene) -> None:
+def one_link_cut_then_slow_links(scenario: QueueScenario) -> None:
     """Cut the link between two nodes while the third reaches both, and then slow down all links."""
-    cluster = scene.cluster
+    cluster = scenario.cluster
     cluster.proxy.change(permutations(cluster.others(cluster.names("queue")[2]), 2), DROP)
-    scene.goes_on()
+    scenario.wait_for_progress()
     cluster.proxy.change(permutations(cluster.others(), 2), PASS, 40)
-    scene.goes_on()
+    scenario.wait_for_progress()
 
 
 # --- disks ----------------------------------------------------------------------------------
 
 
-def disk_full(scene: Scene) -> None:
+def disk_full(scenario: QueueScenario) -> None:
     """Fill a node's disk.
 
     Sends are refused, unless a write fails first and stops the node. The other nodes continue
     without it.
     """
-    cluster = scene.cluster
+    cluster = scenario.cluster
     url = f"{cluster.url(cluster.names('queue')[1])}/v1/queues/disk-probe"
     assert request("PUT", url, {}).status == 201
     filler = fill(cluster.dir_of(VICTIM).parent)
 
     def refused_or_stopped() -> bool:
-        answer = request("POST", f"{url}/messages", {"body": 1})
-        if answer.status == 429:
-            assert (answer.body["resource"], answer.body["node"]) == ("disk", VICTIM)
-        return answer.status == 429 or cluster.nodes[VICTIM].poll() == 1
+        response = request("POST", f"{url}/messages", {"body": 1})
+        if response.status == 429:
+            assert (response.body["resource"], response.body["node"]) == ("disk", VICTIM)
+        return response.status == 429 or cluster.nodes[VICTIM].poll() == 1
 
     cluster.until(refused_or_stopped, "the full disk is noticed", 60)
     cluster.nodes[VICTIM].kill()
     cluster.nodes[VICTIM].wait()
-    scene.goes_on()
+    scenario.wait_for_progress()
     filler.unlink()
     cluster.start_node(VICTIM)
 
 
-def no_write_succeeds(scene: Scene) -> None:
+def writes_fail(scenario: QueueScenario) -> None:
     """Make all of a node's writes fail, so that it exits with an error."""
-    cluster = scene.cluster
+    cluster = scenario.cluster
     stop_writes(cluster.pid(VICTIM))
-    assert cluster.ended(VICTIM) == 1, cluster.report()
-    scene.goes_on()
+    assert cluster.wait_for_exit(VICTIM) == 1, cluster.report()
+    scenario.wait_for_progress()
     cluster.start_node(VICTIM)
 
 
-def damaged_log(scene: Scene) -> None:
+def damaged_log(scenario: QueueScenario) -> None:
     """Flip a bit in a node's log."""
-    refused_and_put_back(scene, flip_bit)
+    damage_and_restore(scenario, flip_bit)
 
 
-def log_cut_below_the_durable_mark(scene: Scene) -> None:
+def log_truncated_below_durable_mark(scenario: QueueScenario) -> None:
     """Truncate a node's log so that it resembles a torn tail but lacks acknowledged records."""
-    assert "it was durable up to" in refused_and_put_back(scene, cut_below_bound)
+    assert "it was durable up to" in damage_and_restore(scenario, truncate_below_durable_mark)
 
 
-def refused_and_put_back(scene: Scene, damage: Callable[[Path], int]) -> str:
+def damage_and_restore(scenario: QueueScenario, damage: Callable[[Path], int]) -> str:
     """Damage the victim's log, and return the error with which the victim refuses to start.
 
     Afterwards, restore the undamaged data and restart the node.
     """
-    cluster = scene.cluster
+    cluster = scenario.cluster
     cluster.kill(VICTIM)
     data = cluster.dir_of(VICTIM)
     copy = cluster.data_dir / "copy"
     shutil.copytree(data, copy)
     damage(data)
-    why = refuses_to_start(cluster, VICTIM)
-    scene.goes_on()
+    error = assert_refuses_to_start(cluster, VICTIM)
+    scenario.wait_for_progress()
     shutil.rmtree(data)
     shutil.move(copy, data)
     cluster.start_node(VICTIM)
-    return why
+    return error
 
 
 FAULTS = [
     pytest.param(node_and_workers_killed, marks=pytest.mark.smoke),
-    all_restarted_in_turn,
-    node_and_workers_stopped,
+    graceful_restarts,
+    node_and_workers_paused,
     all_nodes_killed,
-    node_cut_off,
-    node_cut_one_way,
-    two_cut_from_each_other_and_slow_links,
+    node_partitioned,
+    node_partitioned_one_way,
+    one_link_cut_then_slow_links,
     disk_full,
-    no_write_succeeds,
+    writes_fail,
     damaged_log,
-    log_cut_below_the_durable_mark,
+    log_truncated_below_durable_mark,
 ]
 
 
 @pytest.mark.parametrize("fault", FAULTS, ids=lambda fault: fault.__name__)
-def test_work_under_faults__all_is_done_in_order_and_nothing_after_its_end(
+def test_workload_under_faults__all_processed_in_order_and_none_redelivered_after_ack(
     cluster: FaultCluster,
     small_disk: tuple[Path, str],
     tmp_path: Path,
-    fault: Callable[[Scene], None],
+    fault: Callable[[QueueScenario], None],
 ) -> None:
     if fault is disk_full and small_disk[1]:
         pytest.skip(small_disk[1])
-    with at_work(cluster, tmp_path, victim=VICTIM) as scene:
-        fault(scene)
+    with queue_scenario(cluster, tmp_path, victim=VICTIM) as scenario:
+        fault(scenario)
 
 
-def test_all_restarted_in_turn__no_request_is_left_without_an_answer(cluster: FaultCluster) -> None:
+def test_rolling_restart__every_request_gets_a_response(cluster: FaultCluster) -> None:
     """The clients do not retry. A 503 counts as a response, because the request had no effect."""
-    stopped, answered, failures = threading.Event(), Counter[str](), []
+    stopped, counts, failures = threading.Event(), Counter[str](), []
     urls = cluster.urls("queue")
     assert request("PUT", f"{urls[0]}/v1/queues/restarted", {}).status == 201
 
     def use(first: int) -> None:
         client = HttpClient(30.0)
 
-        def ask(url: str, op: str, args: dict[str, Any]) -> Any:
-            status, body = client.ask(url, op, "restarted", args, "")
+        def call(url: str, op: str, args: dict[str, Any]) -> Any:
+            status, body = client.request(url, op, "restarted", args, "")
             good = status in (200, 201)
-            answered[op if good else str(status)] += 1
+            counts[op if good else str(status)] += 1
             if not good and status not in (503, NOT_SENT):
                 failures.append(f"{url} {op}: {status} {body}")
             return body if good else {}
 
-        for turn in count(first):
+        for iteration in count(first):
             if stopped.is_set():
                 break
-            url = urls[turn % len(urls)]
-            ask(url, "queue.send", {"body": turn, "key": f"key-{first}"})
-            found = ask(url, "queue.receive", {"max": 5, "wait_ms": 200}).get("messages")
+            url = urls[iteration % len(urls)]
+            call(url, "queue.send", {"body": iteration, "key": f"key-{first}"})
+            found = call(url, "queue.receive", {"max": 5, "wait_ms": 200}).get("messages")
             if found:
-                ask(url, "queue.ack", {"receipts": [message["receipt"] for message in found]})
+                call(url, "queue.ack", {"receipts": [message["receipt"] for message in found]})
         client.close()
 
     users = [threading.Thread(target=use, args=(number,)) for number in range(6)]
     for user in users:
         user.start()
     try:
-        cluster.until(lambda: answered["queue.ack"] > 50, "the load runs", 60)
-        restart_in_turn(cluster)
+        cluster.until(lambda: counts["queue.ack"] > 50, "the load runs", 60)
+        rolling_restart(cluster)
     finally:
         stopped.set()
         for user in users:
             user.join(60)
     assert not failures, "\n".join(failures)
-    print(f"\nrestarted in turn: {dict(answered)}")
+    print(f"\nrolling restart: {dict(counts)}")
 
 
-def test_node_cut_off__its_clients_go_to_another_one(cluster: FaultCluster) -> None:
+def test_node_partitioned__its_clients_fail_over(cluster: FaultCluster) -> None:
     """Requests succeed during the partition, and a pending long poll fails over too."""
     with sync.connect(cluster.url(VICTIM)) as client, ThreadPoolExecutor() as threads:
         queue, quiet = client.queue("left"), client.queue("left-quiet")

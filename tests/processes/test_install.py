@@ -24,7 +24,7 @@ import pytest
 from package_index import ROOT, make_index
 
 SITE = f".venv/lib/python{sys.version_info.major}.{sys.version_info.minor}/site-packages"
-MOMENTS = [
+KILL_POINTS = [
     ".venv",
     ".venv/bin/python*",
     f"{SITE}/pip/__init__.py",
@@ -36,9 +36,9 @@ MOMENTS = [
     f"{SITE}/dss_sync-*.dist-info/METADATA",
     ".venv/bin/dss",
 ]
-QUICK = (6,)
+QUICK_KILL_POINTS = (6,)
 """The index of the kill point that `make test-slow` runs. `make faults` runs the other nine."""
-ALONE = (3, 8)
+MAKE_ONLY_KILL_POINTS = (3, 8)
 """Kill points at which only make is killed. Its children continue, and the next run waits for them.
 """
 
@@ -46,12 +46,12 @@ ALONE = (3, 8)
 class Run(subprocess.Popen[bytes]):
     """One `make up` process, with its output redirected to a file."""
 
-    def __init__(self, *words: Any, said: Path, **options: Any) -> None:
-        super().__init__(*words, **options)
-        self._said = said
+    def __init__(self, *args: Any, output: Path, **options: Any) -> None:
+        super().__init__(*args, **options)
+        self._output = output
 
     def end(self) -> tuple[int, str]:
-        return self.wait(), self._said.read_text()
+        return self.wait(), self._output.read_text()
 
 
 class Checkout:
@@ -73,33 +73,33 @@ class Checkout:
             if not name.startswith(("PIP_", "MAKE", "MFLAGS", "PYTHON", "VIRTUAL_ENV"))
         } | {"PIP_NO_INDEX": "1", "PIP_FIND_LINKS": str(folder / "index"), "HOME": str(folder)}
 
-    def start(self, *words: str) -> Run:
+    def start(self, *args: str) -> Run:
         """Start `make up` in a new process group, with `--help` so that no cluster starts."""
-        said = self.folder.parent / f"said-{next(self._numbers)}"
-        with open(said, "w") as out:
+        output = self.folder.parent / f"output-{next(self._numbers)}"
+        with open(output, "w") as out:
             return Run(
-                ["make", "up", "ARGS=--help", f"PYTHON={sys.executable}", *words],
+                ["make", "up", "ARGS=--help", f"PYTHON={sys.executable}", *args],
                 cwd=self.folder, env=self.environ, start_new_session=True,
-                stdout=out, stderr=subprocess.STDOUT, said=said,
+                stdout=out, stderr=subprocess.STDOUT, output=output,
             )  # fmt: skip
 
-    def finish(self, *words: str) -> str:
+    def finish(self, *args: str) -> str:
         """Run `make up` to completion, check the dependencies, and return the output."""
-        code, said = self.start(*words).end()
-        assert code == 0, said
-        assert "Run a cluster on this machine" in said or "usage: dss up" in said
-        venv = next((word[5:] for word in words if word.startswith("VENV=")), ".venv")
+        code, output = self.start(*args).end()
+        assert code == 0, output
+        assert "Run a cluster on this machine" in output or "usage: dss up" in output
+        venv = next((word[5:] for word in args if word.startswith("VENV=")), ".venv")
         program = f"import {', '.join(self.modules)}"
         subprocess.run([f"{venv}/bin/python", "-c", program], cwd=self.folder, check=True)
-        return said
+        return output
 
-    def cut_off(self, moment: str, alone: bool) -> None:
+    def interrupt(self, kill_point: str, make_only: bool) -> None:
         """Start `make up`, and kill it as soon as a path that matches `kill_point` exists."""
         process = self.start()
-        while process.poll() is None and not any(self.folder.glob(moment)):
+        while process.poll() is None and not any(self.folder.glob(kill_point)):
             time.sleep(0.001)
         with contextlib.suppress(ProcessLookupError):
-            (os.kill if alone else os.killpg)(process.pid, signal.SIGKILL)
+            (os.kill if make_only else os.killpg)(process.pid, signal.SIGKILL)
         process.wait()
 
 
@@ -111,14 +111,16 @@ def checkout(tmp_path: Path) -> Checkout:
 @pytest.mark.parametrize(
     "number",
     [
-        pytest.param(number, marks=pytest.mark.slow if number in QUICK else pytest.mark.faults)
-        for number in range(len(MOMENTS))
+        pytest.param(
+            number, marks=pytest.mark.slow if number in QUICK_KILL_POINTS else pytest.mark.faults
+        )
+        for number in range(len(KILL_POINTS))
     ],
 )
-def test_killed_while_installing__the_next_one_mends_it(number: int, checkout: Checkout) -> None:
-    alone = number in ALONE
-    checkout.cut_off(MOMENTS[number], alone)
-    assert "✔ installed in .venv" in checkout.finish() or alone
+def test_killed_while_installing__the_next_run_repairs_it(number: int, checkout: Checkout) -> None:
+    make_only = number in MAKE_ONLY_KILL_POINTS
+    checkout.interrupt(KILL_POINTS[number], make_only)
+    assert "✔ installed in .venv" in checkout.finish() or make_only
     assert "installing" not in checkout.finish()
 
 
@@ -139,9 +141,9 @@ def test_started_twice__the_second_waits_for_the_first(checkout: Checkout) -> No
         assert first.poll() is None, first.end()
         time.sleep(0.001)
     second = checkout.finish()
-    code, said = first.end()
-    assert code == 0, said
-    assert "installing into .venv" in said
+    code, output = first.end()
+    assert code == 0, output
+    assert "installing into .venv" in output
     assert "another installation from this folder is in progress: waiting for it" in second
     assert "✔" not in second
 
@@ -160,30 +162,32 @@ AS_ROOT = pytest.mark.skipif(os.geteuid() != 0, reason="only root can mount a fi
 
 @pytest.mark.faults
 @AS_ROOT
-def test_full_disk__said_and_mended_when_there_is_room(checkout: Checkout) -> None:
+def test_full_disk__reported_and_repaired_once_space_is_freed(checkout: Checkout) -> None:
     venv = checkout.folder / ".venv"
     venv.mkdir()
     with mounted(venv, "-t", "tmpfs", "-o", "size=8m", "tmpfs"):
-        code, said = checkout.start().end()
+        code, output = checkout.start().end()
         assert code != 0
-        assert "the disk is full: free some space, then run the command again" in said
+        assert "the disk is full: free some space, then run the command again" in output
         subprocess.run(["mount", "-o", "remount,size=200m", str(venv)], check=True)
         assert "✔ installed in .venv" in checkout.finish()
 
 
 @pytest.mark.faults
 @AS_ROOT
-def test_checkout_that_cannot_be_written__told_what_to_do_and_that_works(
+def test_read_only_checkout__the_suggested_command_works(
     checkout: Checkout,
 ) -> None:
     with mounted(checkout.folder, "--bind", str(checkout.folder)):
         subprocess.run(["mount", "-o", "remount,bind,ro", str(checkout.folder)], check=True)
-        code, said = checkout.start().end()
+        code, output = checkout.start().end()
         assert code != 0
-        told = re.search(r"cannot be written.* (VENV=\S+) ARGS='--data-dir \S+'$", said, re.M)
-        assert told is not None, said
-        assert "✔ installed in " in checkout.finish(told[1])
-        assert "installing" not in checkout.finish(told[1])
+        suggestion = re.search(
+            r"cannot be written.* (VENV=\S+) ARGS='--data-dir \S+'$", output, re.M
+        )
+        assert suggestion is not None, output
+        assert "✔ installed in " in checkout.finish(suggestion[1])
+        assert "installing" not in checkout.finish(suggestion[1])
 
 
 @pytest.mark.faults

@@ -18,22 +18,22 @@ from lock_requests import session
 from waiting import wait_until
 
 
-def test_any_lock_node__answers_for_the_leader(cluster: Cluster) -> None:
+def test_any_lock_node__forwards_requests_to_the_leader(cluster: Cluster) -> None:
     first, second, third = cluster.urls("lock")
-    mine, other = session(first), session(second)
-    taken = request("POST", f"{second}/v1/locks/any%2Fnode/acquire", {"session": mine})
+    session_id, other = session(first), session(second)
+    taken = request("POST", f"{second}/v1/locks/any%2Fnode/acquire", {"session": session_id})
     assert taken.status == 200, taken
     busy = request("POST", f"{third}/v1/locks/any%2Fnode/acquire", {"session": other})
     assert (busy.status, busy.body["code"]) == (409, "lock_timeout")
     seen = request("GET", f"{third}/v1/locks/any%2Fnode").body
     assert seen["token"] == taken.body["token"]
-    body = {"session": mine, "token": taken.body["token"]}
+    body = {"session": session_id, "token": taken.body["token"]}
     assert request("POST", f"{first}/v1/locks/any%2Fnode/release", body).status == 200
     later = request("POST", f"{third}/v1/locks/any%2Fnode/acquire", {"session": other})
     assert later.body["token"] > taken.body["token"]
 
 
-def test_numbered_requests_over_http__carried_out_once_at_any_node_and_no_key_is_spent(
+def test_sequenced_http_requests__execute_once_on_any_node_without_idempotency_keys(
     cluster: Cluster,
 ) -> None:
     first, second, third = cluster.urls("lock")
@@ -43,13 +43,13 @@ def test_numbered_requests_over_http__carried_out_once_at_any_node_and_no_key_is
         [line] = [line for line in lines if line.startswith("dss_lock_idempotency_keys ")]
         return float(line.split()[1])
 
-    mine, before = session(first), keys()
-    acquire = {"session": mine, "seq": 1}
+    session_id, before = session(first), keys()
+    acquire = {"session": session_id, "seq": 1}
     taken = request("POST", f"{first}/v1/locks/once/acquire", acquire)
     assert taken.status == 200, taken
-    again = request("POST", f"{second}/v1/locks/once/acquire", acquire)
-    assert (again.status, again.body) == (200, taken.body)
-    release = {"session": mine, "token": taken.body["token"], "seq": 2, "ack": 1}
+    retry = request("POST", f"{second}/v1/locks/once/acquire", acquire)
+    assert (retry.status, retry.body) == (200, taken.body)
+    release = {"session": session_id, "token": taken.body["token"], "seq": 2, "ack": 1}
     for url in (third, first):
         assert request("POST", f"{url}/v1/locks/once/release", release).status == 200
     old = request("POST", f"{second}/v1/locks/once/acquire", acquire)
@@ -57,7 +57,7 @@ def test_numbered_requests_over_http__carried_out_once_at_any_node_and_no_key_is
     assert keys() == before
 
 
-def test_shared_holders__keep_a_writer_waiting_until_both_have_gone(cluster: Cluster) -> None:
+def test_shared_holders__block_a_writer_until_both_release(cluster: Cluster) -> None:
     url = cluster.url("lock-1")
     readers, writer = [session(url), session(url)], session(url)
     acquire = f"{url}/v1/locks/rw/acquire"
@@ -84,7 +84,7 @@ def test_shared_holders__keep_a_writer_waiting_until_both_have_gone(cluster: Clu
     assert granted[0].body["token"] > max(tokens)
 
 
-def test_session_that_is_not_kept_alive__ends_and_frees_its_lock(cluster: Cluster) -> None:
+def test_session_without_keepalives__expires_and_frees_its_lock(cluster: Cluster) -> None:
     url = cluster.url("lock-2")
     body = {"session": session(url, ttl_ms=2_000)}
     assert request("POST", f"{url}/v1/locks/short/acquire", body).status == 200
@@ -94,33 +94,36 @@ def test_session_that_is_not_kept_alive__ends_and_frees_its_lock(cluster: Cluste
 
 def test_stream__many_requests_in_one_message(cluster: Cluster) -> None:
     async def scenario() -> dict[int, tuple[int, Any]]:
-        answers: dict[int, tuple[int, Any]] = {}
+        responses: dict[int, tuple[int, Any]] = {}
         url = f"{cluster.url('lock-3')}/v1/locks:stream"
         async with aiohttp.ClientSession() as http, http.ws_connect(url) as stream:
 
-            async def ask(*items: list[Any]) -> None:
+            async def send(*items: list[Any]) -> None:
                 await stream.send_bytes(msgspec.msgpack.encode(items))
                 wanted = {item[0] for item in items}
-                while wanted - answers.keys():
+                while wanted - responses.keys():
                     message = await stream.receive_bytes(timeout=20)
                     for number, status, result in msgspec.msgpack.decode(message):
-                        answers[number] = (status, result)
+                        responses[number] = (status, result)
 
-            await ask([1, "session.create", {"ttl_ms": 30_000}])
-            mine = answers[1][1]["session"]
-            await ask(
-                *([10 + n, "acquire", {"session": mine, "name": f"stream-{n}"}] for n in range(50))
+            await send([1, "session.create", {"ttl_ms": 30_000}])
+            session_id = responses[1][1]["session"]
+            await send(
+                *(
+                    [10 + n, "acquire", {"session": session_id, "name": f"stream-{n}"}]
+                    for n in range(50)
+                )
             )
-            await ask([2, "get", {"name": "stream-7"}])
-            await ask([3, "session.end", {"session": mine}])
-        return answers
+            await send([2, "get", {"name": "stream-7"}])
+            await send([3, "session.end", {"session": session_id}])
+        return responses
 
-    answers = asyncio.run(scenario())
-    granted = [answers[10 + n] for n in range(50)]
+    responses = asyncio.run(scenario())
+    granted = [responses[10 + n] for n in range(50)]
     assert [status for status, _ in granted] == [200] * 50
     tokens = [result["token"] for _, result in granted]
     assert tokens == sorted(set(tokens))
-    assert answers[2][1]["token"] == tokens[7]
+    assert responses[2][1]["token"] == tokens[7]
 
 
 def test_lock_run__stops_its_command_when_the_lock_is_taken_away(cluster: Cluster) -> None:
@@ -138,7 +141,9 @@ def test_lock_run__stops_its_command_when_the_lock_is_taken_away(cluster: Cluste
     )
     handle = held[0]["session"]
     assert len(handle) == 8
-    assert request("DELETE", f"{url}/v1/sessions/{handle}").status == 409, "it proves nothing"
+    assert request("DELETE", f"{url}/v1/sessions/{handle}").status == 409, (
+        "a handle is not a credential"
+    )
     assert request("DELETE", f"{url}/v1/locks/lost").status == 200
     holder.join(20)
     assert done[0].returncode == 75, done
@@ -231,7 +236,7 @@ def test_leader_killed_under_load__nothing_acknowledged_is_lost(cluster: Cluster
     assert gap < 10
 
     names = {name: token for _, name, token in load.acknowledged}
-    assert len(set(names.values())) == len(names), "a token was given twice"
+    assert len(set(names.values())) == len(names), "a token was issued twice"
     for tokens in load.by_thread:
         assert tokens == sorted(set(tokens)), "tokens do not increase"
     held = held_locks(cluster.url(leader), "load-")  # the node that was killed must know them too
@@ -240,18 +245,18 @@ def test_leader_killed_under_load__nothing_acknowledged_is_lost(cluster: Cluster
     assert request("DELETE", f"{cluster.url(leader)}/v1/sessions/{load.session}").status < 300
 
 
-def test_two_of_three_gone__refused_with_no_quorum_not_a_hang(
+def test_two_of_three_paused__requests_fail_with_no_quorum_instead_of_hanging(
     cluster: Cluster,
 ) -> None:
     survivor, *others = cluster.names("lock")
-    mine = session(cluster.url(survivor))
+    session_id = session(cluster.url(survivor))
     stopped = [cluster.pid(name) for name in others]
     for pid in stopped:
         os.kill(pid, signal.SIGSTOP)
     try:
 
         def refused() -> Any:
-            body = {"session": mine}
+            body = {"session": session_id}
             reply = request("POST", f"{cluster.url(survivor)}/v1/locks/minority/acquire", body)
             return reply if reply.status in (503, 504) else None
 

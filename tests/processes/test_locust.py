@@ -34,23 +34,23 @@ def counts(table: Path) -> dict[str, tuple[int, int]]:
         }
 
 
-@pytest.mark.parametrize("by", slow_after(1, ["DSS_ENDPOINTS", "DSS_BASE_PORT"]))
+@pytest.mark.parametrize("variable", slow_after(1, ["DSS_ENDPOINTS", "DSS_BASE_PORT"]))
 def test_many_requests_of_every_kind__zero_failures(
-    by: str, cluster: Cluster, tmp_path: Path
+    variable: str, cluster: Cluster, tmp_path: Path
 ) -> None:
-    where = {"DSS_ENDPOINTS": cluster.endpoints(), "DSS_BASE_PORT": str(cluster.base_port)}
+    settings = {"DSS_ENDPOINTS": cluster.endpoints(), "DSS_BASE_PORT": str(cluster.base_port)}
     table = tmp_path / "load_stats.csv"
-    with open(tmp_path / "said", "w") as said:
+    with open(tmp_path / "output", "w") as output:
         locust = subprocess.Popen(
             [sys.executable, "-m", "locust", "-f", str(SCENARIOS), "--headless",
              "-u", "20", "-r", "10", "--csv", str(tmp_path / "load"), "--only-summary"],
-            stdout=said, stderr=said, env={**environment(), by: where[by]},
+            stdout=output, stderr=output, env={**environment(), variable: settings[variable]},
         )  # fmt: skip
 
     def done() -> bool:
-        assert locust.poll() is None, (tmp_path / "said").read_text()
+        assert locust.poll() is None, (tmp_path / "output").read_text()
         seen = counts(table)
-        enough = REQUESTS if by == "DSS_BASE_PORT" else 1
+        enough = REQUESTS if variable == "DSS_BASE_PORT" else 1
         return seen.get("Aggregated", (0, 0))[0] >= enough and all(kind in seen for kind in KINDS)
 
     try:
@@ -58,6 +58,6 @@ def test_many_requests_of_every_kind__zero_failures(
     finally:
         locust.send_signal(signal.SIGTERM)
         code = locust.wait(60)
-    text = (tmp_path / "said").read_text()
+    text = (tmp_path / "output").read_text()
     assert code == 0, text[-3000:]
     assert counts(table)["Aggregated"][1] == 0, text[-3000:]

@@ -56,7 +56,7 @@ def write(url: str, name: str) -> int:
     return request("POST", f"{url}/v1/locks/{name}/acquire", body).status
 
 
-def test_lost_disk__is_replaced_and_counts_again(trio: Cluster) -> None:
+def test_lost_disk__node_is_replaced_and_counts_toward_quorum_again(trio: Cluster) -> None:
     leader = trio.lock_leader()
     victim = next(name for name in trio.names("lock") if name != leader)
     before = listed(members(trio, "ls"))
@@ -64,7 +64,7 @@ def test_lost_disk__is_replaced_and_counts_again(trio: Cluster) -> None:
     assert write(trio.url(leader), "before") == 200
     lose_disk(trio, victim)
     wait_until(
-        f"{victim} says what to do",
+        f"{victim} asks to be replaced",
         lambda: (
             f"dss members replace {victim}"
             in json.dumps(request("GET", f"{trio.url(victim)}/readyz").body)
@@ -97,7 +97,7 @@ def _lost(cluster: Cluster, name: str) -> Any:
     return view if len(seen) == 2 and all(m["lost_disk"] for m in seen) else None
 
 
-def test_leader_is_removed_and_added_again__it_hands_over_first(trio: Cluster) -> None:
+def test_leader_removed_and_added_again__it_transfers_leadership_first(trio: Cluster) -> None:
     wait_until("every node is ready", trio.all_ready, 60)
     leader = trio.lock_leader()
     # The leader receives the request itself, and forwards it to its successor.
@@ -105,7 +105,9 @@ def test_leader_is_removed_and_added_again__it_hands_over_first(trio: Cluster) -
     assert reply.status == 200, reply.body
     assert all(leader not in group for group in listed(reply.body))
     assert all(len(group) == 2 for group in listed(reply.body))
-    ready = wait_until("it answers", lambda: request("GET", f"{trio.url(leader)}/readyz"), 30)
+    ready = wait_until(
+        "the node responds", lambda: request("GET", f"{trio.url(leader)}/readyz"), 30
+    )
     assert ready.status == 503
     assert "no longer a member of group" in json.dumps(ready.body)
     other = trio.lock_leader()
@@ -117,7 +119,7 @@ def test_leader_is_removed_and_added_again__it_hands_over_first(trio: Cluster) -
     assert write(trio.url(leader), "three-again") == 200
 
 
-def test_refusals__say_what_to_do(trio: Cluster) -> None:
+def test_invalid_changes__refused_with_a_specific_code(trio: Cluster) -> None:
     wait_until("every node is ready", trio.all_ready, 60)
     assert members(trio, "remove", "lock-9", expect=1)["code"] == "not_found"
     queue = request("GET", f"{trio.url('queue-1')}/v1/raft/members")
@@ -137,15 +139,15 @@ def test_refusals__say_what_to_do(trio: Cluster) -> None:
 
 
 def _until_silent(cluster: Cluster, leader: str, name: str) -> None:
-    def look() -> bool:
+    def is_silent() -> bool:
         body = request("GET", f"{cluster.url(leader)}/v1/raft/members").body
         seen = [m for g in body.get("groups", ()) for m in g["members"] if m["node_id"] == name]
         return bool(seen) and all(m["last_contact_ms"] > 1_500 for m in seen)
 
-    wait_until(f"{name} is silent", look, 20)
+    wait_until(f"{name} is silent", is_silent, 20)
 
 
-def test_table__for_people(trio: Cluster) -> None:
+def test_members_ls__prints_a_table(trio: Cluster) -> None:
     done = dss("members", "ls", "--endpoints", trio.endpoints())
     assert done.returncode == 0, done.stderr
     lines = done.stdout.splitlines()

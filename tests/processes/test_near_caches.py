@@ -34,14 +34,14 @@ class Writer(threading.Thread):
         board_path.write_bytes(bytes(8 * KEYS))
         self.board = board_of(str(board_path))
         self.url = url
-        self.ends = threading.Event()
+        self.stopped = threading.Event()
         self.took_s: list[float] = []
         self.failures = 0
 
     def run(self) -> None:
         number = 0
         with sync.connect(self.url) as client:
-            while not self.ends.wait(0.05):
+            while not self.stopped.wait(0.05):
                 number += 1
                 key, began_s = number * 7 % KEYS, time.monotonic()
                 try:
@@ -53,7 +53,7 @@ class Writer(threading.Thread):
                 self.took_s.append(time.monotonic() - began_s)
 
 
-def test_reader_paused_and_its_node_killed__never_reads_an_old_value(tmp_path: Path) -> None:
+def test_reader_paused_and_its_node_killed__never_reads_a_stale_value(tmp_path: Path) -> None:
     nodes = CacheNodes(tmp_path, 2)
     nodes.start()
     reader = None
@@ -72,17 +72,20 @@ def test_reader_paused_and_its_node_killed__never_reads_an_old_value(tmp_path: P
             os.kill(reader.pid, signal.SIGSTOP)
             time.sleep(PAUSE_S)
             done = len(writer.took_s)
-            nodes.until(lambda done=done: len(writer.took_s) > done + 5, "writes go on without it")
+            nodes.until(
+                lambda done=done: len(writer.took_s) > done + 5,
+                "writes continue without the reader",
+            )
             os.kill(reader.pid, signal.SIGCONT)
         slowest_s = max(writer.took_s)
         nodes.kill("cache-1")
         nodes.start_node("cache-1")
         nodes.wait_ready()
-        said, _ = reader.communicate(timeout=60)
-        writer.ends.set()
+        output, _ = reader.communicate(timeout=60)
+        writer.stopped.set()
         writer.join(30)
-        assert reader.returncode == 0, said
-        reads, hits = map(int, said.split())
+        assert reader.returncode == 0, output
+        reads, hits = map(int, output.split())
         print(f"{reads:,} reads, {hits:,} without a request; the slowest write: {slowest_s:.2f} s")
         assert hits > reads // 2
     finally:

@@ -20,7 +20,7 @@ from dss.topology.render_local import render_local
 pytestmark = pytest.mark.slow
 
 
-class Changing(NodeProcesses):
+class ResizableCluster(NodeProcesses):
     """A lock node, a queue node, and two of three cache nodes."""
 
     def __init__(self, data_dir: Path) -> None:
@@ -35,9 +35,9 @@ class Changing(NodeProcesses):
         self._peers = json.loads(self._env["lock-1"]["CACHE_PEERS"])
         self._file = data_dir / "cache-peers.json"
         self._file.parent.mkdir(parents=True)
-        self.list(2)
+        self.write_peers(2)
 
-    def list(self, count: int) -> None:
+    def write_peers(self, count: int) -> None:
         """Write the first `count` cache nodes to the peers file, which all nodes share."""
         self.counts["cache"] = count
         self._file.write_text(json.dumps(self._peers[:count], indent=2) + "\n")
@@ -47,19 +47,19 @@ class Changing(NodeProcesses):
         del env["CACHE_PEERS"]
         return {**env, "CACHE_PEERS_FILE": str(self._file)}
 
-    def third_may_go(self) -> bool:
+    def third_can_stop(self) -> bool:
         ready = request("GET", f"{self.url('cache-3')}/readyz", timeout=5)
         return "stop it" in str(ready.body)
 
-    def told(self, name: str) -> list[str]:
+    def advertised(self, name: str) -> list[str]:
         """Return the cache nodes that `name` advertises to clients as up."""
         nodes = request("GET", f"{self.url(name)}/v1/cluster", timeout=5).body["nodes"]
         return [node["id"] for node in nodes if node["role"] == "cache" and node["up"]]
 
 
 @pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[Changing]:
-    made = Changing(tmp_path / "data")
+def cluster(tmp_path: Path) -> Iterator[ResizableCluster]:
+    made = ResizableCluster(tmp_path / "data")
     try:
         made.start()
         yield made
@@ -67,9 +67,11 @@ def cluster(tmp_path: Path) -> Iterator[Changing]:
         made.stop()
 
 
-def test_two_to_three_and_back__no_client_fails_and_nobody_is_restarted(cluster: Changing) -> None:
+def test_two_to_three_and_back__no_client_fails_and_no_node_restarts(
+    cluster: ResizableCluster,
+) -> None:
     slowest = 0.0
-    over = threading.Event()
+    stopped = threading.Event()
     failures: list[str] = []
 
     def count(key: str) -> None:
@@ -77,7 +79,7 @@ def test_two_to_three_and_back__no_client_fails_and_nobody_is_restarted(cluster:
         nonlocal slowest
         with sync.connect(cluster.endpoints(), cache_wait=60) as client:
             number = 0
-            while not over.is_set():
+            while not stopped.is_set():
                 began = time.monotonic()
                 try:
                     number += 1
@@ -93,18 +95,18 @@ def test_two_to_three_and_back__no_client_fails_and_nobody_is_restarted(cluster:
         each.start()
     before = cluster.pids()
     for name in ("cache-3", ""):
-        cluster.list(3 if name else 2)
+        cluster.write_peers(3 if name else 2)
         if name:
             cluster.start_node(name)
         else:
-            cluster.until(cluster.third_may_go, "cache-3 may go")
+            cluster.until(cluster.third_can_stop, "cache-3 can be stopped")
             cluster.nodes["cache-3"].send_signal(signal.SIGTERM)
             assert cluster.nodes["cache-3"].wait(30) == 0
         cluster.wait_ready()
         names = cluster.names("cache")
         for each in cluster.all_names():
-            cluster.until(lambda: cluster.told(each) == names, f"{each} tells of {names}")  # noqa: B023
-    over.set()
+            cluster.until(lambda: cluster.advertised(each) == names, f"{each} lists {names}")  # noqa: B023
+    stopped.set()
     for each in clients:
         each.join()
     assert failures == [], "\n".join(failures) + cluster.report()

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.slow
 OLD = ("lock-1", "lock-2", "lock-3")
 
 
-class Growing(NodeProcesses):
+class GrowingCluster(NodeProcesses):
     """Three lock nodes and a queue node whose peer lists omit `lock-4`, which starts later."""
 
     def __init__(self, data_dir: Path) -> None:
@@ -48,8 +48,8 @@ class Growing(NodeProcesses):
 
 
 @pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[Growing]:
-    made = Growing(tmp_path / "data")
+def cluster(tmp_path: Path) -> Iterator[GrowingCluster]:
+    made = GrowingCluster(tmp_path / "data")
     try:
         made.start()
         yield made
@@ -57,7 +57,9 @@ def cluster(tmp_path: Path) -> Iterator[Growing]:
         made.stop()
 
 
-def test_three_to_four__while_locks_are_held_then_an_old_one_restarts(cluster: Growing) -> None:
+def test_three_to_four__while_locks_are_held_then_an_old_one_restarts(
+    cluster: GrowingCluster,
+) -> None:
     old = cluster.all_names()
     before = cluster.pids()
     with sync.connect(cluster.endpoints()) as client, client.lock("held", ttl=10) as held:

@@ -40,7 +40,7 @@ def test_message__leased_redelivered_and_gone_after_ack(cluster: Cluster) -> Non
     assert empty["messages"] == []
 
 
-def test_long_poll__answers_when_a_message_comes(cluster: Cluster) -> None:
+def test_long_poll__returns_when_a_message_arrives(cluster: Cluster) -> None:
     one, two, _ = make_queue(cluster, "poll")
     got: list[Any] = []
     poll = threading.Thread(
@@ -53,7 +53,7 @@ def test_long_poll__answers_when_a_message_comes(cluster: Cluster) -> None:
     assert [m["body"] for m in got[0].body["messages"]] == ["hello"], got
 
 
-def test_client_that_hangs_up__gets_no_message_and_costs_no_try(cluster: Cluster) -> None:
+def test_client_disconnects_during_long_poll__uses_up_no_try(cluster: Cluster) -> None:
     paths = make_queue(cluster, "hung-up", max_deliveries=1, visibility_ms=60_000)
     for path in paths * 5:
         with pytest.raises(OSError, match="timed out"):
@@ -73,18 +73,18 @@ def test_client_that_hangs_up__gets_no_message_and_costs_no_try(cluster: Cluster
 def test_partitions__every_one_on_three_distinct_nodes(cluster: Cluster) -> None:
     def placed() -> dict[int, int] | None:
         """Return each partition's replica count, or None while any partition has no leader."""
-        led: dict[int, str] = {}
-        carried: dict[int, int] = {}
+        leaders: dict[int, str] = {}
+        replica_counts: dict[int, int] = {}
         for name in cluster.names("queue"):
             for group in cluster.raft_groups(name):
-                carried[group["group_id"]] = carried.get(group["group_id"], 0) + 1
+                replica_counts[group["group_id"]] = replica_counts.get(group["group_id"], 0) + 1
                 if group["role"] == "leader":
-                    led[group["group_id"]] = name
-        return carried if set(led) == set(carried) else None
+                    leaders[group["group_id"]] = name
+        return replica_counts if set(leaders) == set(replica_counts) else None
 
-    carried = wait_until("every partition has a leader", placed, 30)
-    assert set(carried) == set(range(16, 48))
-    assert set(carried.values()) == {3}
+    replica_counts = wait_until("every partition has a leader", placed, 30)
+    assert set(replica_counts) == set(range(16, 48))
+    assert set(replica_counts.values()) == {3}
 
 
 def test_queue_node_killed_under_load__no_acknowledged_message_lost(cluster: Cluster) -> None:
@@ -115,7 +115,7 @@ def test_queue_node_killed_under_load__no_acknowledged_message_lost(cluster: Clu
         killed_at = time.monotonic()
         cluster.kill("queue-2")
         wait_until(
-            "messages are taken again",
+            "sends are accepted again",
             lambda: sum(at > killed_at + 1 for at, _ in list(acknowledged)) > 100,
             20,
         )
@@ -126,17 +126,17 @@ def test_queue_node_killed_under_load__no_acknowledged_message_lost(cluster: Clu
     wait_until("all nodes ready again", cluster.all_ready, 60)
     gaps = []
     for key in range(64):
-        mine = sorted(at for at, value in acknowledged if value % 64 == key and at > killed_at)
-        gaps += [after - before for before, after in itertools.pairwise([killed_at, *mine])]
+        ack_times = sorted(at for at, value in acknowledged if value % 64 == key and at > killed_at)
+        gaps += [after - before for before, after in itertools.pairwise([killed_at, *ack_times])]
     print(
         f"\nqueue-2 killed under load: {len(acknowledged)} messages acknowledged, "
         f"longest gap of one key {max(gaps):.2f} s"
     )
 
-    wanted = {value for _, value in acknowledged}
+    expected = {value for _, value in acknowledged}
     received: set[int] = set()
     deadline = time.monotonic() + 60
-    while wanted - received and time.monotonic() < deadline:
+    while expected - received and time.monotonic() < deadline:
         body = {"max": 1_000, "wait_ms": 1_000, "visibility_ms": 60_000}
         reply = request("POST", f"{paths[0]}/receive", body)
         if reply.status != 200:
@@ -145,5 +145,7 @@ def test_queue_node_killed_under_load__no_acknowledged_message_lost(cluster: Clu
         received |= {message["body"] for message in reply.body["messages"]}
         if receipts := [message["receipt"] for message in reply.body["messages"]]:
             request("POST", f"{paths[0]}/ack", {"receipts": receipts})
-    lost = wanted - received
-    assert not lost, f"{len(lost)} of {len(wanted)} acknowledged messages lost: {sorted(lost)[:10]}"
+    lost = expected - received
+    assert not lost, (
+        f"{len(lost)} of {len(expected)} acknowledged messages lost: {sorted(lost)[:10]}"
+    )

@@ -23,7 +23,7 @@ from dss.client import LockLost, connect, sync
 from dss.client.locks.wait_slots import SESSION_WAITS
 
 
-def test_service_that_stands_by__its_other_locks_go_on_until_it_leads(cluster: Cluster) -> None:
+def test_standby_service__its_other_locks_work_while_it_campaigns(cluster: Cluster) -> None:
     with (
         sync.connect(cluster.url("lock-1"), name="leader") as leader,
         sync.connect(cluster.url("lock-2"), name="service") as service,
@@ -52,10 +52,10 @@ def test_thousands_of_locks_and_waits__all_granted_and_all_free_again(cluster: C
             connect(cluster.url("lock-2"), name="second") as second,
         ):
             names = [f"partition/{n}" for n in range(2 * SEQUENCE_WINDOW)]
-            mine = [first.lock(name) for name in names]
-            await asyncio.gather(*(each.acquire() for each in mine))
-            theirs = [second.lock(name, wait=None) for name in names]
-            waiting = [asyncio.create_task(each.acquire()) for each in theirs]
+            first_locks = [first.lock(name) for name in names]
+            await asyncio.gather(*(each.acquire() for each in first_locks))
+            second_locks = [second.lock(name, wait=None) for name in names]
+            waiting = [asyncio.create_task(each.acquire()) for each in second_locks]
 
             async def work(number: int) -> None:
                 for _ in range(SESSION_WAITS // 8):
@@ -64,9 +64,9 @@ def test_thousands_of_locks_and_waits__all_granted_and_all_free_again(cluster: C
 
             await asyncio.gather(*map(work, range(8)))
             assert not any(task.done() for task in waiting)
-            await asyncio.gather(*(each.release() for each in mine))
+            await asyncio.gather(*(each.release() for each in first_locks))
             await asyncio.gather(*waiting)
-            await asyncio.gather(*(each.release() for each in theirs))
+            await asyncio.gather(*(each.release() for each in second_locks))
             async with first.lock("partition/0", wait=0), first.lock("partition/2000", wait=0):
                 pass
 
@@ -101,7 +101,7 @@ def shop(cluster: Cluster) -> Iterator[str]:
     client.close()
 
 
-def test_lock_of_a_web_service__requests_for_one_order_line_up(shop: str) -> None:
+def test_lock_in_a_web_service__requests_for_one_order_are_serialized(shop: str) -> None:
     def ship(number: int) -> int:
         return request("POST", f"{shop}/orders/{number % 3}").status
 
@@ -109,7 +109,7 @@ def test_lock_of_a_web_service__requests_for_one_order_line_up(shop: str) -> Non
         assert set(pool.map(ship, range(60))) == {200}
 
 
-def test_lock_at_the_top_of_a_module__its_threads_wait_for_each_other(cluster: Cluster) -> None:
+def test_module_level_lock__threads_exclude_each_other(cluster: Cluster) -> None:
     with sync.connect(cluster.url("lock-1")) as client:
         lock = client.lock("module", wait=60)
         tokens: list[int] = []

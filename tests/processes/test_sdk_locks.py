@@ -45,7 +45,7 @@ def test_broken_lock__stops_its_guarded_task_at_once(cluster: Cluster) -> None:
     asyncio.run(scenario())
 
 
-def test_no_websocket_gets_through__the_same_over_http(
+def test_websocket_unavailable__falls_back_to_http(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     no_stream = functools.partial(Stream, path="/v1/no:stream")
@@ -140,7 +140,7 @@ def node_of(cluster: Cluster, client: dss.client.Client) -> str:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
-def test_its_node_is_gone__holder_and_waiters_go_on_at_another(
+def test_connected_node_fails__holder_and_waiters_fail_over(
     cluster: Cluster, number: signal.Signals
 ) -> None:
     """With one configured URL, the lock stays held and each waiter gets it once, in order."""
@@ -185,7 +185,7 @@ def test_its_node_is_gone__holder_and_waiters_go_on_at_another(
 
 
 @pytest.mark.slow
-def test_wait_over_rolling_restarts__keeps_its_place(
+def test_wait_across_a_rolling_restart__keeps_its_position(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each wait request is capped at two seconds, so the SDK renews it throughout the restarts."""
@@ -219,7 +219,7 @@ def test_wait_over_rolling_restarts__keeps_its_place(
     assert order == list(range(6))
 
 
-def test_opposite_order__one_of_two_programs_is_told_the_cycle(
+def test_opposite_lock_order__one_program_gets_a_deadlock_error_with_the_cycle(
     cluster: Cluster,
 ) -> None:
     done: list[str] = []
@@ -246,14 +246,14 @@ def test_opposite_order__one_of_two_programs_is_told_the_cycle(
 
 
 @pytest.mark.slow
-def test_observers__are_told_each_leader_at_once_also_over_a_killed_node(cluster: Cluster) -> None:
+def test_observers__are_notified_of_each_leader_even_after_a_node_crash(cluster: Cluster) -> None:
     seen: asyncio.Queue[str | None] = asyncio.Queue()
 
     async def observe(client: dss.client.Client) -> None:
         async for leader in client.election("observed").observe(every=60):
             seen.put_nowait(leader and leader.name)
 
-    async def next_told() -> str | None:
+    async def next_leader() -> str | None:
         return await asyncio.wait_for(seen.get(), 50)  # less than `every`, so this is not a poll
 
     async def scenario() -> None:
@@ -262,23 +262,23 @@ def test_observers__are_told_each_leader_at_once_also_over_a_killed_node(cluster
             connect(cluster.url("lock-2"), name="watcher") as watcher,
         ):
             watching = asyncio.create_task(observe(watcher))
-            assert await next_told() is None
+            assert await next_leader() is None
             for _ in range(20):
                 async with me.election("observed", ttl=60):
-                    assert await next_told() == "me"
-                assert await next_told() is None
+                    assert await next_leader() == "me"
+                assert await next_leader() is None
             for name in cluster.names("lock")[:2]:
                 await asyncio.to_thread(cluster.kill, name)
                 await asyncio.to_thread(wait_until, "ready", cluster.all_ready, 60)
             async with me.election("observed", ttl=60):
-                while await next_told() != "me":
+                while await next_leader() != "me":
                     pass
             watching.cancel()
 
     asyncio.run(scenario())
 
 
-def test_answers_lost_over_http__are_asked_for_by_number_and_nothing_happens_twice(
+def test_http_responses_lost__retried_by_sequence_number_and_executed_once(
     cluster: Cluster,
 ) -> None:
     """A proxy without WebSockets drops the first response to each write, or returns 504."""
@@ -294,20 +294,20 @@ def test_answers_lost_over_http__are_asked_for_by_number_and_nothing_happens_twi
         async with http.request(
             request.method, yarl.URL(cluster.url("lock-2") + request.raw_path, encoded=True),
             data=body, headers={k: v for k, v in request.headers.items() if k != "Host"},
-        ) as answer:  # fmt: skip
-            data = await answer.read()
+        ) as response:  # fmt: skip
+            data = await response.read()
         if key := request.headers.get("Idempotency-Key"):
             keys.append(key)
-        asked = json.loads(body or b"{}")
-        if "seq" in asked:
-            number = (asked["session"], asked["seq"])
+        payload = json.loads(body or b"{}")
+        if "seq" in payload:
+            number = (payload["session"], payload["seq"])
             tries[number] = tries.get(number, 0) + 1
             if tries[number] == 1:
                 if len(tries) % 2:
                     return web.json_response({"code": "indeterminate", "detail": "x"}, status=504)
                 assert request.transport is not None
                 request.transport.abort()
-        return web.Response(status=answer.status, body=data, content_type=answer.content_type)
+        return web.Response(status=response.status, body=data, content_type=response.content_type)
 
     async def scenario() -> None:
         app = web.Application()
@@ -342,7 +342,7 @@ def test_answers_lost_over_http__are_asked_for_by_number_and_nothing_happens_twi
     assert keys == []
 
 
-def test_blocking_client_without_with__ends_with_its_process_and_has_its_own_in_a_fork(
+def test_unclosed_blocking_client__releases_locks_at_exit_and_a_fork_gets_its_own_session(
     cluster: Cluster,
 ) -> None:
     script = """
@@ -387,7 +387,7 @@ def test_awaited_connection__lives_until_it_is_closed(cluster: Cluster) -> None:
     assert request("GET", f"{cluster.url('lock-2')}/v1/locks/awaited").body["holders"] == []
 
 
-def test_broken_while_its_node_is_gone__known_at_once_over_another(
+def test_lock_broken_while_its_node_is_down__loss_is_detected_through_another_node(
     cluster: Cluster,
 ) -> None:
     async def scenario() -> None:

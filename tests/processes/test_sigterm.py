@@ -49,33 +49,33 @@ class Client:
                 self.connection.close()
 
     def load(self, stop: threading.Event) -> None:
-        self.session = self.ask("/v1/sessions", {"ttl_ms": 30_000})["session"]
+        self.session = self.post("/v1/sessions", {"ttl_ms": 30_000})["session"]
         while not stop.is_set():
-            held = self.ask(f"/v1/locks/{self.name}/acquire", {"session": self.session})
+            held = self.post(f"/v1/locks/{self.name}/acquire", {"session": self.session})
             body = {"session": self.session, "token": held.get("token")}
-            self.ask(f"/v1/locks/{self.name}/release", body)
+            self.post(f"/v1/locks/{self.name}/release", body)
             self.done += 1
 
-    def ask(self, path: str, body: Any) -> dict[str, Any]:
+    def post(self, path: str, body: Any) -> dict[str, Any]:
         for _ in range(20):
             connection = self.connect()
             try:
                 connection.request("POST", path, json.dumps(body).encode())
                 reply = connection.getresponse()
                 data = json.loads(reply.read())
-            except ConnectionRefusedError as nobody:
-                self.leave(nobody)
+            except ConnectionRefusedError as refused:
+                self.switch_node(refused)
                 continue
             except (OSError, http.client.HTTPException) as error:
                 self.failures.append(f"{self.nodes[0]} {path}: {error!r}")
-                self.leave(error)
+                self.switch_node(error)
                 continue
             if reply.status >= 300:
                 self.failures.append(f"{self.nodes[0]} {path}: {reply.status} {data}")
             if reply.getheader("Connection") == "close":
-                self.leave(None)
+                self.switch_node(None)
             return dict(data)
-        raise AssertionError(f"{self.name}: nobody answers")
+        raise AssertionError(f"{self.name}: no node responds")
 
     def connect(self) -> http.client.HTTPConnection:
         if self.connection is None:
@@ -83,13 +83,13 @@ class Client:
             self.connection = http.client.HTTPConnection("127.0.0.1", port, timeout=20)
         return self.connection
 
-    def leave(self, why: Exception | None) -> None:
+    def switch_node(self, error: Exception | None) -> None:
         if self.connection is not None:
             self.connection.close()
         self.connection = None
         self.moved += 1
         self.nodes.append(self.nodes.pop(0))
-        if isinstance(why, ConnectionRefusedError):
+        if isinstance(error, ConnectionRefusedError):
             time.sleep(0.05)
 
 
@@ -123,10 +123,10 @@ def test_leader_is_terminated_under_load__no_request_fails(
         pid = trio.pid(leader)
         before = [client.done for client in clients]
         os.kill(pid, signal.SIGTERM)
-        wait_until("another one leads", lambda: trio.lock_leader() != leader, 30)
-        wait_until("it has ended", lambda: trio.pid(leader) != pid, 30)
+        wait_until("a new leader is elected", lambda: trio.lock_leader() != leader, 30)
+        wait_until("the old leader has exited", lambda: trio.pid(leader) != pid, 30)
         wait_until(
-            "every client goes on",
+            "every client makes progress",
             lambda: all(client.done > old + 5 for client, old in zip(clients, before, strict=True)),
             30,
         )
@@ -176,15 +176,15 @@ class Waiter(threading.Thread):
             self.nodes.append(self.nodes.pop(0))
 
 
-@pytest.mark.parametrize("who", ["leader", "follower"])
+@pytest.mark.parametrize("role", ["leader", "follower"])
 def test_node_is_terminated_while_clients_wait_at_all_nodes__all_are_granted_in_their_order(
-    trio: Cluster, who: str
+    trio: Cluster, role: str
 ) -> None:
     wait_until("every node is ready", trio.all_ready, 60)
     leader = trio.lock_leader()
     follower = next(name for name in trio.names("lock") if name != leader)
-    victim, other = (leader, follower) if who == "leader" else (follower, leader)
-    name = f"waited-for-at-{who}"
+    victim, other = (leader, follower) if role == "leader" else (follower, leader)
+    name = f"waited-for-at-{role}"
     url = f"{trio.url(other)}/v1/locks/{name}"
     holder = request("POST", f"{trio.url(other)}/v1/sessions", {"ttl_ms": 60_000}).body["session"]
     held = request("POST", f"{url}/acquire", {"session": holder})
@@ -195,23 +195,31 @@ def test_node_is_terminated_while_clients_wait_at_all_nodes__all_are_granted_in_
         waiter.start()
         waiters.append(waiter)
         wait_until(
-            "it stands in line", lambda n=number: request("GET", url).body["waiting"] == n + 1, 30
+            "the waiter is queued",
+            lambda n=number: request("GET", url).body["waiting"] == n + 1,
+            30,
         )
     pid = trio.pid(victim)
     os.kill(pid, signal.SIGTERM)
-    wait_until("it runs again", lambda: trio.pid(victim) not in (0, pid), 60)
+    wait_until("the node runs again", lambda: trio.pid(victim) not in (0, pid), 60)
     wait_until(
-        "all stand in line", lambda: request("GET", url).body.get("waiting") == len(waiters), 30
+        "all waiters are queued",
+        lambda: request("GET", url).body.get("waiting") == len(waiters),
+        30,
     )
-    places = [each["session"] for each in request("GET", url).body["waiters"]]
-    assert places == [waiter.session[:8] for waiter in waiters], "as they came"
-    give = {"session": holder, "token": held.body["token"]}
-    wait_until("released", lambda: request("POST", f"{url}/release", give).status == 200, 30)
+    positions = [each["session"] for each in request("GET", url).body["waiters"]]
+    assert positions == [waiter.session[:8] for waiter in waiters], (
+        "the waiters must keep their order"
+    )
+    release_body = {"session": holder, "token": held.body["token"]}
+    wait_until(
+        "released", lambda: request("POST", f"{url}/release", release_body).status == 200, 30
+    )
     for waiter in waiters:
         waiter.join(40)
         assert waiter.token, waiter.failures
-        give = {"session": waiter.session, "token": waiter.token}
-        assert request("POST", f"{url}/release", give).status == 200
+        release_body = {"session": waiter.session, "token": waiter.token}
+        assert request("POST", f"{url}/release", release_body).status == 200
     assert [waiter.failures for waiter in waiters] == [[]] * len(waiters)
     tokens = [waiter.token for waiter in waiters]
     assert tokens == sorted(set(tokens))
@@ -219,4 +227,4 @@ def test_node_is_terminated_while_clients_wait_at_all_nodes__all_are_granted_in_
     at_victim = {
         f"{name}-{number}" for number, node in enumerate(trio.names("lock") * 2) if node == victim
     }
-    assert moved == at_victim, "nobody else noticed"
+    assert moved == at_victim, "only the stopped node's waiters should move"

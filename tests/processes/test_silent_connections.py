@@ -16,23 +16,23 @@ from free_ports import free_port
 FILES = 256
 
 
-def ask(port: int, path: str, body: bytes | None = None) -> int:
+def status_of(port: int, path: str, body: bytes | None = None) -> int:
     request = urllib.request.Request(f"http://127.0.0.1:{port}{path}", data=body)
-    with urllib.request.urlopen(request, timeout=30) as answer:
-        return int(answer.status)
+    with urllib.request.urlopen(request, timeout=30) as response:
+        return int(response.status)
 
 
 def until_ready(port: int) -> None:
     for _ in range(300):
         try:
-            ask(port, "/readyz")
+            status_of(port, "/readyz")
             return
         except OSError:
             time.sleep(0.1)
     raise AssertionError("the node did not get ready")
 
 
-def test_more_silent_connections_than_files__node_serves_and_takes_snapshots(
+def test_more_idle_connections_than_file_descriptors__node_serves_and_takes_snapshots(
     tmp_path: Path,
 ) -> None:
     port, peer_port = free_port(), free_port()
@@ -53,8 +53,8 @@ def test_more_silent_connections_than_files__node_serves_and_takes_snapshots(
             silent.append(socket.create_connection(("127.0.0.1", port)))
             silent.append(socket.create_connection(("127.0.0.1", peer_port)))
         for _ in range(60):
-            assert ask(port, "/v1/sessions", b'{"ttl_ms": 5000}') == 201
-        assert ask(port, "/readyz") == 200
+            assert status_of(port, "/v1/sessions", b'{"ttl_ms": 5000}') == 201
+        assert status_of(port, "/readyz") == 200
         assert node.poll() is None
     finally:
         for connection in silent:

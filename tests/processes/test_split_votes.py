@@ -22,7 +22,7 @@ pytestmark = pytest.mark.slow
 
 PERIOD_MS = 600
 ROUNDS = 6
-LOCKS = 1
+LOCK_GROUP = 1
 TIMING = {
     "HEARTBEAT_MS": "50",
     "ELECTION_MIN_MS": "300",
@@ -67,7 +67,7 @@ class LockNodes:
         for name, node in self.nodes.items():
             reply = request("GET", f"{node.url}/v1/raft/status", timeout=5)
             for group in reply.body["groups"] if reply.status == 200 else ():
-                if group["group_id"] == LOCKS:
+                if group["group_id"] == LOCK_GROUP:
                     found[name] = group | {"boot_id": reply.body["boot_id"]}
         return found
 
@@ -76,7 +76,7 @@ class LockNodes:
         leaders = [group["leader"] for group in self.groups().values()]
         return leaders[0] if len(leaders) == 3 and len(set(leaders)) == 1 else None
 
-    def splits_for(self, rounds: int) -> None:
+    def assert_splits_for(self, rounds: int) -> None:
         """Assert that `rounds` terms pass without a leader, while all vote for themselves."""
         first = wait_until(f"elections\n{self.logs()}", lambda: _campaigning(self.groups()), 40)
         candidates = set()
@@ -92,12 +92,12 @@ class LockNodes:
 
     def backoff(self, name: str) -> dict[str, Any]:
         boot_id = self.groups()[name]["boot_id"]
-        body = {"group_id": LOCKS, "boot_id": boot_id}
+        body = {"group_id": LOCK_GROUP, "boot_id": boot_id}
         reply = request("POST", f"{self.nodes[name].url}/v1/raft/backoff", body)
         assert reply.status == 200, reply
         assert reply.body["wait_ms"] == 2 * PERIOD_MS
-        answer: dict[str, Any] = reply.body
-        return answer
+        result: dict[str, Any] = reply.body
+        return result
 
     def logs(self) -> str:
         tails = [
@@ -126,17 +126,17 @@ def lock_nodes(tmp_path: Path) -> Iterator[Callable[[str], LockNodes]]:
         nodes.stop()
 
 
-def test_split_vote__nobody_wins_until_one_candidate_backs_off(
+def test_split_vote__no_leader_until_one_candidate_backs_off(
     lock_nodes: Callable[[str], LockNodes],
 ) -> None:
     nodes = lock_nodes("split-vote")
-    nodes.splits_for(ROUNDS)
+    nodes.assert_splits_for(ROUNDS)
     term = nodes.backoff("lock-2")["term"]
     leader = wait_until(f"a leader\n{nodes.logs()}", nodes.leader, 10)
-    assert leader != "lock-2", "whoever backs off votes for another"
+    assert leader != "lock-2", "the node that backs off must vote for another"
     time.sleep(3 * PERIOD_MS / 1000)
     groups = nodes.groups()
-    assert {group["leader"] for group in groups.values()} == {leader}, "it stays"
+    assert {group["leader"] for group in groups.values()} == {leader}, "the leader must be stable"
     assert {group["term"] for group in groups.values()} <= set(range(term, term + 5))
 
 
@@ -144,12 +144,12 @@ def test_split_vote_no_backoff__only_a_restart_of_one_ends_it(
     lock_nodes: Callable[[str], LockNodes],
 ) -> None:
     nodes = lock_nodes("split-vote-no-backoff")
-    nodes.splits_for(ROUNDS)
+    nodes.assert_splits_for(ROUNDS)
     nodes.backoff("lock-2")
-    nodes.splits_for(ROUNDS)
+    nodes.assert_splits_for(ROUNDS)
     nodes.restart("lock-3")
     leader = wait_until(f"a leader\n{nodes.logs()}", nodes.leader, 15)
-    assert leader != "lock-3", "whoever is started again misses a round and votes for another"
+    assert leader != "lock-3", "the restarted node must miss a round and vote for another"
 
 
 def test_test_mode_without_permission__refused_with_one_line_and_exit_code_78(

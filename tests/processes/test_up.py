@@ -14,7 +14,7 @@ from marks import linux_only
 from waiting import wait_until
 
 
-def test_up__ready_with_a_table_and_things_to_try(cluster: Cluster) -> None:
+def test_up__prints_a_node_table_and_example_commands(cluster: Cluster) -> None:
     text = "\n".join(cluster.lines)
     assert "lock-1 lock-2 lock-3   leader lock-" in text
     assert "queue-1 queue-2 queue-3   32 partitions ready" in text
@@ -36,7 +36,7 @@ def test_status__of_a_healthy_cluster(cluster: Cluster) -> None:
         assert name in done.stdout
 
 
-def test_the_lines_to_try__work_as_printed(cluster: Cluster) -> None:
+def test_example_commands__work_as_printed(cluster: Cluster) -> None:
     env = {"DSS_ENDPOINTS": cluster.endpoints()}
     held = dss("lock", "run", "demo", "--", "sh", "-c", "echo token $DSS_LOCK_TOKEN", env=env)
     assert held.returncode == 0, held.stderr
@@ -72,8 +72,8 @@ def test_port_in_use__named_with_its_process_and_a_remedy(tmp_path: Path) -> Non
         done = dss("up", "--data-dir", str(tmp_path / "data"), "--base-port", str(base))
     assert done.returncode == 1
     assert f"port {base + 12} is in use by " in done.stderr
-    again = f"dss up --data-dir {tmp_path / 'data'} --base-port "
-    assert f"(pid {os.getpid()}). Stop it, or run: {again}" in done.stderr
+    suggestion = f"dss up --data-dir {tmp_path / 'data'} --base-port "
+    assert f"(pid {os.getpid()}). Stop it, or run: {suggestion}" in done.stderr
 
 
 def test_even_number_of_lock_nodes__refused_78(tmp_path: Path) -> None:
@@ -94,16 +94,18 @@ def test_bad_peer_list__one_line_and_78(value: str, tmp_path: Path) -> None:
     assert "Example: RAFT_PEERS=[" in line
 
 
-def test_node_killed__is_started_again_and_said_so(cluster: Cluster) -> None:
+def test_node_killed__is_restarted_and_the_restart_is_logged(cluster: Cluster) -> None:
     before = cluster.kill("cache-2")
     wait_until("cache-2 runs again", lambda: cluster.pid("cache-2") not in (0, before), 30)
     wait_until("all nodes are ready again", cluster.all_ready, 60)
     expected = "cache-2 was killed by SIGKILL; restarting in 0.5 s"
-    wait_until("dss up says so", lambda: any(expected in line for line in cluster.lines), 5)
+    wait_until(
+        "dss up logs the restart", lambda: any(expected in line for line in cluster.lines), 5
+    )
 
 
 @pytest.mark.slow
-def test_stop_and_start_again__nothing_left_running_and_the_data_found(
+def test_stop_and_restart__no_process_is_left_and_data_is_kept(
     own_cluster: Cluster,
 ) -> None:
     own_cluster.start()

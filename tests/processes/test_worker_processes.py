@@ -89,10 +89,10 @@ class Program:
                 [sys.executable, "-c", PROGRAM, *words],
                 env=environment(), stdout=subprocess.PIPE, stderr=log, start_new_session=True,
             )  # fmt: skip
-        self.says("begun ", 2)
+        self.wait_for_log("begun ", 2)
         return [pid for pid, _ in self.begun()]
 
-    def says(self, text: str, times: int) -> None:
+    def wait_for_log(self, text: str, times: int) -> None:
         wait_until(f"{times} of {text!r}", lambda: self.log.read_text().count(text) >= times, 60)
 
     def begun(self) -> list[tuple[int, int]]:
@@ -100,13 +100,15 @@ class Program:
         lines = [line.split() for line in self.log.read_text().splitlines()]
         return [(int(words[1]), int(words[2])) for words in lines if words[:1] == ["begun"]]
 
-    def ended(self) -> int:
+    def wait_for_exit(self) -> int:
         """Wait until all processes have closed stdout, and return the parent's exit code."""
         self.parent.communicate(timeout=60)
         return self.parent.returncode
 
-    def left(self, **wanted: int) -> None:
-        wait_until(f"counts of {wanted}", lambda: wanted.items() <= self.queue.stats().items(), 60)
+    def wait_for_stats(self, **expected: int) -> None:
+        wait_until(
+            f"counts of {expected}", lambda: expected.items() <= self.queue.stats().items(), 60
+        )
 
 
 @pytest.fixture
@@ -118,7 +120,7 @@ def program(cluster: Cluster, tmp_path: Path) -> Iterator[Program]:
     if not made.parent.stdout.closed:
         with suppress(ProcessLookupError):
             os.killpg(made.parent.pid, signal.SIGKILL)
-        made.ended()
+        made.wait_for_exit()
 
 
 @pytest.mark.slow
@@ -127,93 +129,93 @@ def program(cluster: Cluster, tmp_path: Path) -> Iterator[Program]:
     [(os.kill, signal.SIGTERM), (os.killpg, signal.SIGINT)],
     ids=["term", "ctrl-c"],
 )
-def test_signal__each_process_ends_its_one_task_and_takes_no_other(
+def test_signal__each_process_finishes_its_task_and_takes_no_other(
     program: Program, send: Any, number: int
 ) -> None:
     children = program.start(*["wait"] * 5)
     assert len({program.parent.pid, *children}) == 3
     send(program.parent.pid, number)
-    program.says("stopping: 1 tasks", 2)
+    program.wait_for_log("stopping: 1 tasks", 2)
     program.gate.touch()
-    assert program.ended() == 0
-    program.left(acked=2, ready=3, leased=0)
+    assert program.wait_for_exit() == 0
+    program.wait_for_stats(acked=2, ready=3, leased=0)
     assert "Traceback" not in program.log.read_text()
 
 
-def test_second_signal__tasks_are_handed_back_at_once(program: Program) -> None:
+def test_second_signal__tasks_are_released_immediately(program: Program) -> None:
     program.start("wait", "wait")
     program.parent.terminate()
-    program.says("stopping: 1 tasks", 2)
+    program.wait_for_log("stopping: 1 tasks", 2)
     program.parent.terminate()
-    assert program.ended() == 0
-    program.left(ready=2, leased=0)
+    assert program.wait_for_exit() == 0
+    program.wait_for_stats(ready=2, leased=0)
 
 
-def test_child_killed__its_successor_tries_the_task_again(program: Program) -> None:
+def test_child_killed__its_replacement_retries_the_task(program: Program) -> None:
     children = program.start("wait", "wait", lease=5)
     os.kill(children[0], signal.SIGKILL)
-    program.says("begun ", 3)
+    program.wait_for_log("begun ", 3)
     pid, tries = program.begun()[2]
     assert (pid in children, tries) == (False, 2)
-    program.says(f"{children[0]} has ended by signal 9", 1)
+    program.wait_for_log(f"{children[0]} has ended by signal 9", 1)
 
 
 def test_task_calls_stop__all_processes_end(program: Program) -> None:
     program.start("wait", "wait")
     program.queue.send_many([{"task": "stop"}] * 20)
     program.gate.touch()
-    assert program.ended() == 0
+    assert program.wait_for_exit() == 0
     assert program.queue.stats()["acked"] in (3, 4), "each process may begin one of them"
 
 
-def test_parent_killed__no_child_stays_not_even_with_a_thread_that_goes_on(
+def test_parent_killed__children_exit_even_with_a_non_daemon_thread(
     program: Program,
 ) -> None:
     program.start("wait", "linger", lease=3)
     program.parent.kill()
-    program.ended()
-    program.left(ready=2, leased=0)
+    program.wait_for_exit()
+    program.wait_for_stats(ready=2, leased=0)
 
 
-def test_child_stands_still__killed_after_the_grace(program: Program) -> None:
+def test_child_hangs__killed_after_the_grace_period(program: Program) -> None:
     children = program.start("wait", "wait", grace=0.1)
     os.kill(children[0], signal.SIGSTOP)
     program.parent.terminate()
-    assert program.ended() == 0
-    program.says(f"{children[0]} does not end, and is killed", 1)
-    program.left(ready=2, leased=0)
+    assert program.wait_for_exit() == 0
+    program.wait_for_log(f"{children[0]} does not end, and is killed", 1)
+    program.wait_for_stats(ready=2, leased=0)
 
 
 @pytest.mark.slow
 def test_task_holds_the_gil_for_two_leases__the_parent_keeps_its_lease(program: Program) -> None:
     program.gate.touch()
     program.start("hold the GIL", "hold the GIL", lease=3)
-    program.left(acked=2, expired=0)
+    program.wait_for_stats(acked=2, expired=0)
 
 
 @pytest.mark.parametrize("processes", [0, 2])
 def test_task_terminates_its_children__they_exit(program: Program, processes: int) -> None:
     program.gate.touch()
     program.start("terminate children", "terminate children", processes=processes)
-    program.left(acked=2)
+    program.wait_for_stats(acked=2)
     assert "stopping" not in program.log.read_text()
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 @pytest.mark.parametrize("processes", [0, 2])
-def test_task_is_cut_off__its_subprocesses_end_with_the_worker(
+def test_task_exceeds_the_grace_period__its_subprocesses_exit_with_the_worker(
     program: Program, processes: int
 ) -> None:
     program.start("subprocess", "subprocess", grace=0.1, processes=processes)
     program.parent.terminate()
-    assert program.ended() == 0  # a surviving `sleep` would keep the output open
+    assert program.wait_for_exit() == 0  # a surviving `sleep` would keep the output open
 
 
-def test_queue_deleted__run_raises_and_nobody_is_replaced(program: Program) -> None:
+def test_queue_deleted__run_raises_and_no_child_is_replaced(program: Program) -> None:
     program.start("wait", "wait")
     program.queue.delete()
     program.gate.touch()
-    assert program.ended() == 1
+    assert program.wait_for_exit() == 1
     assert "NotFound" in program.log.read_text().splitlines()[-1]
     assert "starting a replacement" not in program.log.read_text()
 
@@ -225,6 +227,6 @@ def test_platform_without_fork__processes_is_refused(monkeypatch: pytest.MonkeyP
 
 
 @pytest.mark.parametrize("processes", [0, -1, 257, 2.0, "2", True])
-def test_no_number_of_processes__refused_with_the_next_step(processes: Any) -> None:
+def test_invalid_process_count__refused_with_the_next_step(processes: Any) -> None:
     with pytest.raises(sync.Invalid, match=r"processes is 1 to 256, not .*cpu_count"):
         sync.Worker(processes=processes)

@@ -30,13 +30,13 @@ worker.main()
 """
 
 
-def numbers(log: Path, what: str) -> list[int]:
+def numbers(log: Path, state: str) -> list[int]:
     """Return the numbers of the tasks that the log shows as `begun` or as `done`."""
     lines = log.read_text().splitlines() if log.exists() else []
-    return [int(line.split()[1]) for line in lines if line.startswith(what)]
+    return [int(line.split()[1]) for line in lines if line.startswith(state)]
 
 
-def test_sigterm__ends_what_it_has_begun_and_the_rest_is_untried(
+def test_sigterm__finishes_started_tasks_and_leaves_the_rest_untried(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     program, log, gate = tmp_path / "worker.py", tmp_path / "log", tmp_path / "gate"
@@ -49,7 +49,9 @@ def test_sigterm__ends_what_it_has_begun_and_the_rest_is_untried(
         env = environment() | {"DSS_ENDPOINTS": cluster.endpoints()}
         worker = subprocess.Popen(command, env=env)
         try:
-            wait_until("it has three tasks", lambda: len(numbers(log, "begun")) == 3, 60)
+            wait_until(
+                "the worker has begun three tasks", lambda: len(numbers(log, "begun")) == 3, 60
+            )
             worker.terminate()
             gate.touch()
             assert worker.wait(60) == 0

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from cluster_process import environment
-from fault_batches import Batches
+from fault_batches import BatchWorkload
 from fault_cluster import FaultCluster
 from fault_ledger import Ledger, Sent
 from waiting import wait_until
@@ -23,9 +23,9 @@ from dss.client import NewMessage, sync
 
 PROGRAM: Final = Path(__file__).with_name("fault_worker.py")
 KEYS: Final = 8
-SPOILED_EVERY: Final = 40
+POISON_EVERY: Final = 40
 """One in this many messages of each key is a poison message, which fails until it is fixed."""
-UNDONE_MAX: Final = 100
+BACKLOG_MAX: Final = 100
 """The producer pauses at this backlog, so a slow machine gets less work instead of more timeouts.
 """
 SETTLE_S: Final = 90.0
@@ -35,7 +35,7 @@ only if the leases of dead workers expire early.
 VISIBILITY_S: Final = 900.0
 
 
-class Work:
+class QueueWorkload:
     """An ordered queue with a producer and worker processes, which run until `finish`.
 
     Args:
@@ -45,41 +45,41 @@ class Work:
     """
 
     def __init__(
-        self, cluster: FaultCluster, kind: str, place: Path, *, ask: str, victim: str
+        self, cluster: FaultCluster, kind: str, directory: Path, *, healthy: str, victim: str
     ) -> None:
-        self.cluster, self.kind, self.place = cluster, kind, place
+        self.cluster, self.kind, self.directory = cluster, kind, directory
         self.ledger = Ledger()
-        self.crew: dict[str, subprocess.Popen[bytes]] = {}
-        self._mended = place / f"{kind}-mended"
-        self._client = sync.connect(cluster.url(ask))
-        self.name = f"{place.name}-{kind}"
+        self.processes: dict[str, subprocess.Popen[bytes]] = {}
+        self._fixed_marker = directory / f"{kind}-fixed"
+        self._client = sync.connect(cluster.url(healthy))
+        self.name = f"{directory.name}-{kind}"
         self.queue = self._client.queue(self.name)
         self.queue.create(ordered=True, visibility=VISIBILITY_S)
-        self.hire(victim)
-        self.hire(ask)
+        self.start_worker(victim)
+        self.start_worker(healthy)
         self._stopped = threading.Event()
         self._closed = False
         self._errors: list[str] = []
         self._producer = threading.Thread(target=self._produce)
         self._producer.start()
 
-    def hire(self, node: str) -> str:
+    def start_worker(self, node: str) -> str:
         """Start another worker process that initially connects to `node`, and return its name."""
-        name = f"{self.kind}-{len(self.crew) + 1}"
-        command = [sys.executable, PROGRAM, self.kind, self.name, self._diary(name)]
+        name = f"{self.kind}-{len(self.processes) + 1}"
+        command = [sys.executable, PROGRAM, self.kind, self.name, self._journal_path(name)]
         env = environment() | {"DSS_ENDPOINTS": self.cluster.url(node)}
-        with open(self.place / f"{name}.log", "wb") as log:
-            self.crew[name] = subprocess.Popen(
-                [*command, self._mended], env=env, stdout=log, stderr=log
+        with open(self.directory / f"{name}.log", "wb") as log:
+            self.processes[name] = subprocess.Popen(
+                [*command, self._fixed_marker], env=env, stdout=log, stderr=log
             )
         return name
 
-    def _diary(self, name: str) -> Path:
-        return self.place / f"{name}.diary"
+    def _journal_path(self, name: str) -> Path:
+        return self.directory / f"{name}.journal"
 
     def read(self) -> Ledger:
         """Load the workers' new events into the ledger, and return the ledger."""
-        self.ledger.read(map(self._diary, list(self.crew)))
+        self.ledger.read(map(self._journal_path, list(self.processes)))
         return self.ledger
 
     # --- the producer -----------------------------------------------------------------------
@@ -88,8 +88,8 @@ class Work:
         number = 0
         try:
             while not self._stopped.is_set():
-                good = len(self.ledger.sent) * (1 - 1 / SPOILED_EVERY)  # poison is never done
-                if good - len(self.read().done) < UNDONE_MAX:
+                good = len(self.ledger.sent) * (1 - 1 / POISON_EVERY)  # poison is never done
+                if good - len(self.read().done) < BACKLOG_MAX:
                     self._send_to_all_keys(number)
                     number += 1
                 time.sleep(0.03)
@@ -102,152 +102,160 @@ class Work:
         began_s = time.monotonic()
         waiting = {}
         for key in (f"key-{n}" for n in range(KEYS)):
-            spoiled = (number + len(waiting)) % SPOILED_EVERY == SPOILED_EVERY - 1
-            body = {"task": "spoiled" if spoiled else "good", "args": [key, number]}
+            poison = (number + len(waiting)) % POISON_EVERY == POISON_EVERY - 1
+            body = {"task": "poison" if poison else "good", "args": [key, number]}
             waiting[key] = NewMessage(body, key=key, dedup_id=f"{key}/{number}")
         while waiting and not self._closed:
             results = self.queue.send_many(waiting.values(), check=False)
             for key, result in zip(list(waiting), results, strict=True):
                 if result.id is not None:
-                    spoiled = waiting.pop(key).body["task"] == "spoiled"
-                    self.ledger.sent[result.id] = Sent(key, number, spoiled, began_s)
+                    poison = waiting.pop(key).body["task"] == "poison"
+                    self.ledger.sent[result.id] = Sent(key, number, poison, began_s)
 
     # --- waiting for progress ---
 
-    def goes_on(self) -> None:
+    def wait_for_progress(self) -> None:
         """Wait until messages that are sent from now on are being processed."""
         since = time.monotonic()
-        self._until(lambda: self.read().done_since(since) > 3 * KEYS, "work goes on")
+        self._until(lambda: self.read().done_since(since) > 3 * KEYS, "new messages are processed")
 
-    def others_do_what_it_had(self, name: str) -> None:
+    def wait_for_takeover(self, name: str) -> None:
         """Wait until other processes have taken over the messages that the named process held.
 
         A message that the process rejected just before it stopped is a dead letter instead.
         """
-        held = self.read().in_hand(name)
+        held = self.read().held_by(name)
 
         def taken_over() -> bool:
-            left = held - self.read().begun_by_others(name)
+            left = held - self.read().started_by_others(name)
             return left <= {letter.id for letter in self.queue.dead_letters()}
 
-        self._until(taken_over, "others do what it had")
+        self._until(taken_over, f"other processes take over from {name}")
 
-    def catch(self, name: str) -> None:
+    def pause_while_busy(self, name: str) -> None:
         """Send SIGSTOP to a process at a moment when it holds messages that it has not started."""
-        process = self.crew[name]
+        process = self.processes[name]
 
-        def caught() -> bool:
+        def try_pause() -> bool:
             process.send_signal(signal.SIGSTOP)
             os.waitid(os.P_PID, process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
-            if len(self.read().in_hand(name)) > 2:
+            if len(self.read().held_by(name)) > 2:
                 return True
             process.send_signal(signal.SIGCONT)
             return False
 
-        self._until(caught, f"{name} has messages")
+        self._until(try_pause, f"{name} has messages")
 
     def finish(self) -> None:
         """Drain the queue and check the ledger, then redrive the poison messages and stop the
         workers.
         """
         self._stopped.set()
-        self._until(lambda: not self._producer.is_alive(), "every send has its answer")
-        self._until(lambda: self._left() == 0, "all is worked off")
+        self._until(lambda: not self._producer.is_alive(), "every send is acknowledged")
+        self._until(lambda: self._backlog() == 0, "the queue is drained")
         letters = list(self.queue.dead_letters())
-        self.read().judge(letters)
-        self._mended.touch()
+        self.read().verify(letters)
+        self._fixed_marker.touch()
         assert self.queue.redrive() == len(letters)
-        self._until(lambda: self._left() == 0, "what was mended is worked off")
+        self._until(lambda: self._backlog() == 0, "the redriven messages are processed")
         assert self.read().done == self.ledger.sent.keys()
         assert self.queue.stats()["dead"] == 0
-        for name, process in self.crew.items():
+        for name, process in self.processes.items():
             if process.poll() is None:
-                self.send_home(name)
+                self.stop_worker(name)
         sent, deliveries = len(self.ledger.sent), len(self.ledger.deliveries)
-        print(f"\n{self.kind}: {sent} messages, {deliveries} deliveries, {len(letters)} mended")
+        print(f"\n{self.kind}: {sent} messages, {deliveries} deliveries, {len(letters)} redriven")
 
-    def send_home(self, name: str) -> None:
+    def stop_worker(self, name: str) -> None:
         """Send SIGTERM to a worker process, and assert that it exits with code 0."""
-        process = self.crew[name]
+        process = self.processes[name]
         process.terminate()
         process.send_signal(signal.SIGCONT)
         assert process.wait(SETTLE_S) == 0, self.report()
 
-    def _left(self) -> int:
+    def _backlog(self) -> int:
         stats = self.queue.stats()
         return sum(int(stats[state]) for state in ("ready", "leased", "delayed", "behind"))
 
-    def _until(self, look: Callable[[], object], what: str) -> None:
+    def _until(self, condition: Callable[[], object], description: str) -> None:
         def found() -> bool:
             assert not self._errors, self._errors
-            return bool(look())
+            return bool(condition())
 
         try:
-            wait_until(f"{self.kind}: {what}", found, SETTLE_S)
+            wait_until(f"{self.kind}: {description}", found, SETTLE_S)
         except AssertionError as error:
             raise AssertionError(f"{error}\n{self.report()}") from None
 
     def report(self) -> str:
         """Return the tail of each worker's log and the cluster's report."""
-        logs = [f"--- {log.name}\n{log.read_text()[-2_000:]}" for log in self.place.glob("*.log")]
+        logs = [
+            f"--- {log.name}\n{log.read_text()[-2_000:]}" for log in self.directory.glob("*.log")
+        ]
         return "\n".join([f"{len(self.ledger.sent)} sent", *logs, self.cluster.report()])
 
     def close(self) -> None:
         self._closed = True
         self._stopped.set()
-        for process in self.crew.values():
+        for process in self.processes.values():
             process.kill()
             process.wait()
         self._producer.join(SETTLE_S)
         self._client.close()
 
 
-class Scene(NamedTuple):
+class QueueScenario(NamedTuple):
     """A queue cluster and the workloads that run on it."""
 
     cluster: FaultCluster
-    works: tuple[Work, ...]
+    workloads: tuple[QueueWorkload, ...]
 
-    def goes_on(self) -> None:
+    def wait_for_progress(self) -> None:
         """Wait until every workload processes newly sent messages."""
-        for work in self.works:
-            work.goes_on()
+        for workload in self.workloads:
+            workload.wait_for_progress()
 
-    def catch_one_of_each(self) -> None:
+    def pause_first_workers(self) -> None:
         """Send SIGSTOP to the first process of each workload while it holds messages."""
-        for work in self.works:
-            work.catch(next(iter(work.crew)))
+        for workload in self.workloads:
+            workload.pause_while_busy(next(iter(workload.processes)))
 
-    def send_one_of_each(self, number: signal.Signals) -> None:
+    def signal_first_workers(self, number: signal.Signals) -> None:
         """Send a signal to the first process of each workload."""
-        for work in self.works:
-            work.crew[next(iter(work.crew))].send_signal(number)
+        for workload in self.workloads:
+            workload.processes[next(iter(workload.processes))].send_signal(number)
 
-    def others_take_over(self) -> None:
+    def wait_for_takeover(self) -> None:
         """Wait until other processes take over the messages of each workload's first process.
 
         This must happen long before the queue's own visibility timeout.
         """
-        for work in self.works:
-            work.others_do_what_it_had(next(iter(work.crew)))
+        for workload in self.workloads:
+            workload.wait_for_takeover(next(iter(workload.processes)))
 
 
 @contextlib.contextmanager
-def at_work(cluster: FaultCluster, place: Path, *, victim: str) -> Iterator[Scene]:
+def queue_scenario(
+    cluster: FaultCluster, directory: Path, *, victim: str
+) -> Iterator[QueueScenario]:
     """Run the worker, consumer and batch workloads around the `with` block, and then check them."""
-    ask = cluster.others(victim)[0]
+    healthy = cluster.others(victim)[0]
     with contextlib.ExitStack() as stack:
-        batches = stack.enter_context(Batches(cluster.url(ask), f"{place.name}-batches"))
-        works = []
+        batches = stack.enter_context(
+            BatchWorkload(cluster.url(healthy), f"{directory.name}-batches")
+        )
+        workloads = []
         for kind in ("worker", "consumer"):
-            works.append(Work(cluster, kind, place, ask=ask, victim=victim))
-            stack.callback(works[-1].close)
-        scene = Scene(cluster, tuple(works))
-        scene.goes_on()
-        yield scene
+            workloads.append(
+                QueueWorkload(cluster, kind, directory, healthy=healthy, victim=victim)
+            )
+            stack.callback(workloads[-1].close)
+        scenario = QueueScenario(cluster, tuple(workloads))
+        scenario.wait_for_progress()
+        yield scenario
         cluster.heal()
         cluster.wait_ready()
-        scene.goes_on()
+        scenario.wait_for_progress()
         batches.finish(SETTLE_S)
-        for work in works:
-            work.finish()
+        for workload in workloads:
+            workload.finish()

@@ -11,14 +11,14 @@ from itertools import pairwise
 from fault_clients import HttpClient
 from fault_cluster import FaultCluster
 
-ASK_S = 0.5
+PROBE_TIMEOUT_S = 0.5
 """A probe gives up after this time, because it measures when new requests are served again, not how
 long old requests hang.
 """
-PAUSE_S = 0.01
+PROBE_INTERVAL_S = 0.01
 
 
-class Watch:
+class AvailabilityMonitor:
     """Probes each node by acquiring and releasing a lock in a loop.
 
     The monitor also takes some locks permanently, and `assert_nothing_lost` checks them on every
@@ -32,26 +32,26 @@ class Watch:
             name: [] for name in cluster.names("lock")
         }
         """For each node, the request time and the response time of each grant."""
-        self.kept: dict[str, int] = {}
+        self.permanent_locks: dict[str, int] = {}
         """The token of each permanently held lock, by name."""
         self._stopped = threading.Event()
         client, url = HttpClient(), cluster.url(cluster.lock_leader())
-        _, made = client.ask(url, "session.create", "", {"ttl_ms": 600_000}, "")
+        _, made = client.request(url, "session.create", "", {"ttl_ms": 600_000}, "")
         client.close()
         self.session = str(made["session"])
         for _ in range(3):
-            self.keep(url)
+            self.hold_permanently(url)
         self._threads = [threading.Thread(target=self._run, args=(name,)) for name in self.grants]
         for thread in self._threads:
             thread.start()
 
-    def keep(self, url: str) -> None:
+    def hold_permanently(self, url: str) -> None:
         """Acquire one more permanent lock through the node at `url`."""
-        client, name = HttpClient(), f"{self.prefix}/kept-{len(self.kept)}"
-        status, held = client.ask(url, "acquire", name, {"session": self.session}, "")
+        client, name = HttpClient(), f"{self.prefix}/kept-{len(self.permanent_locks)}"
+        status, held = client.request(url, "acquire", name, {"session": self.session}, "")
         client.close()
         assert status == 200, held
-        self.kept[name] = held["token"]
+        self.permanent_locks[name] = held["token"]
 
     def end(self) -> None:
         self._stopped.set()
@@ -60,36 +60,36 @@ class Watch:
             assert not thread.is_alive()
 
     def _run(self, node: str) -> None:
-        client, url, number, newest = HttpClient(ASK_S), self.cluster.url(node), 0, 0
+        client, url, number, newest = HttpClient(PROBE_TIMEOUT_S), self.cluster.url(node), 0, 0
         while not self._stopped.is_set():
             name = f"{self.prefix}/{node}-{number}"
             began = time.monotonic()
-            status, body = client.ask(url, "acquire", name, {"session": self.session}, "")
+            status, body = client.request(url, "acquire", name, {"session": self.session}, "")
             if status == 200:
                 self.grants[node].append((began, time.monotonic()))
                 token = body["token"]
                 if token <= newest:  # a violation, which `assert_nothing_lost` reports
-                    self.kept[f"{name} has the token {token} after {newest}"] = 0
+                    self.permanent_locks[f"{name} has the token {token} after {newest}"] = 0
                 newest = token
                 args = {"session": self.session, "token": token}
-                status, body = client.ask(url, "release", name, args, "")
+                status, body = client.request(url, "release", name, args, "")
             if status != 200:
                 number += 1  # the lock may still be held, so use a new name
                 time.sleep(0.02)
-            time.sleep(PAUSE_S)
+            time.sleep(PROBE_INTERVAL_S)
         client.close()
 
-    def asked_since(self, names: Sequence[str], since: float) -> int:
+    def grants_since(self, names: Sequence[str], since: float) -> int:
         """Return the number of grants by the given nodes that were requested after `since`."""
         return sum(began > since for name in names for began, _ in list(self.grants[name]))
 
-    def served(self, names: Sequence[str], since: float, timeout_s: float = 30) -> None:
+    def wait_until_serving(self, names: Sequence[str], since: float, timeout_s: float = 30) -> None:
         """Wait until each given node has granted locks that were requested after `since`."""
 
-        def all_have() -> bool:
-            return all(self.asked_since([name], since) > 3 for name in names)
+        def all_serving() -> bool:
+            return all(self.grants_since([name], since) > 3 for name in names)
 
-        self.cluster.until(all_have, f"{' '.join(names)} serve again", timeout_s)
+        self.cluster.until(all_serving, f"{' '.join(names)} serve again", timeout_s)
 
     def gap_ms(self, names: Sequence[str], since: float, to: float) -> int:
         """Return the longest gap between grants by the given nodes that starts in [since, to)."""
@@ -98,13 +98,13 @@ class Watch:
         gaps = [b - a for a, b in pairwise(line) if a < to]
         return round(max(gaps) * 1_000)
 
-    def nothing_lost(self) -> None:
+    def assert_nothing_lost(self) -> None:
         """Assert that every node reports each permanent lock as held with its original token."""
         client = HttpClient()
         for url in self.cluster.urls("lock"):
-            for name, token in self.kept.items():
+            for name, token in self.permanent_locks.items():
                 assert token, name
-                status, seen = client.ask(url, "verify", name, {"token": token}, "")
+                status, seen = client.request(url, "verify", name, {"token": token}, "")
                 assert status == 200, f"{url} {name}: {seen}"
                 assert (seen["valid"], seen["newest"]) == (True, token), f"{url} {name}: {seen}"
         client.close()

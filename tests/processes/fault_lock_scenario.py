@@ -10,9 +10,9 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from fault_cluster import FaultCluster
-from fault_load import Load
+from fault_load import LockWorkload
+from fault_monitor import AvailabilityMonitor
 from fault_report import Row, report
-from fault_watch import Watch
 
 CONVERGED_S = 15.0
 """The recovery time that reliability.md promises after a heal. Tests allow twice as long, because
@@ -21,16 +21,16 @@ the machine may be busy.
 _numbers = itertools.count(1)
 
 
-class Scene:
+class LockScenario:
     """A lock cluster with its workload and availability monitor. The test must leave it healthy."""
 
     def __init__(self, cluster: FaultCluster) -> None:
         self.cluster = cluster
-        self.watch = Watch(cluster)
-        self.load = Load(cluster, f"scene-{next(_numbers)}")
+        self.monitor = AvailabilityMonitor(cluster)
+        self.load = LockWorkload(cluster, f"scene-{next(_numbers)}")
 
     @contextlib.contextmanager
-    def fault(self, title: str, sound: Sequence[str], hold_s: float = 2.0) -> Iterator[None]:
+    def fault(self, title: str, healthy: Sequence[str], hold_s: float = 2.0) -> Iterator[None]:
         """Measure the fault that the `with` block injects.
 
         The `healthy` nodes must serve requests again within 30 s. The fault then stays in place for
@@ -39,27 +39,27 @@ class Scene:
         began = time.monotonic()
         yield
         done = time.monotonic()
-        self.watch.served(sound, done)
-        self.watch.keep(self.cluster.url(sound[0]))
+        self.monitor.wait_until_serving(healthy, done)
+        self.monitor.hold_permanently(self.cluster.url(healthy[0]))
         time.sleep(hold_s)
         ended = time.monotonic()
         report.append(
             Row(
                 title,
                 len(self.cluster.names("lock")),
-                self.watch.gap_ms(sound, began, ended),
-                max(self.watch.gap_ms([name], began, ended) for name in sound),
-                self.load.slowest_ms(sound, began),
+                self.monitor.gap_ms(healthy, began, ended),
+                max(self.monitor.gap_ms([name], began, ended) for name in healthy),
+                self.load.slowest_ms(healthy, began),
             )
         )
         print(f"\n{report[-1].line()}")
 
-    def whole_again(self, title: str = "") -> None:
+    def heal_and_wait(self, title: str = "") -> None:
         """Heal all links, and wait until every node serves requests, within the promised time."""
         began = time.monotonic()
         self.cluster.heal()
         names = self.cluster.names("lock")
-        self.watch.served(names, began, 2 * CONVERGED_S)
+        self.monitor.wait_until_serving(names, began, 2 * CONVERGED_S)
         self.cluster.until(self.cluster.all_ready, "every node is ready", 2 * CONVERGED_S)
         if title:
             took_ms = round((time.monotonic() - began) * 1_000)
@@ -72,34 +72,34 @@ class Scene:
             title = f"SIGTERM of {name}, then started again"
             with self.fault(title, cluster.others(name), 0.2):
                 cluster.send([name], signal.SIGTERM)
-                assert cluster.ended(name) == 0, cluster.report()
+                assert cluster.wait_for_exit(name) == 0, cluster.report()
             cluster.start_node(name)
-            self.whole_again()
+            self.heal_and_wait()
 
 
 @contextlib.contextmanager
-def scene(cluster: FaultCluster) -> Iterator[Scene]:
+def lock_scenario(cluster: FaultCluster) -> Iterator[LockScenario]:
     """Run the workload before, during and after the `with` block, and then check its history."""
     cluster.heal()
     cluster.wait_ready()
-    made = Scene(cluster)
+    scenario = LockScenario(cluster)
     try:
-        cluster.until(lambda: made.load.granted > 30, "the load runs")
-        made.load.raised = all(
+        cluster.until(lambda: scenario.load.granted > 30, "the load runs")
+        scenario.load.shares_responses = all(
             (cluster.status(name) or {}).get("feature_level", 1) >= 2
             for name in cluster.names("lock")
         )
-        yield made
+        yield scenario
     finally:
-        made.load.stopped.set()
+        scenario.load.stopped.set()
         cluster.heal()
-        made.load.end()
-        made.watch.end()
-    made.load.judge()
-    made.watch.nothing_lost()
+        scenario.load.end()
+        scenario.monitor.end()
+    scenario.load.verify()
+    scenario.monitor.assert_nothing_lost()
 
 
-def started(path: Path, nodes: int) -> Iterator[FaultCluster]:
+def running_cluster(path: Path, nodes: int) -> Iterator[FaultCluster]:
     """Yield a running lock cluster and stop it afterwards. For use in fixtures."""
     made = FaultCluster(path / "data", nodes)
     try:

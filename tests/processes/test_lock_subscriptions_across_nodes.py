@@ -26,45 +26,45 @@ class Load(threading.Thread):
         """The token of each lock whose acquire and release were both acknowledged, by name."""
         self._urls, self._prefix = urls, prefix
         self._sessions = [session(url) for url in urls]
-        self._ends = threading.Event()
+        self._stopped = threading.Event()
 
     def run(self) -> None:
         number = 0
-        while not self._ends.is_set():
+        while not self._stopped.is_set():
             at = number % len(self._urls)
             name = f"{self._prefix}{number}"
             path = f"{self._urls[at]}/v1/locks/{name}"
             body = {"session": self._sessions[at]}
             got = request("POST", f"{path}/acquire", body, timeout=10)
             if got.status == 200:
-                give = body | {"token": got.body["token"]}
-                if request("POST", f"{path}/release", give, timeout=10).status == 200:
+                release_body = body | {"token": got.body["token"]}
+                if request("POST", f"{path}/release", release_body, timeout=10).status == 200:
                     self.tokens[name] = got.body["token"]
             number += 1
 
     def end(self) -> None:
-        self._ends.set()
+        self._stopped.set()
         self.join(30)
         assert not self.is_alive()
 
 
-class Follower:
+class Subscriber:
     """A subscriber that can switch nodes. It keeps the events received and the index to resume
     from.
     """
 
     def __init__(self, prefix: str, since: int) -> None:
         self.prefix, self.index = prefix, since
-        self.told: list[Event] = []
+        self.received: list[Event] = []
 
-    async def at(self, url: str, enough: Callable[[], bool]) -> None:
+    async def follow(self, url: str, enough: Callable[[], bool]) -> None:
         """Receive events from `url` until `enough()` is true, and then disconnect mid-stream."""
         while not enough():
             async with aclosing(self._pushes(url)) as pushes:
                 async for event, batch in pushes:
                     if event == "events_end":
                         break
-                    self.told += batch
+                    self.received += batch
                     if enough():
                         return
 
@@ -89,46 +89,47 @@ class Follower:
                     yield body["event"], body.get("events", [])
 
 
-def test_subscription_over_a_killed_leader__goes_on_elsewhere_and_misses_and_repeats_nothing(
+def test_subscription_across_a_leader_crash__resumes_without_gaps_or_duplicates(
     cluster: Cluster,
 ) -> None:
     leader = cluster.lock_leader()
     one, other = (cluster.url(name) for name in cluster.names("lock") if name != leader)
     since = max(newest(url) for url in (one, other))
     load = Load([one, other], "es-")
-    follower = Follower("es-", since)
+    subscriber = Subscriber("es-", since)
 
     def kill() -> None:
         cluster.kill(leader)
-        wait_until("another one leads", lambda: cluster.lock_leader() != leader, 30)
+        wait_until("a new leader is elected", lambda: cluster.lock_leader() != leader, 30)
 
     async def scenario() -> None:
-        await follower.at(one, lambda: len(follower.told) >= 20)
+        await subscriber.follow(one, lambda: len(subscriber.received) >= 20)
         killing = asyncio.create_task(asyncio.to_thread(kill))
-        await follower.at(one, killing.done)
+        await subscriber.follow(one, killing.done)
         await killing
-        seen = len(follower.told)
-        await follower.at(other, lambda: len(follower.told) >= seen + 20)
-        await follower.at(one, lambda: len(follower.told) >= seen + 40)
+        seen = len(subscriber.received)
+        await subscriber.follow(other, lambda: len(subscriber.received) >= seen + 20)
+        await subscriber.follow(one, lambda: len(subscriber.received) >= seen + 40)
         await asyncio.to_thread(load.end)
         last = max(load.tokens.values())
-        await follower.at(
+        await subscriber.follow(
             other,
             lambda: any(
-                event["event"] == "released" and event["token"] == last for event in follower.told
+                event["event"] == "released" and event["token"] == last
+                for event in subscriber.received
             ),
         )
 
     load.start()
     asyncio.run(asyncio.wait_for(scenario(), 90))
-    assert not any(event["event"] == "gap" for event in follower.told)
-    numbers = [event["index"] for event in follower.told]
-    assert numbers == sorted(set(numbers)), "an event was told twice"
-    heard = [(event["event"], event["name"], event["token"]) for event in follower.told]
+    assert not any(event["event"] == "gap" for event in subscriber.received)
+    numbers = [event["index"] for event in subscriber.received]
+    assert numbers == sorted(set(numbers)), "an event was delivered twice"
+    received = [(event["event"], event["name"], event["token"]) for event in subscriber.received]
     for name, token in load.tokens.items():
-        assert ("granted", name, token) in heard
-        assert ("released", name, token) in heard
-    without_age = [event | {"ago_ms": 0} for event in follower.told]
+        assert ("granted", name, token) in received
+        assert ("released", name, token) in received
+    without_age = [event | {"ago_ms": 0} for event in subscriber.received]
     for url in (one, other):
         by_sse = events(url, "es-", since, len(numbers))
         assert [event | {"ago_ms": 0} for event in by_sse] == without_age
