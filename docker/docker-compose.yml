@@ -16,8 +16,8 @@ x-node: &node
   user: "10001:10001"
   tmpfs: ["/tmp:size=16m,mode=1777"]
   networks: [front, internal]
-  # Not on-failure: after a reboot of the machine it starts nothing. A node that refuses its
-  # settings says so in one line at each try and exits with 78; Docker tries ever more rarely.
+  # on-failure would not restart the nodes after a reboot. A node with invalid settings logs the
+  # problem and exits with 78, and Docker restarts it with exponential backoff.
   restart: unless-stopped
   stop_grace_period: 15s
   mem_limit: 512m
@@ -56,7 +56,7 @@ x-node-environment: &node-environment
 services:
   lock-1:
     <<: *node
-    # The other nodes run the image that is built here.
+    # The other nodes use the image built here.
     build:
       context: ..
       dockerfile: docker/node.Dockerfile
@@ -143,7 +143,7 @@ services:
     <<: *hardened
     image: redis:7.2.15-bookworm
     user: "999:999"
-    # The password goes through a file: a process's arguments are visible to all.
+    # Pass the password in a file, because other processes can read command-line arguments.
     command:
       - sh
       - -ec
@@ -228,7 +228,7 @@ services:
       start_period: 30s
 
 networks:
-  # Published ports go through `front`; peers, Redis and scrapes through `internal`.
+  # Published ports use `front`. Peer traffic, Redis and scraping use `internal`.
   front: {}
   internal:
     internal: true

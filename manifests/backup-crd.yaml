@@ -20,7 +20,7 @@ spec:
     schema:
       openAPIV3Schema:
         type: object
-        description: 'Backups of a DSSCluster: one, or by a schedule.'
+        description: A one-off or scheduled backup of a DSSCluster.
         required:
         - spec
         x-kubernetes-validations:
@@ -36,7 +36,7 @@ spec:
             type: object
           spec:
             type: object
-            description: Which cluster is backed up, where to, and when.
+            description: The cluster to back up, the destination and the schedule.
             properties:
               cluster:
                 type: string
@@ -49,11 +49,11 @@ spec:
                   message: 'spec.cluster cannot change: backups of one cluster would replace those of
                     another; put the old value back'
                   reason: FieldValueForbidden
-                description: The DSSCluster, of the same namespace.
+                description: The DSSCluster to back up, in the same namespace.
                 minLength: 1
               to:
                 type: object
-                description: A folder on a volume claim or in a bucket.
+                description: 'A backup location: a folder on a PersistentVolumeClaim or in an S3 bucket.'
                 properties:
                   claimName:
                     type: string
@@ -62,11 +62,11 @@ spec:
                     - rule: self.matches(r'^([a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*)?$')
                       message: 'spec.to.claimName: expected lower-case letters, digits, ''-'' and ''.'',
                         beginning and ending with a letter or digit'
-                    description: A volume claim of the same namespace.
+                    description: A PersistentVolumeClaim in the same namespace.
                     default: ''
                   s3:
                     type: object
-                    description: A bucket of S3, or of a server that speaks its protocol.
+                    description: A bucket on Amazon S3 or an S3-compatible server.
                     properties:
                       bucket:
                         type: string
@@ -75,7 +75,7 @@ spec:
                         - rule: self.matches(r'^([a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*)?$')
                           message: 'spec.to.s3.bucket: expected lower-case letters, digits, ''-'' and
                             ''.'', beginning and ending with a letter or digit'
-                        description: The bucket; it must exist.
+                        description: The name of an existing bucket.
                         default: ''
                       endpoint:
                         type: string
@@ -84,7 +84,7 @@ spec:
                         - rule: self.matches(r'^(https?://[^@/?#$ ]+/?)?$')
                           message: 'spec.to.s3.endpoint: expected a URL like https://s3.example.com,
                             without a password or a path'
-                        description: 'The server; empty: Amazon''s.'
+                        description: The S3 server's URL. Empty means Amazon S3.
                         default: ''
                       region:
                         type: string
@@ -107,7 +107,7 @@ spec:
                         - rule: self.matches(r'^([a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*)?$')
                           message: 'spec.to.s3.caSecretName: expected lower-case letters, digits, ''-''
                             and ''.'', beginning and ending with a letter or digit'
-                        description: 'A Secret whose ca.crt verifies the server; empty: public authorities.'
+                        description: A Secret whose ca.crt verifies the server. Empty means public CAs.
                         default: ''
                     x-kubernetes-validations:
                     - rule: (self.bucket == '') == (self.secretName == '')
@@ -123,9 +123,9 @@ spec:
                     maxLength: 512
                     x-kubernetes-validations:
                     - rule: self.matches(r'^([A-Za-z0-9_][-.A-Za-z0-9_]*(/[A-Za-z0-9_][-.A-Za-z0-9_]*)*)?$')
-                      message: 'spec.to.path: expected folders like team/dss, without ''/'' at either
-                        end'
-                    description: The folder on the claim or in the bucket.
+                      message: 'spec.to.path: expected a path like team/dss, without a leading or trailing
+                        ''/'''
+                    description: The folder on the volume or in the bucket.
                     default: ''
                 x-kubernetes-validations:
                 - rule: (self.claimName != '') != (self.s3.bucket != '')
@@ -138,44 +138,44 @@ spec:
                   message: 'spec.schedule: expected five fields like ''0 3 * * *'', @hourly, @daily,
                     @weekly or @monthly'
                 - rule: (self == '') == (oldSelf == '')
-                  message: 'spec.schedule cannot be added or removed: make another DSSBackup, or set
+                  message: 'spec.schedule cannot be added or removed: create another DSSBackup, or set
                     suspend'
-                description: 'As of a CronJob; empty: once, now.'
+                description: The schedule in cron format. Empty means one backup, immediately.
                 default: ''
               timeZone:
                 type: string
                 minLength: 1
                 maxLength: 64
-                description: Of the schedule, like Europe/Oslo.
+                description: The schedule's time zone, like Europe/Oslo.
                 default: Etc/UTC
               suspend:
                 type: boolean
-                description: Begin no further backup.
+                description: Do not start new backups.
                 default: false
               keep:
                 type: integer
                 format: int64
                 minimum: 0
                 maximum: 10000
-                description: 'So many of the newest backups stay; 0: all.'
+                description: The number of backups to retain. 0 retains all.
                 default: 7
               maxAgeHours:
                 type: integer
                 format: int64
                 minimum: 1
                 maximum: 8784
-                description: A schedule without a backup for so long is overdue.
+                description: Report the schedule as overdue after this many hours without a backup.
                 default: 26
               timeoutSeconds:
                 type: integer
                 format: int64
                 minimum: 10
                 maximum: 86400
-                description: A backup that takes longer has failed.
+                description: A backup fails if it takes longer than this.
                 default: 3600
               resources:
                 type: object
-                description: 'As in a container: empty means the operator''s defaults.'
+                description: Container resources. Empty requests or limits use the operator's defaults.
                 properties:
                   requests:
                     type: object
@@ -187,7 +187,7 @@ spec:
                       x-kubernetes-int-or-string: true
                       maxLength: 32
                       pattern: ^[0-9]+(\.[0-9]+)?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$
-                    description: What the scheduler sets aside.
+                    description: The container's resource requests.
                     default: {}
                   limits:
                     type: object
@@ -199,7 +199,7 @@ spec:
                       x-kubernetes-int-or-string: true
                       maxLength: 32
                       pattern: ^[0-9]+(\.[0-9]+)?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$
-                    description: What a container may use at most.
+                    description: The container's resource limits. No request may exceed its limit.
                     default: {}
                 x-kubernetes-validations:
                 - rule: self.requests.all(k, !(k in self.limits) || quantity(string(self.requests[k])).compareTo(quantity(string(self.limits[k])))
@@ -218,12 +218,12 @@ spec:
             - to
           status:
             type: object
-            description: What the operator sees; written by it alone.
+            description: The observed state. Only the operator writes it.
             properties:
               observedGeneration:
                 type: integer
                 format: int64
-                description: The generation of the spec that was looked at.
+                description: The spec generation that the operator last observed.
               conditions:
                 type: array
                 maxItems: 16
@@ -241,20 +241,20 @@ spec:
                   properties:
                     type:
                       type: string
-                      description: Ready.
+                      description: 'The condition type: Ready.'
                     status:
                       type: string
-                      description: Whether it holds.
+                      description: Whether the condition is true.
                       enum:
                       - 'True'
                       - 'False'
                       - Unknown
                     reason:
                       type: string
-                      description: A word for programs.
+                      description: A machine-readable reason.
                     message:
                       type: string
-                      description: A sentence for people.
+                      description: A human-readable explanation.
                     lastTransitionTime:
                       type: string
                       format: date-time
@@ -262,37 +262,37 @@ spec:
                     observedGeneration:
                       type: integer
                       format: int64
-                      description: The generation of the spec that was looked at.
+                      description: The spec generation that the operator last observed.
               lastSuccessfulBackup:
                 type: object
                 properties:
                   at:
                     type: string
-                    description: When it ended.
+                    description: When the backup ended.
                     format: date-time
                   job:
                     type: string
-                    description: Its Job.
+                    description: The Job that ran the backup.
                   path:
                     type: string
-                    description: 'Its folder: what spec.restoreFrom.path of a DSSCluster takes.'
+                    description: The backup's folder, for use as spec.restoreFrom.path of a DSSCluster.
                   bytes:
                     type: integer
                     format: int64
-                    description: Its size.
+                    description: The backup's size in bytes.
               lastFailure:
                 type: object
                 properties:
                   at:
                     type: string
-                    description: When it ended.
+                    description: When the backup ended.
                     format: date-time
                   job:
                     type: string
-                    description: Its Job.
+                    description: The Job that ran the backup.
                   message:
                     type: string
-                    description: Why.
+                    description: The cause of the failure.
               previousClusters:
                 type: array
                 description: The last backup of each previous cluster with this name, newest first.
@@ -303,11 +303,11 @@ spec:
                   properties:
                     path:
                       type: string
-                      description: 'Its folder: what spec.restoreFrom.path of a DSSCluster takes.'
+                      description: The backup's folder, for use as spec.restoreFrom.path of a DSSCluster.
                     messages:
                       type: integer
                       format: int64
-                      description: The number of messages in it.
+                      description: The number of queue messages in the backup.
     subresources:
       status: {}
     additionalPrinterColumns:

@@ -37,7 +37,7 @@ spec:
         - rule: self.spec.redis.maxmemoryMiB >= oldSelf.spec.redis.maxmemoryMiB || !(has(oldSelf.status)
             && has(oldSelf.status.conditions) && oldSelf.status.conditions.exists(c, c.type == 'Ready'
             && c.reason != 'Forming'))
-          message: 'spec.redis.maxmemoryMiB cannot shrink: Redis loads all that it has when it starts;
+          message: 'spec.redis.maxmemoryMiB cannot shrink: Redis loads its whole data set at startup;
             put the old value back'
           reason: FieldValueForbidden
           fieldPath: .spec.redis.maxmemoryMiB
@@ -86,7 +86,7 @@ spec:
             type: object
           spec:
             type: object
-            description: What the cluster should be. Every field has a default.
+            description: The desired state of the cluster. Every field has a default.
             properties:
               image:
                 type: string
@@ -94,16 +94,16 @@ spec:
                 maxLength: 512
                 x-kubernetes-validations:
                 - rule: self.matches(r'^([A-Za-z0-9][-.A-Za-z0-9]*(:[0-9]+)?/)?([a-z0-9][-._a-z0-9/]*)?(:[A-Za-z0-9_][-.A-Za-z0-9_]*)?(@sha256:[a-f0-9]{64})?$')
-                  message: 'spec.image: expected an image like registry.example/dss-node:0.1.0'
-                description: Of every node; a change is an upgrade.
+                  message: 'spec.image: expected an image reference like registry.example/name:tag'
+                description: The image of all nodes. Changing it starts a rolling upgrade.
                 default: dss-node:0.1.0
               featureLevelMax:
                 type: integer
                 format: int64
                 minimum: 0
                 maximum: 1000
-                description: 'Holds the data''s feature level back, so that the image before can be
-                  put back. 0: the newest that the image has.'
+                description: Caps the data's feature level, so that you can roll back to the previous
+                  image. 0 means no cap.
                 default: 0
               lock:
                 type: object
@@ -115,40 +115,39 @@ spec:
                     format: int64
                     minimum: 1
                     maximum: 9
-                    description: Voters; an odd number.
+                    description: The number of lock nodes. Must be odd.
                     default: 3
                   heartbeatMs:
                     type: integer
                     format: int64
                     minimum: 10
                     maximum: 10000
-                    description: How often a leader says that it lives.
+                    description: The Raft heartbeat interval.
                     default: 100
                   electionTimeoutMs:
                     type: object
-                    description: The random span after which a follower without a leader asks for votes,
-                      in ms.
+                    description: The range of the randomized Raft election timeout, in ms.
                     properties:
                       min:
                         type: integer
                         format: int64
                         minimum: 50
                         maximum: 60000
-                        description: More than twice heartbeatMs.
+                        description: The shortest election timeout; more than twice heartbeatMs.
                         default: 1000
                       max:
                         type: integer
                         format: int64
                         minimum: 75
                         maximum: 120000
-                        description: At least 1.5 times min.
+                        description: The longest election timeout; at least 1.5 times min.
                         default: 2000
                     default:
                       min: 1000
                       max: 2000
                   storage:
                     type: object
-                    description: A volume of each member.
+                    description: The persistent volume of each pod.
                     properties:
                       size:
                         type: string
@@ -159,13 +158,13 @@ spec:
                             like 512Mi, 1Gi or 2Ti'
                         - rule: '!self.matches(''^[1-9][0-9]*(Mi|Gi|Ti)$'') || !quantity(self).isLessThan(quantity(''128Mi''))'
                           message: 'spec.lock.storage.size: expected at least 128Mi'
-                        description: The volume of each member; at least 128Mi. It may grow later.
+                        description: The size of each pod's volume, at least 128Mi. It can only grow.
                         default: 1Gi
                     default:
                       size: 1Gi
                   resources:
                     type: object
-                    description: 'As in a container: empty means the operator''s defaults.'
+                    description: Container resources. Empty requests or limits use the operator's defaults.
                     properties:
                       requests:
                         type: object
@@ -177,7 +176,7 @@ spec:
                           x-kubernetes-int-or-string: true
                           maxLength: 32
                           pattern: ^[0-9]+(\.[0-9]+)?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$
-                        description: What the scheduler sets aside.
+                        description: The container's resource requests.
                         default: {}
                       limits:
                         type: object
@@ -189,7 +188,7 @@ spec:
                           x-kubernetes-int-or-string: true
                           maxLength: 32
                           pattern: ^[0-9]+(\.[0-9]+)?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$
-                        description: What a container may use at most.
+                        description: The container's resource limits. No request may exceed its limit.
                         default: {}
                     x-kubernetes-validations:
                     - rule: self.requests.all(k, !(k in self.limits) || quantity(string(self.requests[k])).compareTo(quantity(string(self.limits[k])))
@@ -205,16 +204,16 @@ spec:
                       limits: {}
                 x-kubernetes-validations:
                 - rule: self.replicas % 2 == 1
-                  message: 'spec.lock.replicas: expected an odd number: an even one tolerates no more
-                    failures than one node less'
+                  message: 'spec.lock.replicas: expected an odd number: an even number adds no fault
+                    tolerance'
                   fieldPath: .replicas
                 - rule: self.electionTimeoutMs.min > 2 * self.heartbeatMs
                   message: 'spec.lock.electionTimeoutMs.min: expected more than twice heartbeatMs: one
                     late heartbeat must not start an election'
                   fieldPath: .electionTimeoutMs.min
                 - rule: 2 * self.electionTimeoutMs.max >= 3 * self.electionTimeoutMs.min
-                  message: 'spec.lock.electionTimeoutMs.max: expected at least 1.5 times min: too small
-                    a span splits votes'
+                  message: 'spec.lock.electionTimeoutMs.max: expected at least 1.5 times min: a narrow
+                    range causes split votes'
                   fieldPath: .electionTimeoutMs.max
                 default:
                   replicas: 3
@@ -229,15 +228,14 @@ spec:
                     limits: {}
               queue:
                 type: object
-                description: 'The queue nodes: each partition is a Raft group on replicationFactor of
-                  them.'
+                description: The queue nodes. Each partition is a Raft group on replicationFactor nodes.
                 properties:
                   replicas:
                     type: integer
                     format: int64
                     minimum: 1
                     maximum: 9
-                    description: Queue nodes.
+                    description: The number of queue nodes.
                     default: 3
                   replicationFactor:
                     type: integer
@@ -245,18 +243,18 @@ spec:
                     - 1
                     - 3
                     - 5
-                    description: Copies of each partition. Cannot change later.
+                    description: The number of replicas of each partition, at most queue.replicas. Immutable.
                     default: 3
                   partitions:
                     type: integer
                     format: int64
                     minimum: 1
                     maximum: 256
-                    description: Raft groups. Cannot change later.
+                    description: The number of partitions, each a Raft group. Immutable.
                     default: 32
                   storage:
                     type: object
-                    description: A volume of each member.
+                    description: The persistent volume of each pod.
                     properties:
                       size:
                         type: string
@@ -267,13 +265,13 @@ spec:
                             Ti, like 512Mi, 1Gi or 2Ti'
                         - rule: '!self.matches(''^[1-9][0-9]*(Mi|Gi|Ti)$'') || !quantity(self).isLessThan(quantity(''128Mi''))'
                           message: 'spec.queue.storage.size: expected at least 128Mi'
-                        description: The volume of each member; at least 128Mi. It may grow later.
+                        description: The size of each pod's volume, at least 128Mi. It can only grow.
                         default: 2Gi
                     default:
                       size: 2Gi
                   resources:
                     type: object
-                    description: 'As in a container: empty means the operator''s defaults.'
+                    description: Container resources. Empty requests or limits use the operator's defaults.
                     properties:
                       requests:
                         type: object
@@ -285,7 +283,7 @@ spec:
                           x-kubernetes-int-or-string: true
                           maxLength: 32
                           pattern: ^[0-9]+(\.[0-9]+)?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$
-                        description: What the scheduler sets aside.
+                        description: The container's resource requests.
                         default: {}
                       limits:
                         type: object
@@ -297,7 +295,7 @@ spec:
                           x-kubernetes-int-or-string: true
                           maxLength: 32
                           pattern: ^[0-9]+(\.[0-9]+)?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$
-                        description: What a container may use at most.
+                        description: The container's resource limits. No request may exceed its limit.
                         default: {}
                     x-kubernetes-validations:
                     - rule: self.requests.all(k, !(k in self.limits) || quantity(string(self.requests[k])).compareTo(quantity(string(self.limits[k])))
@@ -313,12 +311,12 @@ spec:
                       limits: {}
                 x-kubernetes-validations:
                 - rule: self.replicationFactor <= self.replicas
-                  message: 'spec.queue.replicationFactor: expected at most queue.replicas: each copy
-                    needs a node of its own'
+                  message: 'spec.queue.replicationFactor: expected at most queue.replicas: each replica
+                    of a partition needs its own node'
                   fieldPath: .replicationFactor
                 - rule: self.replicationFactor == oldSelf.replicationFactor
-                  message: 'spec.queue.replicationFactor cannot change: copies of partitions are not
-                    moved yet; put the old value back'
+                  message: 'spec.queue.replicationFactor cannot change: changing the number of replicas
+                    of a partition is not supported; put the old value back'
                   reason: FieldValueForbidden
                   fieldPath: .replicationFactor
                 - rule: self.partitions == oldSelf.partitions
@@ -337,44 +335,45 @@ spec:
                     limits: {}
               cache:
                 type: object
-                description: 'The cache nodes: coherent copies of what main memory (Redis) holds.'
+                description: The cache nodes, which hold coherent copies of the values in the backing
+                  store (Redis).
                 properties:
                   replicas:
                     type: integer
                     format: int64
                     minimum: 1
                     maximum: 9
-                    description: Cache nodes.
+                    description: The number of cache nodes.
                     default: 2
                   capacityMiB:
                     type: integer
                     format: int64
                     minimum: 1
                     maximum: 65536
-                    description: What one node keeps before it evicts, in MiB.
+                    description: The cache size of each node, in MiB. Must be below the memory limit.
                     default: 256
                   leaseMs:
                     type: integer
                     format: int64
                     minimum: 100
                     maximum: 60000
-                    description: How long a copy serves without asking again.
+                    description: How long a node may serve a cached copy before renewing its lease.
                     default: 1000
                   policy:
                     type: string
                     enum:
                     - sieve
-                    description: Which line goes when full.
+                    description: The eviction policy.
                     default: sieve
                   write:
                     type: string
                     enum:
                     - through
-                    description: A write is acknowledged when Redis has it.
+                    description: The write policy. A write is acknowledged once Redis has stored it.
                     default: through
                   storage:
                     type: object
-                    description: A volume of each member.
+                    description: The persistent volume of each pod.
                     properties:
                       size:
                         type: string
@@ -385,13 +384,13 @@ spec:
                             Ti, like 512Mi, 1Gi or 2Ti'
                         - rule: '!self.matches(''^[1-9][0-9]*(Mi|Gi|Ti)$'') || !quantity(self).isLessThan(quantity(''128Mi''))'
                           message: 'spec.cache.storage.size: expected at least 128Mi'
-                        description: The volume of each member; at least 128Mi. It may grow later.
+                        description: The size of each pod's volume, at least 128Mi. It can only grow.
                         default: 256Mi
                     default:
                       size: 256Mi
                   resources:
                     type: object
-                    description: 'As in a container: empty means the operator''s defaults.'
+                    description: Container resources. Empty requests or limits use the operator's defaults.
                     properties:
                       requests:
                         type: object
@@ -403,7 +402,7 @@ spec:
                           x-kubernetes-int-or-string: true
                           maxLength: 32
                           pattern: ^[0-9]+(\.[0-9]+)?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$
-                        description: What the scheduler sets aside.
+                        description: The container's resource requests.
                         default: {}
                       limits:
                         type: object
@@ -415,7 +414,7 @@ spec:
                           x-kubernetes-int-or-string: true
                           maxLength: 32
                           pattern: ^[0-9]+(\.[0-9]+)?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$
-                        description: What a container may use at most.
+                        description: The container's resource limits. No request may exceed its limit.
                         default: {}
                     x-kubernetes-validations:
                     - rule: self.requests.all(k, !(k in self.limits) || quantity(string(self.requests[k])).compareTo(quantity(string(self.limits[k])))
@@ -433,7 +432,7 @@ spec:
                 - rule: '!(''memory'' in self.resources.limits) || quantity(string(self.resources.limits[''memory''])).asApproximateFloat()
                     > double(self.capacityMiB) * 1048576.0'
                   message: 'spec.cache.resources.limits: expected more memory than capacityMiB: a full
-                    cache would be killed'
+                    cache would be OOM-killed'
                 default:
                   replicas: 2
                   capacityMiB: 256
@@ -447,23 +446,24 @@ spec:
                     limits: {}
               redis:
                 type: object
-                description: 'The cache''s main memory: one that the operator runs, or one of yours.'
+                description: 'The cache''s backing store: a Redis that the operator manages, or an external
+                  one.'
                 properties:
                   enabled:
                     type: boolean
-                    description: Run a Redis for this cluster.
+                    description: Run a Redis for this cluster. If false, set either externalUrl or secretRef.
                     default: true
                   image:
                     type: string
                     maxLength: 512
                     x-kubernetes-validations:
                     - rule: self.matches(r'^([A-Za-z0-9][-.A-Za-z0-9]*(:[0-9]+)?/)?([a-z0-9][-._a-z0-9/]*)?(:[A-Za-z0-9_][-.A-Za-z0-9_]*)?(@sha256:[a-f0-9]{64})?$')
-                      message: 'spec.redis.image: expected an image like registry.example/dss-node:0.1.0'
-                    description: 'Empty: the operator''s default.'
+                      message: 'spec.redis.image: expected an image reference like registry.example/name:tag'
+                    description: The Redis image. Empty means the default.
                     default: redis:7.2.15-bookworm
                   storage:
                     type: object
-                    description: A volume of each member.
+                    description: The persistent volume of each pod.
                     properties:
                       size:
                         type: string
@@ -474,13 +474,13 @@ spec:
                             Ti, like 512Mi, 1Gi or 2Ti'
                         - rule: '!self.matches(''^[1-9][0-9]*(Mi|Gi|Ti)$'') || !quantity(self).isLessThan(quantity(''128Mi''))'
                           message: 'spec.redis.storage.size: expected at least 128Mi'
-                        description: The volume of each member; at least 128Mi. It may grow later.
+                        description: The size of each pod's volume, at least 128Mi. It can only grow.
                         default: 1Gi
                     default:
                       size: 1Gi
                   resources:
                     type: object
-                    description: 'As in a container: empty means the operator''s defaults.'
+                    description: Container resources. Empty requests or limits use the operator's defaults.
                     properties:
                       requests:
                         type: object
@@ -492,7 +492,7 @@ spec:
                           x-kubernetes-int-or-string: true
                           maxLength: 32
                           pattern: ^[0-9]+(\.[0-9]+)?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$
-                        description: What the scheduler sets aside.
+                        description: The container's resource requests.
                         default: {}
                       limits:
                         type: object
@@ -504,7 +504,7 @@ spec:
                           x-kubernetes-int-or-string: true
                           maxLength: 32
                           pattern: ^[0-9]+(\.[0-9]+)?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$
-                        description: What a container may use at most.
+                        description: The container's resource limits. No request may exceed its limit.
                         default: {}
                     x-kubernetes-validations:
                     - rule: self.requests.all(k, !(k in self.limits) || quantity(string(self.requests[k])).compareTo(quantity(string(self.limits[k])))
@@ -525,13 +525,14 @@ spec:
                     - rule: self == '' || self.matches('^rediss?(://[^@/?#]+|[+]sentinel://[^@/?#]+/[^@/?#]+)(/[0-9]{1,5})?$')
                       message: 'spec.redis.externalUrl: expected redis://host[:port][/db], the same
                         with rediss:// (TLS), or redis+sentinel://host,host2/NAME[/db], without a password:
-                        put a URL with one into a Secret and name it in secretRef'
-                    description: redis://host[:port][/db] of your own; rediss:// with TLS; or redis+sentinel://host,host2/NAME[/db].
-                      One with a password or options belongs in secretRef.
+                        put a URL that has a password into a Secret and set secretRef'
+                    description: 'An external Redis: redis://host[:port][/db], rediss:// for TLS, or
+                      redis+sentinel://host,host2/NAME[/db]. Use secretRef for a URL with a password
+                      or options.'
                     default: ''
                   secretRef:
                     type: object
-                    description: Where the whole URL of your own Redis lies, password too.
+                    description: The Secret key that holds an external Redis URL, including its password.
                     properties:
                       name:
                         type: string
@@ -540,7 +541,7 @@ spec:
                         - rule: self.matches(r'^([a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*)?$')
                           message: 'spec.redis.secretRef.name: expected lower-case letters, digits,
                             ''-'' and ''.'', beginning and ending with a letter or digit'
-                        description: The Secret.
+                        description: The Secret's name.
                         default: ''
                       key:
                         type: string
@@ -549,7 +550,7 @@ spec:
                         - rule: self.matches(r'^[-._a-zA-Z0-9]+$')
                           message: 'spec.redis.secretRef.key: expected a Secret''s key: letters, digits,
                             ''-'', ''_'' and ''.'''
-                        description: The key in it.
+                        description: The key within the Secret.
                         default: url
                     default:
                       name: ''
@@ -559,8 +560,8 @@ spec:
                     format: int64
                     minimum: 32
                     maximum: 65536
-                    description: What the operator's Redis may hold, in MiB, but at most a quarter of
-                      storage.size. Cannot shrink later.
+                    description: The managed Redis's maxmemory, in MiB, capped at a quarter of storage.size.
+                      It can only grow.
                     default: 256
                   maxmemoryPolicy:
                     type: string
@@ -568,13 +569,14 @@ spec:
                     - allkeys-lru
                     - noeviction
                     - volatile-lru
-                    description: 'What it gives up when full: nothing, values with a TTL, or any values.'
+                    description: 'What Redis evicts when full: nothing (noeviction), values with a TTL
+                      (volatile-lru) or any value.'
                     default: noeviction
                 x-kubernetes-validations:
                 - rule: '(self.enabled ? 1 : 0) + (self.externalUrl != '''' ? 1 : 0) + (self.secretRef.name
                     != '''' ? 1 : 0) == 1'
                   message: 'spec.redis: expected exactly one of enabled: true, externalUrl and secretRef.name:
-                    a cache has one main memory (set enabled: false to use your own)'
+                    a cache has one backing store (set enabled: false to use your own Redis)'
                 - rule: self.enabled == oldSelf.enabled
                   message: 'spec.redis.enabled cannot change: the cached data would be left behind;
                     put the old value back'
@@ -596,27 +598,29 @@ spec:
                   maxmemoryPolicy: noeviction
               monitoring:
                 type: object
-                description: What watches the cluster.
+                description: Monitoring of the cluster with Prometheus and Grafana.
                 properties:
                   prometheus:
                     type: object
-                    description: A Prometheus that scrapes this cluster's nodes, with the alert rules.
+                    description: A Prometheus server that scrapes this cluster's nodes and evaluates
+                      the alert rules.
                     properties:
                       enabled:
                         type: boolean
-                        description: Run it.
+                        description: Run Prometheus.
                         default: true
                       image:
                         type: string
                         maxLength: 512
                         x-kubernetes-validations:
                         - rule: self.matches(r'^([A-Za-z0-9][-.A-Za-z0-9]*(:[0-9]+)?/)?([a-z0-9][-._a-z0-9/]*)?(:[A-Za-z0-9_][-.A-Za-z0-9_]*)?(@sha256:[a-f0-9]{64})?$')
-                          message: 'spec.monitoring.prometheus.image: expected an image like registry.example/dss-node:0.1.0'
-                        description: 'Empty: the operator''s default.'
+                          message: 'spec.monitoring.prometheus.image: expected an image reference like
+                            registry.example/name:tag'
+                        description: The Prometheus image. Empty means the default.
                         default: prom/prometheus:v2.53.3
                       storage:
                         type: object
-                        description: A volume of each member.
+                        description: The persistent volume of each pod.
                         properties:
                           size:
                             type: string
@@ -627,13 +631,15 @@ spec:
                                 with Mi, Gi or Ti, like 512Mi, 1Gi or 2Ti'
                             - rule: '!self.matches(''^[1-9][0-9]*(Mi|Gi|Ti)$'') || !quantity(self).isLessThan(quantity(''128Mi''))'
                               message: 'spec.monitoring.prometheus.storage.size: expected at least 128Mi'
-                            description: The volume of each member; at least 128Mi. It may grow later.
+                            description: The size of each pod's volume, at least 128Mi. It can only
+                              grow.
                             default: 2Gi
                         default:
                           size: 2Gi
                       resources:
                         type: object
-                        description: 'As in a container: empty means the operator''s defaults.'
+                        description: Container resources. Empty requests or limits use the operator's
+                          defaults.
                         properties:
                           requests:
                             type: object
@@ -645,7 +651,7 @@ spec:
                               x-kubernetes-int-or-string: true
                               maxLength: 32
                               pattern: ^[0-9]+(\.[0-9]+)?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$
-                            description: What the scheduler sets aside.
+                            description: The container's resource requests.
                             default: {}
                           limits:
                             type: object
@@ -657,7 +663,8 @@ spec:
                               x-kubernetes-int-or-string: true
                               maxLength: 32
                               pattern: ^[0-9]+(\.[0-9]+)?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$
-                            description: What a container may use at most.
+                            description: The container's resource limits. No request may exceed its
+                              limit.
                             default: {}
                         x-kubernetes-validations:
                         - rule: self.requests.all(k, !(k in self.limits) || quantity(string(self.requests[k])).compareTo(quantity(string(self.limits[k])))
@@ -683,23 +690,26 @@ spec:
                         limits: {}
                   grafana:
                     type: object
-                    description: A Grafana with the dashboards, fed by the Prometheus above.
+                    description: A Grafana server with the DSS dashboard, which queries this cluster's
+                      Prometheus.
                     properties:
                       enabled:
                         type: boolean
-                        description: Run it; needs prometheus.enabled.
+                        description: Run Grafana. Requires prometheus.enabled.
                         default: true
                       image:
                         type: string
                         maxLength: 512
                         x-kubernetes-validations:
                         - rule: self.matches(r'^([A-Za-z0-9][-.A-Za-z0-9]*(:[0-9]+)?/)?([a-z0-9][-._a-z0-9/]*)?(:[A-Za-z0-9_][-.A-Za-z0-9_]*)?(@sha256:[a-f0-9]{64})?$')
-                          message: 'spec.monitoring.grafana.image: expected an image like registry.example/dss-node:0.1.0'
-                        description: 'Empty: the operator''s default.'
+                          message: 'spec.monitoring.grafana.image: expected an image reference like
+                            registry.example/name:tag'
+                        description: The Grafana image. Empty means the default.
                         default: grafana/grafana:12.4.15
                       resources:
                         type: object
-                        description: 'As in a container: empty means the operator''s defaults.'
+                        description: Container resources. Empty requests or limits use the operator's
+                          defaults.
                         properties:
                           requests:
                             type: object
@@ -711,7 +721,7 @@ spec:
                               x-kubernetes-int-or-string: true
                               maxLength: 32
                               pattern: ^[0-9]+(\.[0-9]+)?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$
-                            description: What the scheduler sets aside.
+                            description: The container's resource requests.
                             default: {}
                           limits:
                             type: object
@@ -723,7 +733,8 @@ spec:
                               x-kubernetes-int-or-string: true
                               maxLength: 32
                               pattern: ^[0-9]+(\.[0-9]+)?(m|k|M|G|T|P|Ki|Mi|Gi|Ti|Pi)?$
-                            description: What a container may use at most.
+                            description: The container's resource limits. No request may exceed its
+                              limit.
                             default: {}
                         x-kubernetes-validations:
                         - rule: self.requests.all(k, !(k in self.limits) || quantity(string(self.requests[k])).compareTo(quantity(string(self.limits[k])))
@@ -747,12 +758,12 @@ spec:
                         limits: {}
                   serviceMonitor:
                     type: boolean
-                    description: Make a ServiceMonitor for a Prometheus Operator of yours.
+                    description: Create a ServiceMonitor for your Prometheus Operator.
                     default: false
                 x-kubernetes-validations:
                 - rule: '!self.grafana.enabled || self.prometheus.enabled'
                   message: 'spec.monitoring.grafana.enabled: expected false without prometheus.enabled:
-                    it shows what Prometheus has'
+                    Prometheus is Grafana''s data source'
                   fieldPath: .grafana.enabled
                 default:
                   prometheus:
@@ -772,11 +783,11 @@ spec:
                   serviceMonitor: false
               ingress:
                 type: object
-                description: The client routes of all three services under one host.
+                description: An Ingress that exposes the lock, queue and cache APIs under one host name.
                 properties:
                   enabled:
                     type: boolean
-                    description: Make an Ingress; needs a host.
+                    description: Create an Ingress. Requires a host.
                     default: false
                   host:
                     type: string
@@ -794,7 +805,7 @@ spec:
                     - rule: self.matches(r'^([a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*)?$')
                       message: 'spec.ingress.className: expected lower-case letters, digits, ''-'' and
                         ''.'', beginning and ending with a letter or digit'
-                    description: 'The IngressClass; empty: the cluster''s default.'
+                    description: The IngressClass. Empty means the default class.
                     default: ''
                   controller:
                     type: string
@@ -803,7 +814,7 @@ spec:
                     - nginx
                     - none
                     - traefik
-                    description: Whose annotations keep long polls and WebSockets open.
+                    description: Selects the annotations that keep long polls and WebSockets open.
                     default: contour
                   annotations:
                     type: object
@@ -814,11 +825,11 @@ spec:
                     x-kubernetes-validations:
                     - rule: self.all(k, k.matches('^([a-z0-9]([-a-z0-9.]*[a-z0-9])?/)?[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?$'))
                       message: 'spec.ingress.annotations: expected names like example.com/name'
-                    description: More annotations; they win.
+                    description: Additional annotations, which override the controller's preset.
                     default: {}
                   tls:
                     type: object
-                    description: The certificate that the ingress controller shows to clients.
+                    description: The TLS certificate that the ingress controller presents to clients.
                     properties:
                       secretName:
                         type: string
@@ -827,7 +838,7 @@ spec:
                         - rule: self.matches(r'^([a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*)?$')
                           message: 'spec.ingress.tls.secretName: expected lower-case letters, digits,
                             ''-'' and ''.'', beginning and ending with a letter or digit'
-                        description: 'A Secret of type kubernetes.io/tls; empty: plain HTTP.'
+                        description: A Secret of type kubernetes.io/tls. Empty means plain HTTP.
                         default: ''
                     default:
                       secretName: ''
@@ -845,11 +856,11 @@ spec:
                     secretName: ''
               auth:
                 type: object
-                description: Bearer tokens on every /v1 route.
+                description: Bearer token authentication for all /v1 routes.
                 properties:
                   enabled:
                     type: boolean
-                    description: Ask for tokens; they lie in the Secret <name>-tokens.
+                    description: Require bearer tokens. They are generated in the Secret <name>-tokens.
                     default: true
                   allowedHosts:
                     type: array
@@ -863,10 +874,9 @@ spec:
                       - rule: self.matches(r'^(\*|[a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*)$')
                         message: 'spec.auth.allowedHosts: expected host names like dss.example.com,
                           without a port, or ''*'''
-                    description: 'Only without tokens: further host names under which clients reach
-                      the nodes, such as a proxy''s; ''*'' for any. The ingress'' host, the Services''
-                      names, addresses and names of one word are always good; any other could be a web
-                      page''s that wants to get in.'
+                    description: Additional Host headers to accept when auth is disabled, or '*' for
+                      any. The ingress host, Service names, IP addresses and single-label names are
+                      always accepted. Others are rejected to prevent DNS rebinding.
                     default: []
                   tokenSecrets:
                     type: array
@@ -874,8 +884,7 @@ spec:
                     maxItems: 16
                     items:
                       type: object
-                      description: 'A Secret of yours in the same namespace: each of its values is a
-                        token.'
+                      description: A Secret in the same namespace. Each of its values is a bearer token.
                       required:
                       - name
                       properties:
@@ -893,17 +902,17 @@ spec:
                           enum:
                           - admin
                           - client
-                          description: What they may do.
+                          description: The role of these tokens.
                           default: client
-                    description: Tokens of your own.
+                    description: Secrets with additional tokens.
                     default: []
                   overlapSeconds:
                     type: integer
                     format: int64
                     minimum: 0
                     maximum: 604800
-                    description: How long a token of tokenSecrets stays valid when it was replaced or
-                      taken out.
+                    description: How long a token from tokenSecrets stays valid after it is replaced
+                      or removed.
                     default: 600
                 default:
                   enabled: true
@@ -912,7 +921,7 @@ spec:
                   overlapSeconds: 600
               tls:
                 type: object
-                description: 'Certificates between nodes and towards clients: not built yet.'
+                description: TLS between nodes and for clients. Not supported yet.
                 properties:
                   enabled:
                     type: boolean
@@ -920,14 +929,14 @@ spec:
                     default: false
                 x-kubernetes-validations:
                 - rule: '!self.enabled'
-                  message: 'spec.tls.enabled: expected false: this version has no certificates yet;
-                    nodes prove the cluster''s secret to each other'
+                  message: 'spec.tls.enabled: expected false: this version does not support TLS; nodes
+                    authenticate each other with the cluster secret'
                   fieldPath: .enabled
                 default:
                   enabled: false
               remediation:
                 type: object
-                description: What the operator does about an election that no one can win.
+                description: How the operator resolves a stuck Raft election.
                 properties:
                   mode:
                     type: string
@@ -935,28 +944,30 @@ spec:
                     - DryRun
                     - Enforce
                     - 'Off'
-                    description: Act, only say what it would do, or do not even look.
+                    description: Enforce acts on stuck elections, DryRun only reports, and Off disables
+                      detection.
                     default: Enforce
                   windowSeconds:
                     type: integer
                     format: int64
                     minimum: 10
                     maximum: 3600
-                    description: How long an election must be seen to be stuck.
+                    description: How long an election must be stuck before the operator acts; at least
+                      ten times lock.electionTimeoutMs.max.
                     default: 30
                   cooldownSeconds:
                     type: integer
                     format: int64
                     minimum: 10
                     maximum: 86400
-                    description: Rest after an action; doubles each time.
+                    description: The wait after an action. It doubles with each action.
                     default: 300
                   maxPerHour:
                     type: integer
                     format: int64
                     minimum: 0
                     maximum: 6
-                    description: Actions in an hour before it only alerts.
+                    description: The maximum actions per hour. Beyond it, the operator only alerts.
                     default: 3
                 default:
                   mode: Enforce
@@ -965,15 +976,15 @@ spec:
                   maxPerHour: 3
               healing:
                 type: object
-                description: What the operator does about a pod whose machine is lost.
+                description: How the operator recovers a pod whose volume is on a lost machine.
                 properties:
                   afterSeconds:
                     type: integer
                     format: int64
                     minimum: 0
                     maximum: 604800
-                    description: 'How long a machine must be deleted or out of service before the operator
-                      replaces the volumes on it. 0: never.'
+                    description: How long a machine must be deleted or out of service before the operator
+                      replaces its volumes. 0 means never.
                     default: 1800
                   redisVolume:
                     type: string
@@ -981,24 +992,24 @@ spec:
                     - ''
                     - Keep
                     - Replace
-                    description: 'Replace: also replace Redis'' volume, which empties the cache.'
+                    description: With Replace, the Redis volume is replaced too, which empties the cache.
                     default: ''
                 default:
                   afterSeconds: 1800
                   redisVolume: ''
               network:
                 type: object
-                description: The addresses of the nodes.
+                description: The network settings of the nodes.
                 properties:
                   ipv6:
                     type: boolean
-                    description: 'Listen on IPv6 as well: for IPv6 and dual-stack clusters.'
+                    description: Also listen on IPv6, for IPv6 and dual-stack clusters.
                     default: false
                 default:
                   ipv6: false
               pod:
                 type: object
-                description: What goes into every pod of the cluster.
+                description: Settings that apply to every pod of the cluster.
                 properties:
                   imagePullPolicy:
                     type: string
@@ -1013,7 +1024,7 @@ spec:
                     maxItems: 16
                     items:
                       type: object
-                      description: An object of the same namespace.
+                      description: A reference to an object in the same namespace.
                       required:
                       - name
                       properties:
@@ -1025,7 +1036,7 @@ spec:
                           - rule: self.matches(r'^([a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*)?$')
                             message: 'spec.pod.imagePullSecrets.name: expected lower-case letters, digits,
                               ''-'' and ''.'', beginning and ending with a letter or digit'
-                          description: Of a Secret with the registry's login.
+                          description: A Secret with registry credentials.
                     default: []
                   nodeSelector:
                     type: object
@@ -1047,7 +1058,7 @@ spec:
                     maxItems: 32
                     items:
                       type: object
-                      description: As in a pod.
+                      description: A standard Kubernetes toleration.
                       properties:
                         key:
                           type: string
@@ -1702,7 +1713,7 @@ spec:
                               - podAffinityTerm
                             maxItems: 16
                             x-kubernetes-list-type: atomic
-                    description: As in a pod.
+                    description: The affinity of all pods.
                     default: {}
                   priorityClassName:
                     type: string
@@ -1717,8 +1728,9 @@ spec:
                     maxLength: 12
                     x-kubernetes-validations:
                     - rule: self.matches(r'^([1-9][0-9]*m?)?$')
-                      message: 'spec.pod.cpuLimit: expected whole cores or thousandths, like 2 or 1500m'
-                    description: Of every container that has none, for a ResourceQuota on limits.cpu.
+                      message: 'spec.pod.cpuLimit: expected cores or millicores, like 2 or 1500m'
+                    description: The CPU limit for containers that have none, for a ResourceQuota on
+                      limits.cpu.
                     default: ''
                   storageClassName:
                     type: string
@@ -1727,7 +1739,8 @@ spec:
                     - rule: self.matches(r'^([a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*)?$')
                       message: 'spec.pod.storageClassName: expected lower-case letters, digits, ''-''
                         and ''.'', beginning and ending with a letter or digit'
-                    description: 'Of every volume; empty: the default. Cannot change later.'
+                    description: The StorageClass of all volumes. Empty means the default class. Immutable
+                      once the cluster has been ready.
                     default: ''
                   labels:
                     type: object
@@ -1743,9 +1756,9 @@ spec:
                     - rule: self.all(k, k.matches('^([a-z0-9]([-a-z0-9.]*[a-z0-9])?/)?[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?$'))
                       message: 'spec.pod.labels: expected names like team or example.com/team'
                     - rule: self.all(k, !k.startsWith('app.kubernetes.io/') && !k.startsWith('dss.io/'))
-                      message: 'spec.pod.labels: labels of app.kubernetes.io/ and dss.io/ are the operator''s
-                        own: choose another name'
-                    description: More labels of the pods.
+                      message: 'spec.pod.labels: the prefixes app.kubernetes.io/ and dss.io/ are reserved
+                        for the operator: choose another name'
+                    description: Additional pod labels, except under app.kubernetes.io/ and dss.io/.
                     default: {}
                   annotations:
                     type: object
@@ -1757,9 +1770,9 @@ spec:
                     - rule: self.all(k, k.matches('^([a-z0-9]([-a-z0-9.]*[a-z0-9])?/)?[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?$'))
                       message: 'spec.pod.annotations: expected names like example.com/name'
                     - rule: self.all(k, !k.startsWith('dss.io/'))
-                      message: 'spec.pod.annotations: annotations of dss.io/ are the operator''s own:
+                      message: 'spec.pod.annotations: the prefix dss.io/ is reserved for the operator:
                         choose another name'
-                    description: More annotations of the pods.
+                    description: Additional pod annotations, except under dss.io/.
                     default: {}
                 default:
                   imagePullPolicy: IfNotPresent
@@ -1774,19 +1787,19 @@ spec:
                   annotations: {}
               paused:
                 type: boolean
-                description: Touch nothing, only report.
+                description: Stop reconciling, and only update the status.
                 default: false
               reclaim:
                 type: string
                 enum:
                 - Delete
                 - Retain
-                description: What becomes of the volumes when the cluster is deleted. With Delete, the
-                  volumes of one StatefulSet also go when it alone is deleted by hand or switched off.
+                description: Whether the PVCs are deleted with the cluster. Delete also applies when
+                  a single StatefulSet is deleted or disabled.
                 default: Retain
               restoreFrom:
                 type: object
-                description: The backup that a new cluster begins with. Cannot change later.
+                description: The backup to initialize a new cluster from. Immutable.
                 properties:
                   claimName:
                     type: string
@@ -1795,11 +1808,11 @@ spec:
                     - rule: self.matches(r'^([a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*)?$')
                       message: 'spec.restoreFrom.claimName: expected lower-case letters, digits, ''-''
                         and ''.'', beginning and ending with a letter or digit'
-                    description: A volume claim of the same namespace.
+                    description: A PersistentVolumeClaim in the same namespace.
                     default: ''
                   s3:
                     type: object
-                    description: A bucket of S3, or of a server that speaks its protocol.
+                    description: A bucket on Amazon S3 or an S3-compatible server.
                     properties:
                       bucket:
                         type: string
@@ -1808,7 +1821,7 @@ spec:
                         - rule: self.matches(r'^([a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*)?$')
                           message: 'spec.restoreFrom.s3.bucket: expected lower-case letters, digits,
                             ''-'' and ''.'', beginning and ending with a letter or digit'
-                        description: The bucket; it must exist.
+                        description: The name of an existing bucket.
                         default: ''
                       endpoint:
                         type: string
@@ -1817,7 +1830,7 @@ spec:
                         - rule: self.matches(r'^(https?://[^@/?#$ ]+/?)?$')
                           message: 'spec.restoreFrom.s3.endpoint: expected a URL like https://s3.example.com,
                             without a password or a path'
-                        description: 'The server; empty: Amazon''s.'
+                        description: The S3 server's URL. Empty means Amazon S3.
                         default: ''
                       region:
                         type: string
@@ -1840,7 +1853,7 @@ spec:
                         - rule: self.matches(r'^([a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*)?$')
                           message: 'spec.restoreFrom.s3.caSecretName: expected lower-case letters, digits,
                             ''-'' and ''.'', beginning and ending with a letter or digit'
-                        description: 'A Secret whose ca.crt verifies the server; empty: public authorities.'
+                        description: A Secret whose ca.crt verifies the server. Empty means public CAs.
                         default: ''
                     x-kubernetes-validations:
                     - rule: (self.bucket == '') == (self.secretName == '')
@@ -1856,9 +1869,9 @@ spec:
                     maxLength: 512
                     x-kubernetes-validations:
                     - rule: self.matches(r'^([A-Za-z0-9_][-.A-Za-z0-9_]*(/[A-Za-z0-9_][-.A-Za-z0-9_]*)*)?$')
-                      message: 'spec.restoreFrom.path: expected folders like team/dss, without ''/''
-                        at either end'
-                    description: The folder on the claim or in the bucket.
+                      message: 'spec.restoreFrom.path: expected a path like team/dss, without a leading
+                        or trailing ''/'''
+                    description: The folder on the volume or in the bucket.
                     default: ''
                 x-kubernetes-validations:
                 - rule: '(self.claimName != '''' ? 1 : 0) + (self.s3.bucket != '''' ? 1 : 0) == (self.path
@@ -1881,7 +1894,7 @@ spec:
             x-kubernetes-validations:
             - rule: self.remediation.windowSeconds * 1000 >= 10 * self.lock.electionTimeoutMs.max
               message: 'spec.remediation.windowSeconds: expected ten times lock.electionTimeoutMs.max
-                or more, so that a slow election is not taken for a stuck one'
+                or more, so that a slow election is not mistaken for a stuck one'
               fieldPath: .remediation.windowSeconds
             default:
               image: dss-node:0.1.0
@@ -1996,14 +2009,13 @@ spec:
                 path: ''
           status:
             type: object
-            description: What the operator sees; written by it alone.
+            description: The observed state. Only the operator writes it.
             properties:
               observedGeneration:
                 type: integer
                 format: int64
                 minimum: 0
-                description: 'The generation of the spec that was last carried out: every object and
-                  every pod follows it.'
+                description: The latest spec generation that is applied to all objects and pods.
               conditions:
                 type: array
                 maxItems: 16
@@ -2021,21 +2033,21 @@ spec:
                   properties:
                     type:
                       type: string
-                      description: One of Ready, Progressing, Degraded, ElectionStuck, MonitoringReady;
-                        with spec.restoreFrom also Restored.
+                      description: 'The condition type: Ready, Progressing, Degraded, ElectionStuck,
+                        MonitoringReady, or Restored with spec.restoreFrom.'
                     status:
                       type: string
-                      description: Whether it holds.
+                      description: Whether the condition is true.
                       enum:
                       - 'True'
                       - 'False'
                       - Unknown
                     reason:
                       type: string
-                      description: A word for programs.
+                      description: A machine-readable reason.
                     message:
                       type: string
-                      description: A sentence for people.
+                      description: A human-readable explanation.
                     lastTransitionTime:
                       type: string
                       format: date-time
@@ -2044,38 +2056,38 @@ spec:
                       type: integer
                       format: int64
                       minimum: 0
-                      description: Of the spec that was looked at; of Ready, of the one that was last
-                        carried out.
+                      description: The spec generation last observed. For Ready, the one last fully
+                        applied.
               leader:
                 type: string
-                description: The lock nodes' leader.
+                description: The Raft leader of the lock nodes.
               term:
                 type: integer
                 format: int64
                 minimum: 0
-                description: Its term.
+                description: The leader's Raft term.
               featureLevel:
                 type: integer
                 format: int64
                 minimum: 0
-                description: 'Of the data: no image that supports less can be put back.'
+                description: The data's feature level. Images that support less cannot run.
               lock:
                 type: object
                 description: The lock nodes.
                 properties:
                   ready:
                     type: string
-                    description: Ready of wanted, like 3/3.
+                    description: Ready and desired nodes, like 3/3.
                   replicas:
                     type: integer
                     format: int64
                     minimum: 0
-                    description: How many there should be.
+                    description: The desired number of nodes.
                   readyReplicas:
                     type: integer
                     format: int64
                     minimum: 0
-                    description: How many are ready.
+                    description: The number of ready nodes.
                   members:
                     type: array
                     x-kubernetes-list-type: map
@@ -2091,47 +2103,47 @@ spec:
                           description: The node's id, like lock-1.
                         pod:
                           type: string
-                          description: Its pod.
+                          description: The node's pod.
                         role:
                           type: string
-                          description: leader, follower, candidate, …; empty when it does not answer.
+                          description: The Raft role, such as leader. Empty if the node does not respond.
                         healthy:
                           type: boolean
-                          description: Its pod is ready.
+                          description: The node's pod is ready.
                         caughtUp:
                           type: boolean
-                          description: It has applied what its leader had committed.
+                          description: The node has applied its leader's committed entries.
                         message:
                           type: string
-                          description: Why it is not healthy.
+                          description: Why the node is unhealthy.
                         image:
                           type: string
-                          description: What its pod runs.
+                          description: The pod's image.
                         version:
                           type: string
-                          description: Its release; missing while it does not answer.
+                          description: The DSS version. Absent if the node does not respond.
                         featureLevel:
                           type: integer
                           format: int64
                           minimum: 0
-                          description: The newest that it supports, within spec.featureLevelMax.
+                          description: The node's highest feature level, capped by spec.featureLevelMax.
               queue:
                 type: object
                 description: The queue nodes.
                 properties:
                   ready:
                     type: string
-                    description: Ready of wanted, like 3/3.
+                    description: Ready and desired nodes, like 3/3.
                   replicas:
                     type: integer
                     format: int64
                     minimum: 0
-                    description: How many there should be.
+                    description: The desired number of nodes.
                   readyReplicas:
                     type: integer
                     format: int64
                     minimum: 0
-                    description: How many are ready.
+                    description: The number of ready nodes.
                   members:
                     type: array
                     x-kubernetes-list-type: map
@@ -2147,35 +2159,35 @@ spec:
                           description: The node's id, like lock-1.
                         pod:
                           type: string
-                          description: Its pod.
+                          description: The node's pod.
                         role:
                           type: string
-                          description: leader, follower, candidate, …; empty when it does not answer.
+                          description: The Raft role, such as leader. Empty if the node does not respond.
                         healthy:
                           type: boolean
-                          description: Its pod is ready.
+                          description: The node's pod is ready.
                         caughtUp:
                           type: boolean
-                          description: It has applied what its leader had committed.
+                          description: The node has applied its leader's committed entries.
                         message:
                           type: string
-                          description: Why it is not healthy.
+                          description: Why the node is unhealthy.
                         image:
                           type: string
-                          description: What its pod runs.
+                          description: The pod's image.
                         version:
                           type: string
-                          description: Its release; missing while it does not answer.
+                          description: The DSS version. Absent if the node does not respond.
                         featureLevel:
                           type: integer
                           format: int64
                           minimum: 0
-                          description: The newest that it supports, within spec.featureLevelMax.
+                          description: The node's highest feature level, capped by spec.featureLevelMax.
                   underReplicated:
                     type: integer
                     format: int64
                     minimum: 0
-                    description: Partitions with fewer live copies than they should have.
+                    description: Partitions with fewer live replicas than the replication factor.
                   partitions:
                     type: integer
                     format: int64
@@ -2195,17 +2207,17 @@ spec:
                 properties:
                   ready:
                     type: string
-                    description: Ready of wanted, like 3/3.
+                    description: Ready and desired nodes, like 3/3.
                   replicas:
                     type: integer
                     format: int64
                     minimum: 0
-                    description: How many there should be.
+                    description: The desired number of nodes.
                   readyReplicas:
                     type: integer
                     format: int64
                     minimum: 0
-                    description: How many are ready.
+                    description: The number of ready nodes.
                   members:
                     type: array
                     x-kubernetes-list-type: map
@@ -2221,76 +2233,77 @@ spec:
                           description: The node's id, like lock-1.
                         pod:
                           type: string
-                          description: Its pod.
+                          description: The node's pod.
                         role:
                           type: string
-                          description: leader, follower, candidate, …; empty when it does not answer.
+                          description: The Raft role, such as leader. Empty if the node does not respond.
                         healthy:
                           type: boolean
-                          description: Its pod is ready.
+                          description: The node's pod is ready.
                         caughtUp:
                           type: boolean
-                          description: It has applied what its leader had committed.
+                          description: The node has applied its leader's committed entries.
                         message:
                           type: string
-                          description: Why it is not healthy.
+                          description: Why the node is unhealthy.
                         image:
                           type: string
-                          description: What its pod runs.
+                          description: The pod's image.
                         version:
                           type: string
-                          description: Its release; missing while it does not answer.
+                          description: The DSS version. Absent if the node does not respond.
                         featureLevel:
                           type: integer
                           format: int64
                           minimum: 0
-                          description: The newest that it supports, within spec.featureLevelMax.
+                          description: The node's highest feature level, capped by spec.featureLevelMax.
               operator:
                 type: string
-                description: The Lease of the operator that keeps it; others leave it alone.
+                description: The Lease of the managing operator. Other operators ignore the cluster.
               endpoints:
                 type: object
-                description: Where clients find each service.
+                description: The client URL of each service.
                 additionalProperties:
                   type: string
               remediation:
                 type: object
-                description: What was done about stuck elections; an operator that restarts reads it.
+                description: The actions taken on stuck elections. The operator resumes from them after
+                  a restart.
                 x-kubernetes-preserve-unknown-fields: true
                 properties:
                   attempts:
                     type: integer
                     format: int64
                     minimum: 0
-                    description: Since the cluster was made.
+                    description: The total since the cluster was created.
                   backoffs:
                     type: integer
                     format: int64
                     minimum: 0
-                    description: Since the cluster was made.
+                    description: The total since the cluster was created.
                   restarts:
                     type: integer
                     format: int64
                     minimum: 0
-                    description: Since the cluster was made.
+                    description: The total since the cluster was created.
                   alerts:
                     type: integer
                     format: int64
                     minimum: 0
-                    description: Since the cluster was made.
+                    description: The total since the cluster was created.
                   recoveries:
                     type: integer
                     format: int64
                     minimum: 0
-                    description: Since the cluster was made.
+                    description: The total since the cluster was created.
                   lastActionAt:
                     type: string
                     format: date-time
-                    description: When it last acted.
+                    description: When the operator last acted.
                   cooldownUntil:
                     type: string
                     format: date-time
-                    description: It does not act again before.
+                    description: The earliest time of the next action.
                   history:
                     type: array
                     maxItems: 10
@@ -2302,7 +2315,7 @@ spec:
                         at:
                           type: string
                           format: date-time
-                          description: When it was decided.
+                          description: When the action was chosen.
                         groupId:
                           type: integer
                           format: int64
@@ -2313,15 +2326,15 @@ spec:
                           description: backoff, restart or alert.
                         member:
                           type: string
-                          description: Whom it was done to.
+                          description: The target node.
                         term:
                           type: integer
                           format: int64
                           minimum: 0
-                          description: The term in which it was decided.
+                          description: The Raft term at that time.
                         outcome:
                           type: string
-                          description: done, dry-run, or why it could not be carried out.
+                          description: done, dry-run, or why the action failed.
                         recoveredAt:
                           type: string
                           format: date-time

@@ -8,7 +8,7 @@ groups:
     labels:
       severity: warning
     annotations:
-      summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: {{ $labels.node }} does not answer'
+      summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: {{ $labels.node }} is down'
       description: 'Prometheus cannot scrape the node: it is stopped, unreachable or overloaded.'
       runbook: docs/alerts.md#dssnodedown
   - alert: DssLockQuorumLost
@@ -17,8 +17,8 @@ groups:
     labels:
       severity: critical
     annotations:
-      summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: fewer than a quorum of the lock nodes answer'
-      description: 'Without a quorum no lock is granted and no metadata changes: writes get 503.'
+      summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: fewer than a quorum of the lock nodes are up'
+      description: Without a quorum, no locks are granted and metadata cannot change. Writes get 503.
       runbook: docs/alerts.md#dsslockquorumlost
   - alert: DssNoLeader
     expr: sum by (namespace, cluster, job, group) (dss_raft_is_leader) == 0
@@ -35,8 +35,8 @@ groups:
     labels:
       severity: warning
     annotations:
-      summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: the term of Raft group {{ $labels.group }} changes again and again'
-      description: 'Leaders do not last: nodes restart, the network is slow, or fsync and the event loop are slower than the election timeout.'
+      summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: Raft group {{ $labels.group }} has frequent elections'
+      description: 'Leadership is unstable: nodes are restarting, the network is slow, or fsync or event loop delays exceed the election timeout.'
       runbook: docs/alerts.md#dsselectionsoften
   - alert: DssFsyncSlow
     expr: histogram_quantile(0.99, sum by (namespace, cluster, node, le) (rate(dss_raft_fsync_seconds_bucket[5m]))) > 0.1
@@ -45,7 +45,7 @@ groups:
       severity: warning
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: fsync on {{ $labels.node }} takes over 100 ms'
-      description: 'Every acknowledged write waits for an fsync on a quorum: the disk is too slow or shared with something heavy.'
+      description: Every write waits for an fsync on a quorum. The disk is too slow, or another workload is saturating it.
       runbook: docs/alerts.md#dssfsyncslow
   - alert: DssLoopLag
     expr: histogram_quantile(0.99, sum by (namespace, cluster, node, le) (rate(dss_event_loop_lag_seconds_bucket[5m]))) > 0.25
@@ -53,8 +53,8 @@ groups:
     labels:
       severity: warning
     annotations:
-      summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: the event loop of {{ $labels.node }} is late by over 250 ms'
-      description: The process gets too little CPU or something blocks its loop; heartbeats suffer next.
+      summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: the event loop of {{ $labels.node }} lags by over 250 ms'
+      description: The process is short of CPU, or something blocks its event loop. Late heartbeats can cause elections.
       runbook: docs/alerts.md#dsslooplag
   - alert: DssServerErrors
     expr: sum by (namespace, cluster, node) (rate(dss_http_request_duration_seconds_count{status=~"50[04]"}[5m])) > 0.1
@@ -62,8 +62,8 @@ groups:
     labels:
       severity: warning
     annotations:
-      summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: {{ $labels.node }} answers with 500 or 504'
-      description: 500 is a defect or damaged data; 504 is a write whose outcome is unknown.
+      summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: {{ $labels.node }} responds with 500 or 504'
+      description: 500 indicates a bug or corrupt data. 504 is a write whose outcome is unknown.
       runbook: docs/alerts.md#dssservererrors
   - alert: DssDeadLetters
     expr: sum by (namespace, cluster, queue) (dss_queue_messages{state="dead"}) > 0
@@ -72,7 +72,7 @@ groups:
       severity: warning
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: queue {{ $labels.queue }} has dead letters'
-      description: Messages were delivered as often as the queue allows and never acknowledged.
+      description: Messages reached the queue's delivery limit without being acknowledged.
       runbook: docs/alerts.md#dssdeadletters
   - alert: DssQueueNodeFilling
     expr: dss_queue_used_bytes >= 0.6 * dss_queue_capacity_bytes
@@ -98,8 +98,8 @@ groups:
     labels:
       severity: warning
     annotations:
-      summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: queue partitions have had a copy less than they should for long'
-      description: A queue node is away, lost its disk, or is being filled. The partitions serve while a majority of their copies is there, and have less in reserve.
+      summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: queue partitions are under-replicated'
+      description: A queue node is down, lost its disk, or is still receiving data. The partitions stay available while a majority of their replicas is up, but tolerate fewer failures.
       runbook: docs/alerts.md#dsspartitionsshort
   - alert: DssDiskReplaced
     expr: increase(dss_raft_mismatched_incarnations_total[5m]) > 0
@@ -107,8 +107,8 @@ groups:
     labels:
       severity: critical
     annotations:
-      summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: {{ $labels.node }} refuses a member that came back with another disk'
-      description: A node runs under a known id with an empty or foreign DATA_DIR. It must not vote, so the group runs with one member less.
+      summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: {{ $labels.node }} rejects a member whose disk was replaced'
+      description: A node restarted with a known id, but with an empty or different DATA_DIR. It must not vote, so the group has one voter fewer.
       runbook: docs/alerts.md#dssdiskreplaced
   - alert: DssElectionStuck
     expr: dss_operator_election_stuck > 0
@@ -117,7 +117,7 @@ groups:
       severity: critical
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: an election of the lock nodes is stuck'
-      description: Candidates stand against each other and nobody wins; the operator is at work, or may not act (`spec.remediation.mode`).
+      description: Candidates keep splitting the vote. The operator is resolving this, unless `spec.remediation.mode` prevents it.
       runbook: docs/alerts.md#dsselectionstuck
   - alert: DssRemediationGaveUp
     expr: sum by (namespace, cluster) (dss_operator_remediation_decisions_total{action="alert"}) - (sum by (namespace, cluster) (dss_operator_remediation_decisions_total{action="alert"} offset 10m) or sum by (namespace, cluster) (dss_operator_remediation_decisions_total{action="alert"}) * 0) > 0
@@ -125,8 +125,8 @@ groups:
     labels:
       severity: critical
     annotations:
-      summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: the operator cannot end a stuck election'
-      description: 'Every rung of the ladder was tried, or the hourly cap is reached: nothing more is done about it.'
+      summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: the operator cannot resolve a stuck election'
+      description: All remediation steps failed, or the hourly limit was reached. The operator takes no further action.
       runbook: docs/alerts.md#dssremediationgaveup
   - alert: DssClusterNotReady
     expr: dss_operator_cluster_ready == 0
@@ -134,8 +134,8 @@ groups:
     labels:
       severity: critical
     annotations:
-      summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: the cluster does not serve'
-      description: The operator finds locks, queues or the cache without enough ready nodes, or a new cluster that does not come up.
+      summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: the cluster is not ready'
+      description: The lock, queue or cache service has too few ready nodes, or a new cluster has not started.
       runbook: docs/alerts.md#dssclusternotready
   - alert: DssBackupOld
     expr: dss_operator_backup_due_timestamp_seconds < time()
@@ -144,5 +144,5 @@ groups:
       severity: warning
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: the DSSBackup {{ $labels.backup }} has no recent backup'
-      description: Its schedule has made no backup for longer than `spec.maxAgeHours`.
+      description: The schedule has had no successful backup for longer than `spec.maxAgeHours`.
       runbook: docs/alerts.md#dssbackupold

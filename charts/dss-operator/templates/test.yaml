@@ -45,10 +45,10 @@ spec:
           try:
               text = urllib.request.urlopen(url, timeout=5).read()
               if b"\ndss_operator_lease_held 1.0" in text:
-                  sys.exit(print("the operator is at work"))
-              found = "the operator answers, but another one holds its Lease"
+                  sys.exit(print("the operator is active"))
+              found = "the operator responds, but another instance holds the Lease"
           except OSError as error:
-              found = f"the operator does not answer: {error}"
+              found = f"the operator does not respond: {error}"
           time.sleep(1)
       sys.exit(found)
   {{- with $.Values.imagePullSecrets }}

@@ -63,14 +63,14 @@ ROWS: Final[tuple[tuple[str, tuple[Panel, ...]], ...]] = (
             ),
             Panel(
                 title="Groups without a leader", kind="stat", width=4, height=5,
-                description="0 is good. Queue partitions are groups too.",
+                description="Should be 0. Includes queue partitions.",
                 queries=(
                     ("count(sum by (job, group) (dss_raft_is_leader) == 0) or vector(0)", ""),
                 ),
             ),
             Panel(
-                title="Partitions short of a copy", kind="stat", width=4, height=5,
-                description="Above 0 while a queue node is away, or partitions move.",
+                title="Under-replicated partitions", kind="stat", width=4, height=5,
+                description="Above 0 while a queue node is down or partitions move.",
                 queries=(("sum(dss_queue_partitions_short) or vector(0)", ""),),
             ),
         ),
@@ -85,12 +85,12 @@ ROWS: Final[tuple[tuple[str, tuple[Panel, ...]], ...]] = (
                 ),
             ),
             Panel(
-                title="Groups led, by node", description="Even lines are good.",
+                title="Groups led, by node", description="Should be evenly balanced.",
                 queries=(("sum by (node) (dss_raft_is_leader)", "{{node}}"),),
             ),
             Panel(
                 title="Elections by outcome", unit="ops",
-                description="Splits mean that the election timeout's span is too small.",
+                description="Split votes indicate a too narrow election timeout range.",
                 queries=(
                     (
                         "sum by (outcome) (rate(dss_raft_elections_total[$__rate_interval]))",
@@ -107,7 +107,7 @@ ROWS: Final[tuple[tuple[str, tuple[Panel, ...]], ...]] = (
             ),
             Panel(
                 title="Commands applied", unit="ops",
-                description="Replicated commands; far more than fsyncs: batching works.",
+                description="Many commands per fsync show that group commit works.",
                 queries=(
                     (
                         "sum by (node) (rate(dss_raft_commands_applied_total[$__rate_interval]))",
@@ -120,8 +120,8 @@ ROWS: Final[tuple[tuple[str, tuple[Panel, ...]], ...]] = (
                 ),
             ),
             Panel(
-                title="Behind the leader",
-                description="Log entries committed but not applied here.",
+                title="Apply lag",
+                description="Log entries that are committed but not yet applied.",
                 queries=(
                     (
                         "max by (group, node) (dss_raft_commit_index - dss_raft_applied_index) > 0",
@@ -136,7 +136,7 @@ ROWS: Final[tuple[tuple[str, tuple[Panel, ...]], ...]] = (
         (
             Panel(
                 title="Locks granted", unit="ops",
-                description="Grants and releases a second, as any one replica applies them.",
+                description="Grants and releases per second.",
                 queries=(
                     ("max(rate(dss_lock_grants_total[$__rate_interval]))", "granted"),
                     ("max(rate(dss_lock_releases_total[$__rate_interval]))", "released"),
@@ -157,8 +157,8 @@ ROWS: Final[tuple[tuple[str, tuple[Panel, ...]], ...]] = (
             ),
             Panel(
                 title="Commit latency", unit="s",
-                description="Writes over HTTP that wait for nothing but the quorum: lock release, "
-                "queue ack.",
+                description="Latency of HTTP lock releases and queue acks, which wait only for "
+                "the quorum.",
                 queries=(
                     (_quantile("0.5", _HTTP, "route", _COMMITS), "{{route}} p50"),
                     (_quantile("0.99", _HTTP, "route", _COMMITS), "{{route}} p99"),
@@ -192,8 +192,8 @@ ROWS: Final[tuple[tuple[str, tuple[Panel, ...]], ...]] = (
                 ),
             ),
             Panel(
-                title="Partitions led, receives waiting",
-                description="Leaders spread evenly over the nodes are good.",
+                title="Partition leaders and long polls",
+                description="Leaders should be evenly balanced across nodes.",
                 queries=(
                     ("dss_queue_partitions_led", "{{node}} leads"),
                     ("dss_queue_waiting_receives", "{{node}} long polls"),
@@ -206,7 +206,7 @@ ROWS: Final[tuple[tuple[str, tuple[Panel, ...]], ...]] = (
         (
             Panel(
                 title="Hit ratio", unit="percentunit",
-                description="Reads answered by a local copy.",
+                description="The share of reads served from a local copy.",
                 queries=(
                     (
                         "sum by (node) (rate(dss_cache_hits_total[$__rate_interval])) / "
@@ -218,15 +218,15 @@ ROWS: Final[tuple[tuple[str, tuple[Panel, ...]], ...]] = (
             ),
             Panel(
                 title="Reads, writes, invalidations", unit="ops",
-                description="Many invalidations: keys that several nodes write.",
+                description="Many invalidations indicate keys that several nodes write.",
                 queries=tuple(
                     (f"sum(rate(dss_cache_{event}_total[$__rate_interval]))", event)
                     for event in ("hits", "misses", "writes", "invalidations", "evictions")
                 ),
             ),
             Panel(
-                title="Memory of copies", unit="percentunit",
-                description="Of CACHE_CAPACITY_MIB.",
+                title="Cache capacity used", unit="percentunit",
+                description="The share of CACHE_CAPACITY_MIB in use.",
                 queries=(("dss_cache_bytes / dss_cache_capacity_bytes", "{{node}}"),),
             ),
         ),
@@ -255,7 +255,7 @@ ROWS: Final[tuple[tuple[str, tuple[Panel, ...]], ...]] = (
                 ),
             ),
             Panel(
-                title="Errors", unit="reqps", description="Answers of 500 and above, by status.",
+                title="Errors", unit="reqps", description="5xx responses, by status.",
                 queries=(
                     (
                         "sum by (status) (rate(dss_http_request_duration_seconds_count"
@@ -270,7 +270,7 @@ ROWS: Final[tuple[tuple[str, tuple[Panel, ...]], ...]] = (
                 queries=((_quantile("0.99", "dss_event_loop_lag_seconds"), "{{node}}"),),
             ),
             Panel(
-                title="CPU", unit="percentunit", description="Of one core.",
+                title="CPU", unit="percentunit", description="As a share of one core.",
                 queries=(
                     (
                         'rate(process_cpu_seconds_total{job=~"dss-.*"}[$__rate_interval])',
@@ -279,7 +279,7 @@ ROWS: Final[tuple[tuple[str, tuple[Panel, ...]], ...]] = (
                 ),
             ),
             Panel(
-                title="Memory", unit="bytes", description="Resident.",
+                title="Memory", unit="bytes", description="Resident set size.",
                 queries=(('process_resident_memory_bytes{job=~"dss-.*"}', "{{node}}"),),
             ),
         ),

@@ -128,7 +128,7 @@ ALERTS: Final = (
         expr='up{job=~"dss-.*"} == 0',
         pending_for="30s",
         severity="warning",
-        summary="{{ $labels.node }} does not answer",
+        summary="{{ $labels.node }} is down",
         meaning="Prometheus cannot scrape the node: it is stopped, unreachable or overloaded.",
         action="Check the node's log. No data is lost while a quorum of its role is up. A lock or "
         "queue node catches up automatically when it restarts with its data.",
@@ -142,8 +142,9 @@ ALERTS: Final = (
         f'({_LOCKS} or count by (namespace, cluster) (up{{job="dss-lock"}})) / 2',
         pending_for="10s",
         severity="critical",
-        summary="fewer than QUORUM lock nodes answer",
-        meaning="Without a quorum no lock is granted and no metadata changes: writes get 503.",
+        summary="fewer than QUORUM lock nodes are up",
+        meaning="Without a quorum, no locks are granted and metadata cannot change. Writes get "
+        "503.",
         action="Start the missing lock nodes with their data. If a node's disk is lost, start the "
         "node with an empty one; once a quorum is back, run `dss members replace lock-2`.",
     ),
@@ -163,9 +164,9 @@ ALERTS: Final = (
         expr="max by (job, group) (changes(dss_raft_term[5m])) > 5",
         pending_for="1m",
         severity="warning",
-        summary="the term of Raft group {{ $labels.group }} changes again and again",
-        meaning="Leaders do not last: nodes restart, the network is slow, or fsync and the "
-        "event loop are slower than the election timeout.",
+        summary="Raft group {{ $labels.group }} has frequent elections",
+        meaning="Leadership is unstable: nodes are restarting, the network is slow, or fsync or "
+        "event loop delays exceed the election timeout.",
         action="Check fsync latency and event loop lag. If they are high and cannot be reduced, "
         "raise ELECTION_MIN_MS and ELECTION_MAX_MS on all nodes.",
     ),
@@ -176,8 +177,8 @@ ALERTS: Final = (
         pending_for="5m",
         severity="warning",
         summary="fsync on {{ $labels.node }} takes over 100 ms",
-        meaning="Every acknowledged write waits for an fsync on a quorum: the disk is too slow "
-        "or shared with something heavy.",
+        meaning="Every write waits for an fsync on a quorum. The disk is too slow, or another "
+        "workload is saturating it.",
         action="Move DATA_DIR to a dedicated disk, or find the other process that writes to the "
         "disk.",
     ),
@@ -187,9 +188,9 @@ ALERTS: Final = (
         "sum by (node, le) (rate(dss_event_loop_lag_seconds_bucket[5m]))) > 0.25",
         pending_for="5m",
         severity="warning",
-        summary="the event loop of {{ $labels.node }} is late by over 250 ms",
-        meaning="The process gets too little CPU or something blocks its loop; heartbeats "
-        "suffer next.",
+        summary="the event loop of {{ $labels.node }} lags by over 250 ms",
+        meaning="The process is short of CPU, or something blocks its event loop. Late heartbeats "
+        "can cause elections.",
         action="Check the machine's CPU usage and the node's garbage collection pauses.",
     ),
     Alert(
@@ -198,8 +199,8 @@ ALERTS: Final = (
         '(rate(dss_http_request_duration_seconds_count{status=~"50[04]"}[5m])) > 0.1',
         pending_for="2m",
         severity="warning",
-        summary="{{ $labels.node }} answers with 500 or 504",
-        meaning="500 is a defect or damaged data; 504 is a write whose outcome is unknown.",
+        summary="{{ $labels.node }} responds with 500 or 504",
+        meaning="500 indicates a bug or corrupt data. 504 is a write whose outcome is unknown.",
         action="Find the failed request's error in the node's log.",
     ),
     Alert(
@@ -208,7 +209,7 @@ ALERTS: Final = (
         pending_for="1m",
         severity="warning",
         summary="queue {{ $labels.queue }} has dead letters",
-        meaning="Messages were delivered as often as the queue allows and never acknowledged.",
+        meaning="Messages reached the queue's delivery limit without being acknowledged.",
         action="Inspect the messages with `dss queue peek --dead NAME`, and check the consumer's "
         "log. After fixing the cause, requeue them with `dss queue redrive NAME`.",
     ),
@@ -240,9 +241,9 @@ ALERTS: Final = (
         # Long enough not to fire during a rolling restart.
         pending_for="15m",
         severity="warning",
-        summary="queue partitions have had a copy less than they should for long",
-        meaning="A queue node is away, lost its disk, or is being filled. The partitions serve "
-        "while a majority of their copies is there, and have less in reserve.",
+        summary="queue partitions are under-replicated",
+        meaning="A queue node is down, lost its disk, or is still receiving data. The partitions "
+        "stay available while a majority of their replicas is up, but tolerate fewer failures.",
         action="`dss status` shows which node is missing replicas. Start that node with its data. "
         "If its disk is lost, start it with an empty one and run `dss members replace queue-2`. "
         "While partitions are moving to a node, the count falls without intervention.",
@@ -252,9 +253,9 @@ ALERTS: Final = (
         expr="increase(dss_raft_mismatched_incarnations_total[5m]) > 0",
         pending_for="0s",
         severity="critical",
-        summary="{{ $labels.node }} refuses a member that came back with another disk",
-        meaning="A node runs under a known id with an empty or foreign DATA_DIR. It must not "
-        "vote, so the group runs with one member less.",
+        summary="{{ $labels.node }} rejects a member whose disk was replaced",
+        meaning="A node restarted with a known id, but with an empty or different DATA_DIR. It "
+        "must not vote, so the group has one voter fewer.",
         action="Restore the node's previous DATA_DIR. If that is lost, replace the member with "
         "`dss members replace lock-2`.",
     ),
@@ -265,8 +266,8 @@ ALERTS: Final = (
         pending_for="1m",
         severity="critical",
         summary="an election of the lock nodes is stuck",
-        meaning="Candidates stand against each other and nobody wins; the operator is at work, or "
-        "may not act (`spec.remediation.mode`).",
+        meaning="Candidates keep splitting the vote. The operator is resolving this, unless "
+        "`spec.remediation.mode` prevents it.",
         action="Run `kubectl describe dss`. The ElectionStuck condition and the Events show what "
         "the operator detected and did.",
         operator=True,
@@ -280,9 +281,9 @@ ALERTS: Final = (
         shared=f"{_GAVE_UP} - ({_GAVE_UP_BEFORE} or {_GAVE_UP} * 0) > 0",
         pending_for="0s",
         severity="critical",
-        summary="the operator cannot end a stuck election",
-        meaning="Every rung of the ladder was tried, or the hourly cap is reached: nothing more "
-        "is done about it.",
+        summary="the operator cannot resolve a stuck election",
+        meaning="All remediation steps failed, or the hourly limit was reached. The operator "
+        "takes no further action.",
         action="Check the lock nodes' logs, and the clocks, disks and CPU of their machines. "
         "Restart one candidate at a time, but never the one with the most up-to-date log.",
         operator=True,

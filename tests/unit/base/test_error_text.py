@@ -49,7 +49,7 @@ def test_full_queue__suggests_commands_that_the_cli_can_rewrite() -> None:
 
 def test_current_node__sends_the_phrases_that_released_clients_match() -> None:
     async def scenario(servers) -> None:
-        assert error_text.is_unknown_route((await servers.get("/v1/nothing"))[1]["detail"])
+        assert error_text.is_unknown_route((await servers.get("q/nothing"))[1]["detail"])
         stream = await servers.stream()
         await stream.one("queue.put", queue="q", settings={})
         _, error = await stream.one("no_such_op", queue="q")

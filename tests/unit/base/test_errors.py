@@ -99,4 +99,4 @@ def test_node_advice__is_rewritten_for_sdk_users() -> None:
         message = error_of(status, body).message
         assert "`ack`" not in message
         assert "create a new one" not in message
-        assert "acquire" in message or "repeat it" in message
+        assert "acquire" in message or "retry when" in message

@@ -47,9 +47,7 @@ def judge(world: World) -> None:
     for node in world.nodes.values():
         assert not node.pending_ops, "an operation never ended"
         assert not node.callbacks, "a loader never got a result"
-        assert node.core is None or not node.core.directory.withdrawal_reason, (
-            "a home withdrew"
-        )
+        assert node.core is None or not node.core.directory.withdrawal_reason, "a home withdrew"
 
 
 def settle(world: World) -> None:

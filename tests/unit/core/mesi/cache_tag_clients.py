@@ -26,7 +26,7 @@ from cache_simulation import judge, settle
 from cache_world import SimNode, World
 
 from dss.base.errors import DssError
-from dss.core.mesi.effects import Answer
+from dss.core.mesi.effects import CacheResult
 from dss.core.mesi.messages import ANY_VERSION, TAGS
 from dss.services.cache import load_leases, operations, tags
 from dss.services.cache.errors import require_success
@@ -83,7 +83,7 @@ class SimService(CacheService):
     def supports_tags_and_leases(self) -> bool:
         return True
 
-    def _new_request(self) -> tuple[int, asyncio.Future[Answer]]:
+    def _new_request(self) -> tuple[int, asyncio.Future[CacheResult]]:
         node, future = self._sim_node, self._loop.create_future()
         node.world.request_count += 1
         ref = -node.world.request_count
@@ -185,7 +185,7 @@ class TagClients:
         """Read as the stream does: from local copies if possible, or else through the homes."""
         cutoffs = dict(self._invalidated_at)
         read = operations.start_read(service, self._random.choice(TAGGED_KEYS))
-        local = tags.verify_locally(service, read) if isinstance(read, Answer) else None
+        local = tags.verify_locally(service, read) if isinstance(read, CacheResult) else None
         self.counts["local reads"] += local is not None
         self._check_read(local or await operations.finish_read(service, read), cutoffs)
 
@@ -251,7 +251,7 @@ class TagClients:
     def _record_tagged(self, value: bytes) -> int:
         return self._tagged_at.setdefault(int(value) // ID_STEP, self._tick())
 
-    def _check_read(self, outcome: Answer, cutoffs: dict[str, int]) -> None:
+    def _check_read(self, outcome: CacheResult, cutoffs: dict[str, int]) -> None:
         self.counts["invalidated values hidden"] += outcome is tags.INVALIDATED
         if outcome.status < 400:
             assert TAGS not in outcome.content_type, "a client saw the stored generations"
