@@ -114,7 +114,7 @@ bench-cache: $(VENV)/.installed-bench
 e2e-compose: $(VENV)/.installed-dev
 	$(PYTEST) -m compose -s tests/compose $(ARGS)
 
-# docs/testing.md describes KUBECONFIG and the E2E_* variables.
+# docs/internals/testing.md describes KUBECONFIG and the E2E_* variables.
 e2e-kube: $(VENV)/.installed-dev $(VENV)/.installed-kube
 	$(PYTEST) -m "kube or helm" -s tests/kube tests/unit/operator $(ARGS)
 

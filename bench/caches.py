@@ -40,7 +40,7 @@ RATIOS = (
     ("writes, 64 in flight, DSS / redis-py", "dss-put-64", "redis-put-64", 0.7),
     ("reads, 1 in flight, DSS with a near cache / redis-py", "near-get-1", "redis-get-1", 250.0),
 )
-"""Title, numerator, denominator, goal. Source: docs/performance.md."""
+"""Title, numerator, denominator, goal. Source: docs/reference/performance.md."""
 
 T = TypeVar("T")
 Get = Callable[[str], Awaitable[object]]

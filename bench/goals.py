@@ -1,6 +1,6 @@
 """What the locks are to reach beside their peers, and how a run did: the table and the JSON.
 
-Source: docs/performance.md.
+Source: docs/reference/performance.md.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What the queues are to reach beside their peers. Source: docs/performance.md."""
+"""What the queues are to reach beside their peers. Source: docs/reference/performance.md."""
 
 from __future__ import annotations
 

@@ -74,7 +74,7 @@ class Ledger:
             file.write(_encode(Line(self._code, self._seconds, outcome)) + b"\n")
 
     def report(self) -> str:
-        """Return the statistics of all recorded seeds, in the form used in docs/testing.md."""
+        """Return the statistics of all recorded seeds as text."""
         return f"code {self._code}, {self._seconds:g} s a seed\n{report(self.outcomes.values())}"
 
 

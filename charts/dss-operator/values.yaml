@@ -20,7 +20,8 @@ imagePullSecrets: []
 # all namespaces with a ClusterRole.
 watchNamespaces: []
 
-# The operator's environment variables, listed in docs/kubernetes.md: `{LOG_LEVEL: DEBUG}`.
+# The operator's environment variables, listed in docs/operations/kubernetes.md:
+# `{LOG_LEVEL: DEBUG}`.
 settings:
   LOG_FORMAT: json
 
@@ -67,7 +68,8 @@ monitoring:
   # Create ServiceMonitors for the operator and the nodes of all its clusters. Requires the
   # Prometheus Operator.
   serviceMonitor: false
-  # Create a PrometheusRule with the alerts in docs/alerts.md. Requires the Prometheus Operator.
+  # Create a PrometheusRule with the alerts in docs/reference/alerts.md. Requires the Prometheus
+  # Operator.
   prometheusRule: false
   # Create a dashboard ConfigMap with the label `grafana_dashboard`, for Grafana's sidecar.
   dashboard: false

@@ -1,8 +1,8 @@
 """Installs the admission policy that keeps an uninstall from deleting the DSSCluster CRD.
 
-Deleting the CRD would delete every cluster. The policy, defined in `dss.topology.kube.crd_protection`, is
-applied once at startup. It is not restored while the operator runs, so that an administrator can
-remove it on purpose.
+Deleting the CRD would delete every cluster. The policy, defined in
+`dss.topology.kube.crd_protection`, is applied once at startup. It is not restored while the
+operator runs, so that an administrator can remove it on purpose.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """A reference model of exactly-once execution for commands with a `seq` or an Idempotency-Key.
 
 It follows the log to decide whether a command must be executed or is a retry, and which result
-every retry must get (docs/locks.md). It shares no code with the real state machine.
+every retry must get (docs/guides/locks.md). It shares no code with the real state machine.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """A deliberately naive reference model of lock holders and waiters, used by rules.py.
 
-It reimplements the rules of docs/locks.md (mode compatibility, queue order and deadlocks) with
-plain lists and full scans. It shares no code with the real state machine.
+It reimplements the rules of docs/guides/locks.md (mode compatibility, queue order and deadlocks)
+with plain lists and full scans. It shares no code with the real state machine.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ HolderId = tuple[str, str]
 """Identifies a holder or waiter: (session id, owner)."""
 
 PRIORITY_LEVEL_MS: Final = 1_000
-"""Each priority level counts as arriving this much earlier (docs/locks.md § Waiting)."""
+"""Each priority level counts as arriving this much earlier (docs/guides/locks.md § Waiting)."""
 
 Node = int | HolderId
 """A node of the wait-for graph: a wait's ticket number, or the (session, owner) that waits."""

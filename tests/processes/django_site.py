@@ -1,4 +1,4 @@
-"""A one-file Django site for gunicorn, with the settings that docs/django.md shows."""
+"""A one-file Django site for gunicorn, with the settings that docs/guides/client.md shows."""
 
 import os
 import re
@@ -10,7 +10,7 @@ from django.core.wsgi import get_wsgi_application
 from django.http import JsonResponse
 from django.urls import path
 
-manual = (Path(__file__).parents[2] / "docs/django.md").read_text()
+manual = (Path(__file__).parents[2] / "docs/guides/client.md").read_text()
 documented = {}
 exec(re.search(r"## Settings\n\n```python\n(.*?)```", manual, re.DOTALL)[1], {}, documented)
 documented["CACHES"]["default"]["LOCATION"] = os.environ["DSS_ENDPOINTS"]

@@ -174,7 +174,7 @@ class StreamClient:
             message = await stream.receive()
             if message.type is not aiohttp.WSMsgType.BINARY:
                 # Close code 1001 means that unanswered requests were not executed
-                # (docs/streams.md).
+                # (docs/reference/streams.md).
                 code = stream.close_code
                 await self._disconnect()
                 return (NOT_SENT if code == 1001 else UNKNOWN), f"closed with {code}"

@@ -22,7 +22,7 @@ from dss.storage.files import OsFiles
 from dss.storage.records import Reader, frame
 
 CORRUPTION_ERROR = re.compile(r"(\S+\.wal) at byte (\d+): (.+) its peers have the data\.")
-"""Matches the corruption error's file, offset and remedy: docs/troubleshooting.md."""
+"""Matches the corruption error's file, offset and remedy: docs/operations/troubleshooting.md."""
 
 
 SMALL_DISK_MIB = 64

@@ -163,7 +163,7 @@ class _Client:
         took_s = time.monotonic() - began - args.get("wait_ms", 0) / 1_000
         self.load.latencies.append((began, url, took_s))
         if status == 503 and body["code"] == "stopping" and "wait_ms" in args:
-            pass  # a stopping node sends its waiters to another node, see docs/locks.md
+            pass  # a stopping node sends its waiters to another node, see docs/guides/locks.md
         elif status in (429, 503):
             self.load.refused.append(f"{url} {op} {name}: {status} {body}")
         elif status == UNKNOWN or status in (500, 502, 504):

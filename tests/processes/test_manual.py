@@ -169,7 +169,9 @@ def test_http_page__has_every_route(cluster: Cluster) -> None:
         if method in ("get", "head", "put", "post", "patch", "delete")
     }
     listed: set[tuple[str, str]] = set()
-    for row in re.findall(r"^\| (`.*?) \|", (ROOT / "docs/http.md").read_text(), re.MULTILINE):
+    for row in re.findall(
+        r"^\| (`.*?) \|", (ROOT / "docs/reference/http.md").read_text(), re.MULTILINE
+    ):
         methods: list[str] = []
         for method, path in re.findall(r"`([A-Z]+)(?: (/[^`]*))?`", row):
             methods.append(method)

@@ -1,4 +1,4 @@
-"""A Django site that connects at import, as docs/programs.md shows. See test_web_servers.py."""
+"""A Django site that connects at import, as docs/guides/client.md shows."""
 
 import os
 import queue

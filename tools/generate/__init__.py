@@ -2,13 +2,13 @@
 
 * `main.py`: the command, and the list of all generated files
 * `render_compose.py`: docker/docker-compose.yml
-* `render_env.py`: .env.example and docs/configuration.md
+* `render_env.py`: .env.example and docs/reference/configuration.md
 * `render_manifests.py`: manifests/
 * `render_chart.py`: the Helm chart, with its values in `chart_values.py` and the conversion of
   objects to templates in `chart_text.py`
-* `render_fields.py`: docs/dsscluster.md
-* `render_limits.py`: docs/limits.md
-* `render_alerts.py`: docs/alerts.md
+* `render_fields.py`: docs/reference/dsscluster.md
+* `render_limits.py`: docs/reference/limits.md
+* `render_alerts.py`: docs/reference/alerts.md
 
 The Prometheus and Grafana files are rendered in `dss.topology`, because the operator needs them at
 run time.

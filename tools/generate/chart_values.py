@@ -55,7 +55,7 @@ SETTINGS: Final[Schema] = {
     "LOG_FORMAT": {"enum": ["text", "json"]},
     "ALLOW_TEST_MODE": {"enum": [0, 1]},
 }
-"""The operator settings that users may set (docs/kubernetes.md). The chart sets all others."""
+"""The operator settings that users may set. The chart sets all others."""
 
 
 def chart_values(container: Schema, pod: Schema, settings: dict[str, str]) -> tuple[Value, ...]:
@@ -107,7 +107,8 @@ def chart_values(container: Schema, pod: Schema, settings: dict[str, str]) -> tu
         Value(
             path="settings", default=settings,
             schema={"type": "object", "properties": SETTINGS, "additionalProperties": False},
-            description="The operator's environment variables, listed in docs/kubernetes.md: "
+            description="The operator's environment variables, listed in "
+            "docs/operations/kubernetes.md: "
             "`{LOG_LEVEL: DEBUG}`.",
         ),
         Value(
@@ -150,7 +151,8 @@ def chart_values(container: Schema, pod: Schema, settings: dict[str, str]) -> tu
         ),
         Value(
             path="monitoring.prometheusRule", default=False, schema=_BOOLEAN,
-            description="Create a PrometheusRule with the alerts in docs/alerts.md. Requires the "
+            description="Create a PrometheusRule with the alerts in "
+            "docs/reference/alerts.md. Requires the "
             "Prometheus Operator.",
         ),
         Value(

@@ -40,10 +40,10 @@ def generated_files(cluster: DSSCluster) -> dict[str, str]:
             "docker/grafana/provisioning/datasources/prometheus.yml": render_datasource(),
             "docker/grafana/provisioning/dashboards/dss.yml": render_dashboard_provider(),
             "docker/grafana/dashboards/dss.json": render_dashboard(),
-            "docs/alerts.md": render_alerts_page(cluster),
-            "docs/configuration.md": render_configuration_page(),
-            "docs/dsscluster.md": render_fields_page(),
-            "docs/limits.md": render_limits_page(),
+            "docs/reference/alerts.md": render_alerts_page(cluster),
+            "docs/reference/configuration.md": render_configuration_page(),
+            "docs/reference/dsscluster.md": render_fields_page(),
+            "docs/reference/limits.md": render_limits_page(),
         }
         | manifest_files()
         | chart_files()

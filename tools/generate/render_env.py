@@ -1,4 +1,4 @@
-"""Render `.env.example` and docs/configuration.md from the table of variables."""
+"""Render `.env.example` and docs/reference/configuration.md from the table of variables."""
 
 from __future__ import annotations
 
@@ -107,7 +107,7 @@ _SECTIONS = (
 
 
 def render_configuration_page() -> str:
-    """Return the text of docs/configuration.md."""
+    """Return the text of docs/reference/configuration.md."""
     parts = [_DOCUMENT.format(problem=_sample_problem())]
     for scope, title, note in _SECTIONS:
         parts.append(f"\n## {title}\n\n{note}\n\n")

@@ -1,4 +1,4 @@
-"""Render docs/dsscluster.md, the reference of DSSCluster's fields, from the CRD's schema."""
+"""Render docs/reference/dsscluster.md from the CRD's schema."""
 
 from __future__ import annotations
 
@@ -103,7 +103,7 @@ Only the operator writes the status. `<role>` is `lock`, `queue` or `cache`.
 
 
 def render_fields_page() -> str:
-    """Return the text of docs/dsscluster.md."""
+    """Return the text of docs/reference/dsscluster.md."""
     (version,) = render_crd()["spec"]["versions"]
     root = version["schema"]["openAPIV3Schema"]
     rows = []

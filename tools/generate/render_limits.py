@@ -1,4 +1,4 @@
-"""Render docs/limits.md, which lists the limits that users can reach.
+"""Render docs/reference/limits.md, which lists the limits that users can reach.
 
 The values and the notes come from the constants in base/limits.py and their docstrings.
 """
@@ -179,7 +179,7 @@ def _format_value(row: Row) -> str:
 
 
 def render_limits_page() -> str:
-    """Return the text of docs/limits.md. Raise KeyError if a note's docstring is missing."""
+    """Return the limits page. Raise KeyError if a note's docstring is missing."""
     docstrings = reasons()
     parts = [_HEAD]
     for title, rows in _GROUPS.items():

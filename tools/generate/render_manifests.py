@@ -82,10 +82,10 @@ _MINIMAL_NOTE: Final = """\
 #   kubectl wait --for=condition=Ready dss/demo --timeout=5m
 """
 _BACKUP_NOTE: Final = """\
-# Back up the cluster `demo` to a PVC every night. See docs/kubernetes-backup.md.
+# Back up the cluster `demo` to a PVC every night. See docs/operations/backup.md.
 """
 _FULL_NOTE: Final = """\
-# Every field at its default, except for the ingress. docs/dsscluster.md describes the fields.
+# Every field at its default, except for the ingress. See docs/reference/dsscluster.md.
 """
 
 

@@ -1,4 +1,4 @@
-"""Negotiation of the stream protocol's compact encoding (docs/streams.md).
+"""Negotiation of the stream protocol's compact encoding (docs/reference/streams.md).
 
 A client requests compact responses with the header `DSS-Answers: brief` when it opens a stream. A
 node of an older release ignores the header, so the client must detect the encoding of each response

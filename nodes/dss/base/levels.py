@@ -1,8 +1,8 @@
 """Feature levels, which keep replicas of different releases consistent during a rolling upgrade.
 
 A state machine changes its behaviour only when it applies a LEVEL entry from its group's log, so
-all replicas switch at the same index (docs/decisions/0012-feature-levels.md). A group starts at
-BASE_LEVEL. Any change to the behaviour of `apply`, the fields of a command or the bytes of a
+all replicas switch at the same index (docs/internals/decisions.md#feature-levels). A group starts
+at BASE_LEVEL. Any change to the behaviour of `apply`, the fields of a command or the bytes of a
 snapshot requires a new level. The meaning of a released level never changes.
 """
 

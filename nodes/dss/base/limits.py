@@ -1,7 +1,7 @@
 """Every limit of the system, each with its reason. No other module defines a maximum.
 
 The name of a limit includes its unit. The docstrings of the limits that users can reach are
-rendered into docs/limits.md, so write those for users.
+rendered into docs/reference/limits.md, so write those for users.
 """
 
 from typing import Final

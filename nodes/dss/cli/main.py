@@ -57,8 +57,9 @@ _WINDOWS = sys.platform == "win32"
 _INTERRUPTED = 130
 _TRY_AGAIN_CODES = ("lock_timeout", "deadlock")
 _NO_NODES_ON_WINDOWS = (
-    "DSS nodes do not run on Windows. Run the cluster in Docker Desktop (docs/compose.md), or run "
-    "this command in WSL. The SDK and the client commands work on Windows"
+    "DSS nodes do not run on Windows. Run the cluster in Docker Desktop "
+    "(docs/operations/compose.md), or run this command in WSL. The SDK and the client commands "
+    "work on Windows"
 )
 
 

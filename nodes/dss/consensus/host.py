@@ -45,7 +45,7 @@ log = logging.getLogger("dss.raft")
 LINGER_FROM_SUBMISSIONS: Final = 4
 """If a cycle completes at least this many submissions, the next cycle lingers to batch more."""
 LINGER_ITERATIONS: Final = 3
-"""The number of loop iterations that a cycle lingers (docs/decisions/0003-gathering-cycles.md)."""
+"""The number of loop iterations that a cycle lingers (docs/internals/decisions.md#group-commit)."""
 RECLAIM_EVERY_S: Final = 5.0
 SPARE_EVERY_BYTES: Final = limits.WAL_SEGMENT_BYTES // 2
 """Reclaim space and prepare a spare WAL segment each time this many bytes have been written.

@@ -29,7 +29,7 @@ class Monitor:
     def readiness(self) -> str | None:
         """Return None: monitors never affect readiness.
 
-        See docs/decisions/0004-readiness-without-leaders.md.
+        See docs/internals/decisions.md#readiness-without-a-leader.
         """
         return None
 

@@ -19,7 +19,7 @@ class SyncPolicy:
 
     A high percentile or a low threshold on the mean would be the wrong signal. On a busy machine
     about one sync in twenty takes several milliseconds only because the process waits for a CPU,
-    and a thread would have to wait twice (docs/decisions/0002-inline-fdatasync.md). Only inline
+    and a thread would have to wait twice (docs/internals/decisions.md#inline-fsync). Only inline
     syncs are measured, because the time in a thread includes waiting for the GIL.
     """
 

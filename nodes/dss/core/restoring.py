@@ -1,7 +1,7 @@
 """Converts the group states in a backup into the initial states of a new cluster.
 
 Every replica runs the conversion independently, so the result must depend only on the backup and
-the `Origin`. See docs/backup.md.
+the `Origin`. See docs/operations/backup.md.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 A leader raises its group's level once every member is connected and supports a higher one. A single
 entry raises it to the highest level that all members support. A quorum is not enough and there is
 no timeout: one member that is offline or capped at a lower level blocks the upgrade
-(docs/decisions/0012-feature-levels.md).
+(docs/internals/decisions.md#feature-levels).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Encodes and validates `manifest.json`, which lists a backup's contents (docs/disk-format.md)."""
+"""Encodes and validates a backup's `manifest.json` (docs/internals/disk-format.md)."""
 
 from __future__ import annotations
 

@@ -7,7 +7,7 @@ of the previous record, and the first with a constant. A segment's first record 
 segment's number and salt, so every later CRC depends on them. As a result, stale records in a
 recycled segment fail their checksum, and a lost, duplicated or reordered record breaks the chain.
 
-A length of zero marks the end of the records (docs/disk-format.md).
+A length of zero marks the end of the records (docs/internals/disk-format.md).
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ any segment but the last, or before an offset that a SYNCED record confirms (syn
 Damage to such data is corruption, and the node refuses to start. Any other damage at the end of the
 last segment is a torn write from a crash, and is truncated.
 
-docs/disk-format.md explains why these rules are safe.
+docs/internals/disk-format.md explains why these rules are safe.
 """
 
 from __future__ import annotations

@@ -2,8 +2,8 @@
 
 A snapshot is written under a temporary name, synced and renamed, and then the directory is synced.
 A file with its final name is therefore complete. Each 64 KiB block has its own CRC32C, so a chunk
-can be verified and sent to a follower without reading the rest. docs/disk-format.md describes the
-format.
+can be verified and sent to a follower without reading the rest. docs/internals/disk-format.md
+describes the format.
 
 `save` may run in another thread concurrently with the other methods.
 """

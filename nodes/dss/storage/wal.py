@@ -1,8 +1,8 @@
 """The write-ahead log (WAL), which all Raft groups of a process share.
 
 The WAL uses group commit: callers buffer records for any number of groups, `write` writes them with
-one pwrite, and `sync` makes them durable with one fdatasync. docs/disk-format.md describes the
-format, and recovery.py reads it back.
+one pwrite, and `sync` makes them durable with one fdatasync. docs/internals/disk-format.md
+describes the format, and recovery.py reads it back.
 
 All methods run on one thread, with two exceptions. `sync` may run in another thread while the main
 thread buffers records (`append`, `save_state`, …), but not during `write`, `reclaim` or `close`.

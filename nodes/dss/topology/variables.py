@@ -1,6 +1,6 @@
 """The table of environment variables, with their parsers, defaults and descriptions.
 
-Validation, `.env.example` and docs/configuration.md are all derived from this table.
+Validation, `.env.example` and docs/reference/configuration.md are all derived from this table.
 """
 
 from __future__ import annotations
@@ -183,7 +183,7 @@ VARIABLES: Final[tuple[Variable, ...]] = (
         description="The cache's backing store. Required on cache nodes, unused on others. With "
         "MEMORY_URL_FILE, a changed password applies to new connections, and a changed location "
         "makes the node exit so that it restarts with the new URL. For TLS, Sentinel and SQLite "
-        "size limits, see docs/cache.md.",
+        "size limits, see docs/operations/production.md.",
     ),
     Variable(
         name="ALLOW_TEST_MODE", field="allow_test_mode", scope="node", default="0", example="1",
@@ -194,7 +194,7 @@ VARIABLES: Final[tuple[Variable, ...]] = (
         name="TEST_MODE", field="test_mode", scope="node", default="",
         parse=_choice(*TEST_MODES), expected=" or ".join(TEST_MODES), example="split-vote",
         description="Only for testing DSS itself: makes a lock node break elections "
-        "(docs/troubleshooting.md). Requires ALLOW_TEST_MODE=1.",
+        "(docs/operations/troubleshooting.md). Requires ALLOW_TEST_MODE=1.",
     ),
     Variable(
         name="RAFT_PEERS", field="raft_peers", scope="cluster", default=None, parse=None,
@@ -213,7 +213,7 @@ VARIABLES: Final[tuple[Variable, ...]] = (
         expected="a JSON array of 0 to 9 {id, host, port, peer_port}",
         example=PEERS_EXAMPLE.replace("lock", "cache"),
         description="The cache nodes. With CACHE_PEERS_FILE, the list can change without a "
-        "restart (docs/operations.md).",
+        "restart (docs/operations/maintenance.md).",
     ),
     Variable(
         name="CLUSTER_ID", field="cluster_id", scope="cluster", default="local",
@@ -280,14 +280,15 @@ VARIABLES: Final[tuple[Variable, ...]] = (
         parse=_integer(QUEUE_MEMORY_MIB_MIN, QUEUE_MEMORY_MIB_MAX), example="2048", unit="MiB",
         expected=f"{QUEUE_MEMORY_MIB_MIN} to {QUEUE_MEMORY_MIB_MAX}",
         description="The memory budget of each queue node, which rejects sends to stay within it "
-        f"(docs/queues.md). If unset, it is {QUEUE_MIB} MiB under dss up and Compose; elsewhere "
+        f"(docs/guides/queues.md). If unset, it is {QUEUE_MIB} MiB under dss up and Compose; "
+        "elsewhere "
         "it is the container's limit, or half of the machine's memory.",
     ),
     Variable(
         name="CACHE_CAPACITY_MIB", field="cache_capacity_mib", scope="cluster", default="64",
         parse=_integer(1, 65_536), expected="1 to 65536", example="64", unit="MiB",
         description="The cache size of each cache node. Its container needs 1.5 times this plus "
-        "256 MiB (docs/cache.md).",
+        "256 MiB (docs/operations/production.md).",
     ),
     Variable(
         name="CACHE_LEASE_MS", field="cache_lease_ms", scope="cluster", default="1000",
@@ -305,7 +306,8 @@ VARIABLES: Final[tuple[Variable, ...]] = (
         name="FEATURE_LEVEL_MAX", field="feature_level_max", scope="cluster",
         default="newest", parse=_feature_level, expected=_LEVEL, example="1",
         description="Caps the feature level of this node's Raft groups, so that you can roll back "
-        "to the previous release (docs/operations.md). Remove it to finalize the upgrade.",
+        "to the previous release (docs/operations/maintenance.md). Remove it to finalize the "
+        "upgrade.",
     ),
     Variable(
         name="LOG_LEVEL", field="log_level", scope="cluster", default="info",
@@ -334,7 +336,7 @@ VARIABLES: Final[tuple[Variable, ...]] = (
         name="REDIS_MAXMEMORY_POLICY", scope="stack", default="noeviction", example="volatile-lru",
         parse=_choice(*get_args(RedisPolicy)), expected=", ".join(get_args(RedisPolicy)),
         description="What Redis evicts when full: nothing (noeviction), values with a TTL "
-        "(volatile-lru) or any value (allkeys-lru). See docs/cache.md.",
+        "(volatile-lru) or any value (allkeys-lru). See docs/operations/production.md.",
     ),
     Variable(
         name="REDIS_CONTAINER_MIB", scope="stack", default=str(2 * REDIS_MIB), unit="MiB",

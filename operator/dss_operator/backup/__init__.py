@@ -1,4 +1,4 @@
-"""The DSSBackup controller (docs/kubernetes-backup.md).
+"""The DSSBackup controller (docs/operations/backup.md).
 
 * `controller.py`: the task that reconciles all DSSBackups into Jobs and CronJobs
 * `runs.py`: derives the result of a Job from its status and its pods

@@ -66,7 +66,7 @@ def kubectl() -> Kubectl:
     try:
         answer = found.run("version", "-o", "json", timeout_s=20)
     except (FileNotFoundError, subprocess.TimeoutExpired) as error:
-        pytest.fail(f"no Kubernetes: {error}. Set KUBECONFIG; see docs/testing.md")
+        pytest.fail(f"no Kubernetes: {error}. Set KUBECONFIG; see docs/internals/testing.md")
     assert answer.returncode == 0, f"no Kubernetes answers; set KUBECONFIG: {answer.stderr}"
     if load := os.environ.get("E2E_LOAD_CMD"):
         subprocess.run(shlex.split(load), check=True, cwd=ROOT, timeout=600)

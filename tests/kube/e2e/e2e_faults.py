@@ -35,7 +35,10 @@ def need(variable: str, purpose: str) -> str:
     """The variable's value; without it the test is skipped, loudly."""
     value = os.environ.get(variable, "")
     if not value:
-        say_loudly(f"SKIPPED: {purpose}", f"It needs {variable}: see docs/testing.md, Kubernetes.")
+        say_loudly(
+            f"SKIPPED: {purpose}",
+            f"It needs {variable}: see docs/internals/testing.md, Kubernetes.",
+        )
         pytest.skip(f"{variable} is not set: {purpose}")
     return value
 

@@ -1,4 +1,4 @@
-"""The protocol's tables in docs/cache-protocol.md are those of the code. A failure shows what to
+"""The tables in docs/internals/cache-protocol.md match the code. A failure shows what to
 paste there."""
 
 from __future__ import annotations
@@ -48,11 +48,11 @@ def transactions() -> str:
 
 @pytest.mark.parametrize("table", [copies, transactions])
 def test_page__draws_the_tables_of_the_code(table: Callable[[], str]) -> None:
-    page = (ROOT / "docs/cache-protocol.md").read_text()
-    assert table() in page, f"docs/cache-protocol.md lacks:\n\n{table()}\n"
+    page = (ROOT / "docs/internals/cache-protocol.md").read_text()
+    assert table() in page, f"docs/internals/cache-protocol.md lacks:\n\n{table()}\n"
 
 
 def test_page__says_what_each_step_does() -> None:
-    page = (ROOT / "docs/cache-protocol.md").read_text()
+    page = (ROOT / "docs/internals/cache-protocol.md").read_text()
     steps = {step_name(step) for table in (agent.TABLE, directory.TABLE) for step in table.values()}
     assert [step for step in sorted(steps) if f"\n* *{step}*: " not in page] == []

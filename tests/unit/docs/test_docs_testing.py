@@ -8,7 +8,7 @@ from manual import ROOT
 
 
 def test_page__names_every_make_target_that_tests_or_measures() -> None:
-    page = (ROOT / "docs/testing.md").read_text()
+    page = (ROOT / "docs/internals/testing.md").read_text()
     makefile = (ROOT / "Makefile").read_text()
     targets = set(re.findall(r"^((?:test|sim|zoo|fuzz|faults|bench|e2e)[a-z-]*):", makefile, re.M))
     assert len(targets) > 5

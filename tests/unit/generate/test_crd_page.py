@@ -1,4 +1,4 @@
-"""docs/dsscluster.md lists every field and the effect of changing it."""
+"""docs/reference/dsscluster.md lists every field and the effect of changing it."""
 
 from __future__ import annotations
 

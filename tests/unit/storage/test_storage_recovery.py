@@ -349,7 +349,8 @@ def test_bound_lost_in_a_power_loss__damage_before_the_newest_write_is_refused()
         except CorruptData:
             assert offset < newest + framed_bytes(bytes(PAYLOAD_BYTES))
         else:
-            # Damage that only the latest write could reveal is undetectable (docs/disk-format.md).
+            # Damage that only the latest write could reveal is undetectable
+            # (docs/internals/disk-format.md).
             assert offset >= newest or found == expected
     sector = files.copy()
     overwrite(sector, FIRST, ends[0], bytes(ends[1] - ends[0] + 20))

@@ -4,7 +4,7 @@ The effect of each command is a deterministic function of the log. It must not d
 that differs between nodes. This file dispatches commands and handles sessions and releases; the
 package docstring lists the other parts.
 
-The rules (docs/locks.md, docs/guarantees.md):
+The rules (docs/guides/locks.md, docs/guides/guarantees.md):
 
 * A holder is a `(session, owner)` pair. Different owners in one session exclude each other.
 * Locks are re-entrant. A holder that acquires again in the same mode gets the same token and must

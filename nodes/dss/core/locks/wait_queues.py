@@ -6,7 +6,7 @@ requests by small ones, and of multi-lock requests.
 
 A multi-lock waiter is in the queue of each of its locks, with the same rank in all of them. It
 holds nothing while it waits, and is granted all of the locks in a single log entry
-(docs/decisions/0007-several-locks-by-atomic-grant.md).
+(docs/internals/decisions.md#multi-lock-grants).
 """
 
 from __future__ import annotations

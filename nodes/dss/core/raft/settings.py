@@ -37,7 +37,8 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
     """How long the leader may batch entries for voters that the quorum does not need.
 
     0 sends every entry to every voter immediately. Each request costs the receiver a wake-up, an
-    fsync and a response, which batching amortizes (docs/decisions/0011-thrifty-replication.md).
+    fsync and a response, which batching amortizes
+    (docs/internals/decisions.md#thrifty-replication).
     """
     lazy_bytes: int = limits.LAZY_BYTES_MAX
     max_inflight: int = limits.INFLIGHT_APPENDS_MAX

@@ -120,7 +120,8 @@ class LockService:
     def readiness(self) -> str | None:
         """Return None if this node has opened the lock group, otherwise the reason it is not ready.
 
-        Readiness does not require a leader (docs/decisions/0004-readiness-without-leaders.md).
+        Readiness does not require a leader
+        (docs/internals/decisions.md#readiness-without-a-leader).
         """
         if lock_machine(self._consensus) is None:
             return "the lock group is not bootstrapped yet: waiting for all lock nodes to respond"

@@ -177,7 +177,7 @@ def memory_url(ref: ClusterRef, password: str) -> str:
 
 
 def _default_resources(cluster: DSSCluster, role: str) -> tuple[Object, Object]:
-    """Return a role's default (requests, limits). docs/cache.md explains the cache's limit."""
+    """Return a role's default (requests, limits). See docs/operations/production.md."""
     limit_mib = 512
     if role == "cache":
         limit_mib = 256 + cluster.cache.capacity_mib * 3 // 2

@@ -234,7 +234,7 @@ def test_command_that_a_follower_could_not_decode__never_reaches_the_log(session
 def test_readiness_and_status__say_what_is_missing():
     consensus = FakeConsensus(leader=None)
     locks = service(consensus)
-    assert locks.readiness() is None  # does not need a leader (docs/decisions/0004)
+    assert locks.readiness() is None  # does not need a leader
     consensus.leader = "lock-1"
     assert locks.readiness() is None
     assert locks.status()["sessions"] == 0
