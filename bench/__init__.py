@@ -1,28 +1,23 @@
-"""`make bench`, `make bench-locks`, `make bench-queues`, `make bench-cache`: DSS beside its peers.
+"""Benchmarks of DSS beside comparable systems. docs/performance.md has the method and results.
 
-Not a test.
+Run with `python -m bench` or `python -m bench.<module>`:
 
-* `locks.py`: the locks beside etcd and PySyncObj
-* `goals.py`: what they are to reach, and how a run did
-* `locknodes.py`: lock nodes that the benchmark starts and kills itself
-* `cluster.py`: DSS under measurement
-* `streams.py`: cycles over the streams of queues and cache
-* `capacity.py`: how much one lock node can carry
-* `failover.py`: from the leader's end to the next grant
-* `etcd.py`: a peer
-* `pysync.py`: a peer
-* `hello.py`: the least that HTTP costs
-* `queues.py`: the queues beside NATS, RabbitMQ and Redis
-* `queue_goals.py`: what they are to reach
-* `queue_ends.py`: a producer and a consumer
-* `queue_dss.py`: ours
-* `queue_nats.py`: a peer
-* `queue_rabbitmq.py`: a peer
-* `queue_redis.py`: a peer
-* `caches.py`: the cache beside redis-py, memcached and cachebox
-* `echo.py`: the least that a round trip costs
-* `cache_memory.py`: what a full cache node takes
-* `measure.py`: closed-loop measuring
-* `processes.py`: the measured processes, their CPU and memory
-* `report.py`: tables for people, JSON for machines
+* `__main__`: an overview of locks, queues, the cache and idle resource use (`make bench`)
+* `locks`: locks beside etcd and PySyncObj (`make bench-locks`)
+* `queues`: queues beside NATS, RabbitMQ and Redis (`make bench-queues`)
+* `caches`: the cache beside redis-py, memcached and cachebox (`make bench-cache`)
+* `streams`: the raw stream protocol beside HTTP, for queues and the cache
+* `cache_memory`: the resident memory of full cache nodes
+* `queue_membership`: message latency while queue nodes are added, removed and replaced
+
+Supporting modules:
+
+* `measure`, `report`, `processes`: closed-loop measurement, output, child processes
+* `goals`, `queue_goals`: the performance goals
+* `cluster`, `lock_nodes`: DSS clusters and load generators
+* `capacity`, `failover`: parts of the lock benchmark
+* `queue_clients`: the producer and consumer processes
+* `queue_dss`, `queue_nats`, `queue_rabbitmq`, `queue_redis`: one adapter per queue system
+* `etcd`, `pysync`: the other lock services
+* `echo`, `http_baseline`: minimal TCP and HTTP servers, as baselines
 """

@@ -1,4 +1,8 @@
-"""`python -m bench`: start everything on 127.0.0.1, measure in turns, print, write JSON."""
+"""Measure locks, queues and the cache, beside etcd and a minimal aiohttp server.
+
+Locks are measured through the SDK, the raw stream protocol and HTTP; queues and the cache over HTTP
+only. All servers run on 127.0.0.1. The results are printed and written as JSON.
+"""
 
 from __future__ import annotations
 
@@ -15,9 +19,10 @@ import uvloop
 from rich.console import Console
 
 from bench import report
-from bench.cluster import Cache, Cluster, Http, HttpLocks, Queues, StreamLocks
+from bench.cluster import Cluster, Http, HttpCache, HttpLocks, HttpQueues, SdkLocks, StreamLocks
 from bench.measure import Workload, measure
-from bench.processes import Started, cpu_s, free_ports, rss_mib, wait_ready
+from bench.processes import ChildProcess, cpu_s, free_ports, rss_mib, wait_ready
+from dss.client import connect
 
 PARTS = ("hello", "etcd", "locks", "queues", "cache", "idle")
 IN_FLIGHT = (1, 64)
@@ -31,12 +36,14 @@ console = Console()
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m bench", description=__doc__)
-    parser.add_argument("--only", default=",".join(PARTS), help=f"of {','.join(PARTS)}")
-    parser.add_argument("--seconds", type=float, default=3.0, help="per workload and round")
-    parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--output", type=Path, default=RESULTS)
+    parser.add_argument(
+        "--only", default=",".join(PARTS), help=f"benchmarks to run, from {','.join(PARTS)}"
+    )
+    parser.add_argument("--seconds", type=float, default=3.0, help="duration of each measurement")
+    parser.add_argument("--rounds", type=int, default=3, help="measurements per workload")
+    parser.add_argument("--output", type=Path, default=RESULTS, help="the JSON result file")
     arguments = parser.parse_args()
-    only = report.chosen(parser, "only", arguments.only, PARTS)
+    only = report.parse_choices(parser, "only", arguments.only, PARTS)
     if arguments.rounds < 1 or arguments.seconds <= 0:
         parser.error("--rounds and --seconds must be positive")
     uvloop.run(run(only, arguments.seconds, arguments.rounds, arguments.output))
@@ -66,13 +73,13 @@ async def run(only: list[str], seconds: float, rounds: int, output: Path) -> Non
     settings = {"seconds": seconds, "rounds": rounds, "only": only, "load_before": load}
     report.show(console, workloads, idle)
     report.write(output, workloads, idle, settings)
-    console.print(f"written to {output}")
+    console.print(f"Results written to {output}")
 
 
 async def _hello(stack: contextlib.AsyncExitStack, folder: Path, http: Http) -> list[Workload]:
     port = free_ports(1)[0]
-    server = Started(
-        [sys.executable, "-m", "bench.hello", str(port)],
+    server = ChildProcess(
+        [sys.executable, "-m", "bench.http_baseline", str(port)],
         folder / "hello.log",
         cwd=Path(__file__).parent.parent,
     )
@@ -89,7 +96,7 @@ async def _hello(stack: contextlib.AsyncExitStack, folder: Path, http: Http) -> 
         return 1
 
     return [
-        Workload(f"{kind}-{n}", f"bare aiohttp hello, {title}", "requests", n, cycle)
+        Workload(f"{kind}-{n}", f"minimal aiohttp server, {title}", "requests", n, cycle)
         for kind, title, cycle in (("get", "GET", get), ("post", "JSON POST", post))
         for n in IN_FLIGHT
     ]
@@ -100,16 +107,16 @@ async def _etcd(
 ) -> list[Workload]:
     binary = shutil.which("etcd")
     if binary is None:
-        report.left_out(console, "etcd is not installed", "apt-get install etcd-server")
+        report.skipped(console, "etcd is not installed", "apt-get install etcd-server")
         return []
     try:
         from bench.etcd import Etcd, EtcdLocks
     except ImportError:
-        report.left_out(console, "grpcio is not installed", ".venv/bin/pip install grpcio")
+        report.skipped(console, "grpcio is not installed", ".venv/bin/pip install grpcio")
         return []
     etcd = Etcd(binary, folder)
     stack.callback(etcd.stop)
-    with console.status("etcd starts"):
+    with console.status("starting etcd"):
         await etcd.ready()
         locks = EtcdLocks(await etcd.leader())
     stack.push_async_callback(locks.close)
@@ -126,43 +133,54 @@ async def _dss(
 ) -> list[Workload]:
     cluster = Cluster(folder)
     stack.callback(cluster.stop)
-    with console.status("dss up"):
+    with console.status("starting dss up"):
         await cluster.ready(only)
     idle_pids["dss"] = cluster.nodes()
-    made: list[Workload] = []
+    workloads: list[Workload] = []
     if "locks" in only:
         leader = await cluster.lock_leader(http.session)
-        stream, plain = StreamLocks([leader]), HttpLocks(http, leader)
+        stream, http_locks = StreamLocks([leader]), HttpLocks(http, leader)
         stack.push_async_callback(stream.close)
+        sdk = SdkLocks(await stack.enter_async_context(connect(cluster.lock)))
         for n in IN_FLIGHT:
-            made.append(Workload(f"stream-{n}", "DSS locks, stream", "cycles", n, stream.cycle))
+            workloads.append(Workload(f"sdk-{n}", "DSS locks, SDK", "cycles", n, sdk.cycle))
         for n in IN_FLIGHT:
-            made.append(Workload(f"http-{n}", "DSS locks, HTTP", "cycles", n, plain.cycle))
+            workloads.append(
+                Workload(f"stream-{n}", "DSS locks, raw stream", "cycles", n, stream.cycle)
+            )
+        for n in IN_FLIGHT:
+            workloads.append(
+                Workload(f"http-{n}", "DSS locks, HTTP", "cycles", n, http_locks.cycle)
+            )
     if "queues" in only:
         for batch in (10, 1):
-            queues = Queues(http, cluster.queue, batch)
+            queues = HttpQueues(http, cluster.queue, batch)
             await queues.create()
-            title = f"DSS queue, batch {batch}"
-            made.append(Workload(f"queue-{batch}", title, "messages", QUEUE_WORKERS, queues.cycle))
+            title = f"DSS queue, HTTP, batch {batch}"
+            workloads.append(
+                Workload(f"queue-{batch}", title, "messages", QUEUE_WORKERS, queues.cycle)
+            )
     if "cache" in only:
-        cache = Cache(http, cluster.cache[0])
+        cache = HttpCache(http, cluster.cache[0])
         await cache.fill()
         for n in IN_FLIGHT:
-            made.append(Workload(f"cache-{n}", "DSS cache hits", "reads", n, cache.cycle))
-    return made
+            workloads.append(
+                Workload(f"cache-{n}", "DSS cache hits, HTTP", "reads", n, cache.cycle)
+            )
+    return workloads
 
 
 async def _idle(parts: dict[str, dict[str, int]]) -> dict[str, Any]:
-    """CPU in % of one core over IDLE_S, and resident memory."""
-    with console.status(f"idle for {IDLE_S:.0f} s"):
+    """Return each process's idle CPU use (% of one core, over IDLE_S) and resident memory."""
+    with console.status(f"measuring idle use for {IDLE_S:.0f} s"):
         await asyncio.sleep(SETTLE_S)
         before = {pid: cpu_s(pid) for pids in parts.values() for pid in pids.values()}
         await asyncio.sleep(IDLE_S)
     idle: dict[str, Any] = {}
-    for who, pids in parts.items():
+    for system, pids in parts.items():
         cpu = {name: 100 * (cpu_s(pid) - before[pid]) / IDLE_S for name, pid in pids.items()}
         cpu["all"] = sum(cpu.values())
-        idle[who] = {
+        idle[system] = {
             "cpu_percent": cpu,
             "rss_mib": {name: rss_mib(pid) for name, pid in pids.items()},
         }

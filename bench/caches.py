@@ -1,8 +1,8 @@
-"""`python -m bench.caches`: DSS' cache beside redis-py, memcached and cachebox, in one run.
+"""Benchmark the DSS cache, through the SDK, beside redis-py, memcached and cachebox.
 
-All from one Python process with asyncio, as a web application would ask them. DSS has two nodes
-over the same Redis that redis-py asks. Prints what is to be reached and whether it is; exits 0 all
-the same: a busy machine is no defect of the code.
+One asyncio process generates all load. DSS runs two cache nodes, whose backing store is the Redis
+server that redis-py uses. A missed goal does not change the exit code, because the results depend
+on the machine's load.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ from rich.console import Console
 from bench import echo, goals, queue_redis, report
 from bench.goals import Goal
 from bench.measure import Workload, measure
-from bench.processes import Started, free_base_port, free_ports, start_node, wait_ready
+from bench.processes import ChildProcess, free_base_port, free_ports, start_node, wait_ready
 from dss.client import Client, connect
 from dss.topology.model import cluster_of
 from dss.topology.render_local import render_local
 
 KEYS = 256
 VALUE = b"x" * 100
-MANY = 64
+IN_FLIGHT = 64
 RESULTS = Path(__file__).parent / "results" / "caches.json"
 RATIOS = (
     ("reads, 64 in flight, DSS / redis-py", "dss-get-64", "redis-get-64", 8.0),
@@ -40,7 +40,7 @@ RATIOS = (
     ("writes, 64 in flight, DSS / redis-py", "dss-put-64", "redis-put-64", 0.7),
     ("reads, 1 in flight, DSS with a near cache / redis-py", "near-get-1", "redis-get-1", 250.0),
 )
-"""Title, numerator, denominator, goal. Source: docs/reference/performance.md."""
+"""Rows of (title, numerator key, denominator key, goal)."""
 
 T = TypeVar("T")
 Get = Callable[[str], Awaitable[object]]
@@ -51,9 +51,9 @@ console = Console()
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.caches", description=__doc__)
-    parser.add_argument("--seconds", type=float, default=2.0, help="per load and round")
-    parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--output", type=Path, default=RESULTS)
+    parser.add_argument("--seconds", type=float, default=2.0, help="duration of each measurement")
+    parser.add_argument("--rounds", type=int, default=5, help="measurements per workload")
+    parser.add_argument("--output", type=Path, default=RESULTS, help="the JSON result file")
     arguments = parser.parse_args()
     if min(arguments.seconds, arguments.rounds) <= 0:
         parser.error("--seconds and --rounds must be positive")
@@ -74,29 +74,29 @@ async def run(arguments: argparse.Namespace) -> None:
                 for workload in workloads if number % 2 else reversed(workloads):
                     with console.status(f"round {number + 1}: {workload.title}"):
                         await measure(workload, arguments.seconds)
-    finally:  # what was measured before a failure is worth keeping
+    finally:  # report partial results after a failure
         shutil.rmtree(folder, ignore_errors=True)
-        judged = _judge(workloads)
-        goals.show(console, workloads, judged)
+        evaluated = _evaluate(workloads)
+        goals.show(console, workloads, evaluated)
         settings = {
             "seconds": arguments.seconds, "rounds": arguments.rounds, "load_before": load_before,
         }  # fmt: skip
-        goals.write(arguments.output, workloads, judged, {}, settings)
-        console.print(f"written to {arguments.output}")
+        goals.write(arguments.output, workloads, evaluated, {}, settings)
+        console.print(f"Results written to {arguments.output}")
 
 
-def _judge(workloads: list[Workload]) -> list[Goal]:
-    found = [(title, report.ratio(workloads, a, b), goal) for title, a, b, goal in RATIOS]
-    return [Goal(title, value, goal, "x") for title, value, goal in found if value is not None]
+def _evaluate(workloads: list[Workload]) -> list[Goal]:
+    ratios = [(title, report.ratio(workloads, a, b), goal) for title, a, b, goal in RATIOS]
+    return [Goal(title, value, goal, "x") for title, value, goal in ratios if value is not None]
 
 
 async def _redis_and_dss(folder: Path, stack: contextlib.AsyncExitStack) -> list[Workload]:
     binary = shutil.which("redis-server")
     if binary is None:
         sys.exit("redis-server is not installed: apt-get install redis-server")
-    own = folder / "redis"
-    own.mkdir()
-    server = queue_redis.Servers(binary, own)
+    data = folder / "redis"
+    data.mkdir()
+    server = queue_redis.Servers(binary, data)
     stack.callback(server.stop)
     await server.ready()
     urls = await _cache_nodes(folder, server.address, stack)
@@ -105,16 +105,16 @@ async def _redis_and_dss(folder: Path, stack: contextlib.AsyncExitStack) -> list
     client = await stack.enter_async_context(connect(urls))
     near = await stack.enter_async_context(connect(urls, near_cache="16 MB"))
     return [
-        await _near(near),
-        *await _loads("dss", "DSS", client.cache.get, client.cache.put),
-        *await _loads("redis", "redis-py", peer.get, peer.set),
+        await _near_cache(near),
+        *await _workloads("dss", "DSS SDK", client.cache.get, client.cache.put),
+        *await _workloads("redis", "redis-py", peer.get, peer.set),
     ]
 
 
 async def _cache_nodes(
     folder: Path, memory_url: str, stack: contextlib.AsyncExitStack
 ) -> list[str]:
-    """Two, over that Redis. The lock and queue nodes that they know of do not run."""
+    """Start only the two cache nodes of a cluster, backed by `memory_url`. Return their URLs."""
     ports = [extra + n for extra in (0, 1_000) for n in (1, 11, 21, 22)]
     nodes = render_local(
         cluster_of(1, 1, 2),
@@ -133,9 +133,11 @@ async def _cache_nodes(
     return urls
 
 
-async def _near(client: Client) -> Workload:
-    """Reads of values that are in the client's own memory. A cycle has a read of each key, one
-    after the other, and then lets the event loop have a turn, as any program does."""
+async def _near_cache(client: Client) -> Workload:
+    """Return a workload of near-cache hits.
+
+    A cycle reads each key once and then yields to the event loop, as a real application would.
+    """
     keys = [f"near-{number}" for number in range(KEYS)]
     for key in keys:
         await client.cache.put(key, VALUE)
@@ -144,19 +146,19 @@ async def _near(client: Client) -> Workload:
         get = client.cache.get
         for key in keys:
             if await get(key) != VALUE:
-                raise RuntimeError("near cache: another value than the one written")
+                raise RuntimeError("near cache: read a value that was not written")
         await asyncio.sleep(0)
         return KEYS
 
-    return Workload("near-get-1", f"DSS, near cache: {KEYS} reads", "", 1, read)
+    return Workload("near-get-1", f"DSS SDK, near cache: reads (latency of {KEYS})", "", 1, read)
 
 
 def _cachebox() -> list[Workload]:
-    """As `_near`, from a cache that knows of no other process, and is not awaited."""
+    """Return the near-cache workload for cachebox, a synchronous cache with no coherence."""
     try:
         import cachebox
     except ImportError as error:
-        report.left_out(console, str(error), ".venv/bin/pip install -e '.[bench]'")
+        report.skipped(console, str(error), ".venv/bin/pip install -e '.[bench]'")
         return []
     keys = [f"near-{number}" for number in range(KEYS)]
     cache: cachebox.TTLCache[str, bytes] = cachebox.TTLCache(KEYS, 86_400)
@@ -166,57 +168,61 @@ def _cachebox() -> list[Workload]:
         get = cache.get
         for key in keys:
             if get(key) != VALUE:
-                raise RuntimeError("cachebox: another value than the one written")
+                raise RuntimeError("cachebox: read a value that was not written")
         await asyncio.sleep(0)
         return KEYS
 
-    return [Workload("cachebox-get-1", f"cachebox, not coherent: {KEYS} reads", "", 1, read)]
+    return [
+        Workload(
+            "cachebox-get-1", f"cachebox, not coherent: reads (latency of {KEYS})", "", 1, read
+        )
+    ]
 
 
 async def _echo(folder: Path, stack: contextlib.AsyncExitStack) -> Workload:
-    """What no client and server in Python can beat with one in flight."""
+    """Return the baseline workload: a TCP echo between two Python event loops."""
     port = free_ports(1)[0]
-    server = Started([sys.executable, echo.__file__, str(port)], folder / "echo.log")
+    server = ChildProcess([sys.executable, echo.__file__, str(port)], folder / "echo.log")
     stack.callback(server.stop)
     loop = asyncio.get_running_loop()
-    transport, asker = await _once_up(
-        server, lambda: loop.create_connection(echo.Asker, "127.0.0.1", port)
+    transport, client = await _retry_until_up(
+        server, lambda: loop.create_connection(echo.EchoClient, "127.0.0.1", port)
     )
     stack.callback(transport.close)
 
-    async def ask(worker: int, n: int) -> int:
-        asker.answer = loop.create_future()
+    async def request(worker: int, n: int) -> int:
+        client.response = loop.create_future()
         transport.write(VALUE)
-        await asker.answer
+        await client.response
         return 1
 
-    return Workload("echo-1", "a bare echo between two event loops", "", 1, ask)
+    return Workload("echo-1", "baseline: TCP echo", "", 1, request)
 
 
-async def _once_up(server: Started, ask: Callable[[], Awaitable[T]]) -> T:
+async def _retry_until_up(server: ChildProcess, request: Callable[[], Awaitable[T]]) -> T:
     for _ in range(100):
         server.check()
         with contextlib.suppress(OSError):
-            return await ask()
+            return await request()
         await asyncio.sleep(0.1)
-    return await ask()
+    return await request()
 
 
 async def _memcached(folder: Path, stack: contextlib.AsyncExitStack) -> list[Workload]:
     binary = shutil.which("memcached")
     if binary is None:
-        report.left_out(console, "memcached is not installed", "apt-get install memcached")
+        report.skipped(console, "memcached is not installed", "apt-get install memcached")
         return []
     try:
         import aiomcache
     except ImportError as error:
-        report.left_out(console, str(error), ".venv/bin/pip install -e '.[bench]'")
+        report.skipped(console, str(error), ".venv/bin/pip install -e '.[bench]'")
         return []
     port = free_ports(1)[0]
     command = [binary, "-l", "127.0.0.1", "-p", str(port), "-u", "nobody"]
-    server = Started(command, folder / "memcached.log")
+    server = ChildProcess(command, folder / "memcached.log")
     stack.callback(server.stop)
-    client = aiomcache.Client("127.0.0.1", port, pool_size=MANY)
+    client = aiomcache.Client("127.0.0.1", port, pool_size=IN_FLIGHT)
     stack.push_async_callback(client.close)
 
     async def get(key: str) -> bytes | None:
@@ -225,19 +231,19 @@ async def _memcached(folder: Path, stack: contextlib.AsyncExitStack) -> list[Wor
     async def put(key: str, value: bytes) -> object:
         return await client.set(key.encode(), value)
 
-    await _once_up(server, lambda: get("bench-0"))
-    return await _loads("memcached", "memcached, in memory alone", get, put)
+    await _retry_until_up(server, lambda: get("bench-0"))
+    return await _workloads("memcached", "memcached, not persistent", get, put)
 
 
-async def _loads(name: str, title: str, get: Get, put: Put) -> list[Workload]:
-    """Reads of a few keys that everybody reads, and writes of as many."""
+async def _workloads(name: str, title: str, get: Get, put: Put) -> list[Workload]:
+    """Write KEYS keys, and return the read and write workloads on them."""
     keys = [f"bench-{number}" for number in range(KEYS)]
     for key in keys:
         await put(key, VALUE)
 
     async def read(worker: int, n: int) -> int:
         if await get(keys[(worker * 7 + n) % KEYS]) != VALUE:
-            raise RuntimeError(f"{title}: another value than the one written")
+            raise RuntimeError(f"{title}: read a value that was not written")
         return 1
 
     async def write(worker: int, n: int) -> int:
@@ -246,8 +252,8 @@ async def _loads(name: str, title: str, get: Get, put: Put) -> list[Workload]:
 
     return [
         Workload(f"{name}-get-1", f"{title}: reads", "", 1, read),
-        Workload(f"{name}-get-{MANY}", f"{title}: reads", "", MANY, read),
-        Workload(f"{name}-put-{MANY}", f"{title}: writes", "", MANY, write),
+        Workload(f"{name}-get-{IN_FLIGHT}", f"{title}: reads", "", IN_FLIGHT, read),
+        Workload(f"{name}-put-{IN_FLIGHT}", f"{title}: writes", "", IN_FLIGHT, write),
     ]
 
 

@@ -1,4 +1,4 @@
-"""How much one lock node can carry: memory per held lock, sessions kept alive, recovery."""
+"""Measure a lock node's capacity: memory per held lock, keepalive cost and recovery time."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from pathlib import Path
 import aiohttp
 
 from bench.cluster import StreamLocks
-from bench.locknodes import LockNodes
+from bench.lock_nodes import LockNodes
 from bench.processes import cpu_s, rss_mib
 from dss.base.ids import LOCK_GROUP
 from dss.base.limits import (
@@ -32,7 +32,7 @@ BATCH = min(1_000, STREAM_IN_FLIGHT_MAX)
 KIB_PER_MIB = 1_024
 SETTLE_S = 1.0
 CONNECTIONS = 20
-"""Streams that carry the sessions' keepalives: one a process of a client's."""
+"""The number of streams that carry the keepalives. Each stands for one client process."""
 TICK_S = 0.02
 SESSION = "0" * 32
 WRITE_ENTRIES = 2_000
@@ -40,7 +40,7 @@ RECOVERY_S_MAX = 120.0
 
 
 async def memory_kib(nodes: LockNodes, held: int) -> float:
-    """KiB of resident memory of the leader per held lock, the log of their acquires included."""
+    """Return the leader's resident memory per held lock in KiB, including the log entries."""
     leader = await nodes.leader()
     pid = nodes.running[leader].pid
     locks = StreamLocks([nodes.nodes[leader].url])
@@ -53,7 +53,7 @@ async def memory_kib(nodes: LockNodes, held: int) -> float:
         for first in range(0, held, BATCH):
             await asyncio.gather(
                 *(
-                    locks.ask(
+                    locks.request(
                         "acquire",
                         {"session": sessions[n // SESSION_HOLDS_MAX], "name": f"held/{n}"},
                     )
@@ -67,56 +67,67 @@ async def memory_kib(nodes: LockNodes, held: int) -> float:
 
 
 @dataclass(slots=True)
-class Kept:
-    """CPU while `sessions` were kept alive; `expired` must be 0."""
+class KeepaliveResult:
+    """The leader's CPU use under keepalive load, and the number of sessions that expired."""
 
     leader_percent: float
     keepalives_per_s: float
     expired: int
 
 
-async def keep_alive(nodes: LockNodes, sessions: int, seconds: float) -> Kept:
-    """Sessions with the default TTL, each renewed KEEPALIVES_PER_TTL times a TTL, evenly spread."""
+async def keep_alive(nodes: LockNodes, sessions: int, seconds: float) -> KeepaliveResult:
+    """Create `sessions` sessions with the default TTL, and renew them at the SDK's rate."""
     leader = await nodes.leader()
     pid = nodes.running[leader].pid
     streams = [StreamLocks([nodes.nodes[leader].url]) for _ in range(CONNECTIONS)]
     try:
-        made: list[tuple[StreamLocks, str]] = []
+        session_ids: list[tuple[StreamLocks, str]] = []
         for first in range(0, sessions, BATCH):
-            asked = [
+            requests = [
                 (streams[n % CONNECTIONS], {"ttl_ms": SESSION_TTL_MS_DEFAULT})
                 for n in range(first, min(sessions, first + BATCH))
             ]
-            answers = await asyncio.gather(*(on.ask("session.create", a) for on, a in asked))
-            made += [(on, a["session"]) for (on, _), a in zip(asked, answers, strict=True)]
+            responses = await asyncio.gather(
+                *(stream.request("session.create", args) for stream, args in requests)
+            )
+            session_ids += [
+                (stream, response["session"])
+                for (stream, _), response in zip(requests, responses, strict=True)
+            ]
         period_s = SESSION_TTL_MS_DEFAULT / 1_000 / KEEPALIVES_PER_TTL
-        await _renew(made, period_s, period_s)
+        await _renew(session_ids, period_s, period_s)
         expired = await nodes.metric(leader, EXPIRATIONS)
-        cpu, began = cpu_s(pid), time.perf_counter()
-        sent = await _renew(made, period_s, seconds)
-        elapsed = time.perf_counter() - began
+        cpu, started_at = cpu_s(pid), time.perf_counter()
+        sent = await _renew(session_ids, period_s, seconds)
+        elapsed = time.perf_counter() - started_at
         percent = 100 * (cpu_s(pid) - cpu) / elapsed
         expired = await nodes.metric(leader, EXPIRATIONS) - expired
-        await asyncio.gather(*(on.ask("session.end", {"session": each}) for on, each in made))
-        return Kept(percent, sent / elapsed, int(expired))
+        await asyncio.gather(
+            *(stream.request("session.end", {"session": each}) for stream, each in session_ids)
+        )
+        return KeepaliveResult(percent, sent / elapsed, int(expired))
     finally:
         for stream in streams:
             await stream.close()
 
 
-async def _renew(made: list[tuple[StreamLocks, str]], period_s: float, seconds: float) -> int:
-    """Renew all of `made` evenly over each period, for `seconds`; how many were renewed."""
-    began = time.perf_counter()
+async def _renew(
+    session_ids: list[tuple[StreamLocks, str]], period_s: float, seconds: float
+) -> int:
+    """Renew each session once per period, evenly spread. Return the number of keepalives sent."""
+    started_at = time.perf_counter()
     sent = 0
     pending: set[asyncio.Task[None]] = set()
 
     async def renew(share: list[tuple[StreamLocks, str]]) -> None:
-        await asyncio.gather(*(on.ask("session.keepalive", {"session": s}) for on, s in share))
+        await asyncio.gather(
+            *(stream.request("session.keepalive", {"session": s}) for stream, s in share)
+        )
 
-    while (elapsed := time.perf_counter() - began) < seconds:
-        due = int(elapsed / period_s * len(made))
+    while (elapsed := time.perf_counter() - started_at) < seconds:
+        due = int(elapsed / period_s * len(session_ids))
         if due > sent:
-            share = [made[n % len(made)] for n in range(sent, due)]
+            share = [session_ids[n % len(session_ids)] for n in range(sent, due)]
             sent = due
             task = asyncio.create_task(renew(share))
             pending.add(task)
@@ -127,9 +138,10 @@ async def _renew(made: list[tuple[StreamLocks, str]], period_s: float, seconds: 
 
 
 async def recovery_s(folder: Path, entries: int) -> float:
-    """A node with `entries` log entries behind its snapshot: from its start until all are applied.
+    """Return the seconds from starting a node until it has replayed `entries` log entries.
 
-    A running node takes snapshots long before; the log is written while the node is down.
+    The log is written while the node is stopped, because a running node would take a snapshot long
+    before its log grew this large.
     """
     nodes = LockNodes(folder, 1)
     try:
@@ -141,27 +153,27 @@ async def recovery_s(folder: Path, entries: int) -> float:
         data = Path(nodes.nodes[only].env["DATA_DIR"])
         last = await asyncio.to_thread(write_log, data / "wal", entries)
         assert last > status["commit_index"]
-        began = time.perf_counter()
+        started_at = time.perf_counter()
         nodes.start(only)
-        while time.perf_counter() - began < RECOVERY_S_MAX:
+        while time.perf_counter() - started_at < RECOVERY_S_MAX:
             nodes.running[only].check()
             try:
                 status = await nodes.status(only)
             except (aiohttp.ClientError, OSError, TimeoutError, StopIteration, KeyError):
                 status = {"applied_index": 0}
             if status["applied_index"] >= last:
-                took = time.perf_counter() - began
+                took = time.perf_counter() - started_at
                 released = await nodes.metric(only, "dss_lock_releases_total")
                 assert released == (entries - 1) // 2, f"{released} releases were applied"
                 return took
             await asyncio.sleep(0.05)
-        raise RuntimeError(f"{entries} entries are not applied after {RECOVERY_S_MAX:.0f} s")
+        raise RuntimeError(f"{entries} entries were not applied within {RECOVERY_S_MAX:.0f} s")
     finally:
         await nodes.stop()
 
 
 def write_log(wal_folder: Path, entries: int) -> int:
-    """Acquires and releases in turn, an entry each, behind what is there; the last index."""
+    """Append `entries` alternating acquires and releases to the WAL, and return the last index."""
     wal, states = Wal.open(OsFiles(str(wal_folder)))
     state = states[LOCK_GROUP]
     index = state.entries[-1].index if state.entries else state.snapshot_index
@@ -183,11 +195,11 @@ def write_log(wal_folder: Path, entries: int) -> int:
 
 
 def _command(n: int) -> SessionCreate | Acquire | Release:
-    """The `n`-th: a session, then acquire and release in turn, each time of another lock."""
+    """Return command `n`. Command 0 creates a session; the rest acquire and release locks."""
     if n == 0:
         return SessionCreate(session=SESSION, ttl_ms=SESSION_TTL_MS_MAX)
-    turn = (n + 1) // 2  # also the token: a new group counts its grants from 1
-    name = f"bench/{turn}"
+    number = (n + 1) // 2  # also the fencing token, which starts at 1 in a new group
+    name = f"bench/{number}"
     if n % 2:
         return Acquire(session=SESSION, name=name)
-    return Release(session=SESSION, name=name, token=turn)
+    return Release(session=SESSION, name=name, token=number)

@@ -1,4 +1,7 @@
-"""DSS under measurement: `dss up` in a temporary folder, and the cycles against it."""
+"""A temporary `dss up` cluster, and the load generators that run against DSS nodes.
+
+Each generator has a `cycle` method, as `bench.measure.Cycle` describes.
+"""
 
 from __future__ import annotations
 
@@ -12,9 +15,10 @@ import aiohttp
 import msgspec
 from yarl import URL
 
-from bench.processes import Started, children, free_base_port, node_id, wait_ready
+from bench.processes import ChildProcess, children, free_base_port, node_id, wait_ready
 from dss.base.errors import DssError
 from dss.base.limits import WAIT_MS_MAX
+from dss.client import Client
 from dss.client.transport.stream import Stream
 
 LOCK_OFFSETS = (1, 2, 3)
@@ -32,7 +36,7 @@ _decode = msgspec.json.decode
 
 
 class Cluster:
-    """Eight node processes under one `dss up`."""
+    """A `dss up` cluster of 3 lock, 3 queue and 2 cache nodes, with its data in `folder`."""
 
     def __init__(self, folder: Path) -> None:
         offsets = (*LOCK_OFFSETS, *QUEUE_OFFSETS, *CACHE_OFFSETS)
@@ -40,14 +44,14 @@ class Cluster:
         self.lock = [f"http://127.0.0.1:{base + offset}" for offset in LOCK_OFFSETS]
         self.queue = [f"http://127.0.0.1:{base + offset}" for offset in QUEUE_OFFSETS]
         self.cache = [f"http://127.0.0.1:{base + offset}" for offset in CACHE_OFFSETS]
-        dss = Path(sys.executable).with_name("dss")
-        self.up = Started(
-            [str(dss), "up", "--data-dir", str(folder / "dss"), "--base-port", str(base)],
+        dss = [sys.executable, "-m", "dss.cli.main"]
+        self.up = ChildProcess(
+            [*dss, "up", "--data-dir", str(folder / "dss"), "--base-port", str(base)],
             folder / "dss-up.log",
         )
 
     async def ready(self, only: list[str]) -> None:
-        """All nodes of the roles that are measured; idle CPU is measured of all."""
+        """Wait until the nodes needed by the benchmarks in `only` are ready."""
         urls = list(self.lock)
         if {"queues", "idle"} & set(only):
             urls += self.queue
@@ -56,12 +60,12 @@ class Cluster:
         await wait_ready([f"{url}/readyz" for url in urls], self.up)
 
     def nodes(self) -> dict[str, int]:
-        """Node id -> pid."""
+        """Return the pid of each node, by node id."""
         found = {node_id(pid): pid for pid in children(self.up.pid)}
         return {name: pid for name, pid in sorted(found.items(), key=str) if name}
 
     async def lock_leader(self, http: aiohttp.ClientSession) -> str:
-        """The URL of the lock group's leader, as the SDK would choose it."""
+        """Return the URL of the lock group's leader."""
         async with http.get(f"{self.lock[0]}/v1/raft/status") as response:
             status = await response.json()
         leader = next(group["leader"] for group in status["groups"] if group["group_id"] == 1)
@@ -73,14 +77,14 @@ class Cluster:
         self.up.stop()
 
 
-def _checked(status: int, body: Any, what: str) -> Any:
+def check_status(status: int, body: Any, operation: str) -> Any:
     if status >= 300:
-        raise RuntimeError(f"{what}: {status} {body!r}")
+        raise RuntimeError(f"{operation}: {status} {body!r}")
     return body
 
 
 class Http:
-    """One keep-alive connection pool; failures end the benchmark instead of being counted."""
+    """An HTTP client with a keep-alive pool. An error response aborts the benchmark."""
 
     def __init__(self) -> None:
         self.session = aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0))
@@ -88,7 +92,7 @@ class Http:
     async def post(self, url: str, body: Any) -> Any:
         target = URL(url, encoded=True)
         async with self.session.post(target, data=_encode(body), headers=_JSON) as response:
-            return _checked(response.status, _decode(await response.read()), url)
+            return check_status(response.status, _decode(await response.read()), url)
 
     async def get(self, url: str) -> bytes:
         async with self.session.get(URL(url, encoded=True)) as response:
@@ -101,52 +105,73 @@ class Http:
         await self.session.close()
 
 
+class SdkLocks:
+    """Lock load through the public SDK with its default TTL. All workers share one client."""
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+
+    async def cycle(self, worker: int, n: int) -> int:
+        """Acquire and release an uncontended lock."""
+        async with self._client.lock(f"bench/{worker}/{n}"):
+            return 1
+
+    async def hand_off(self, worker: int, n: int) -> int:
+        """Acquire and release the one lock that all workers contend for."""
+        async with self._client.lock("bench/one", wait=None):
+            return 1
+
+
 class StreamLocks:
-    """Acquire and release over the stream; a session per worker."""
+    """Lock load over the raw stream protocol, with one session per worker.
+
+    This bypasses the SDK's lock layer (handles, owners, keepalives and retries), so it shows what
+    the nodes can do, not what an application gets.
+    """
 
     def __init__(self, urls: list[str]) -> None:
         self._stream = Stream(urls)
         self._sessions: dict[int, str] = {}
-        self._line: deque[int] = deque()
-        self.out_of_turn = 0
-        """Grants of `hand_off` that did not go to the one who had waited longest."""
+        self._wait_queue: deque[int] = deque()
+        self.out_of_order = 0
+        """The number of `hand_off` grants that did not go to the longest-waiting worker."""
 
-    async def ask(self, op: str, args: dict[str, Any]) -> Any:
+    async def request(self, op: str, args: dict[str, Any]) -> Any:
         try:
             status, body = await self._stream.request(op, args)
         except DssError as error:
             raise RuntimeError(f"{op}: {error.code} {error.message}") from error
-        return _checked(status, body, op)
+        return check_status(status, body, op)
 
     async def session(self, worker: int) -> str:
-        """The worker's session."""
+        """Return the worker's session id, creating the session on first use."""
         session = self._sessions.get(worker)
         if session is None:
-            made = await self.ask("session.create", {"ttl_ms": SESSION_TTL_MS})
-            session = self._sessions[worker] = made["session"]
+            created = await self.request("session.create", {"ttl_ms": SESSION_TTL_MS})
+            session = self._sessions[worker] = created["session"]
         return session
 
     async def cycle(self, worker: int, n: int) -> int:
-        """A name of one's own."""
+        """Acquire and release an uncontended lock."""
         session = await self.session(worker)
         name = f"bench/{worker}/{n}"
-        held = await self.ask("acquire", {"session": session, "name": name})
-        await self.ask("release", {"session": session, "name": name, "token": held["token"]})
+        held = await self.request("acquire", {"session": session, "name": name})
+        await self.request("release", {"session": session, "name": name, "token": held["token"]})
         return 1
 
     async def hand_off(self, worker: int, n: int) -> int:
-        """One lock for all workers."""
+        """Acquire and release the one lock that all workers contend for."""
         session = await self.session(worker)
-        wanted = {"session": session, "name": "bench/one", "wait_ms": WAIT_MS_MAX}
-        self._line.append(worker)
-        held = await self.ask("acquire", wanted)
-        if self._line[0] == worker:
-            self._line.popleft()
+        args = {"session": session, "name": "bench/one", "wait_ms": WAIT_MS_MAX}
+        self._wait_queue.append(worker)
+        held = await self.request("acquire", args)
+        if self._wait_queue[0] == worker:
+            self._wait_queue.popleft()
         else:
-            self.out_of_turn += 1
-            self._line.remove(worker)
+            self.out_of_order += 1
+            self._wait_queue.remove(worker)
         token = held["token"]
-        await self.ask("release", {"session": session, "name": "bench/one", "token": token})
+        await self.request("release", {"session": session, "name": "bench/one", "token": token})
         return 1
 
     async def close(self) -> None:
@@ -154,7 +179,7 @@ class StreamLocks:
 
 
 class HttpLocks:
-    """The same over HTTP: two requests a cycle."""
+    """Uncontended lock load over HTTP: one acquire and one release request per cycle."""
 
     def __init__(self, http: Http, url: str) -> None:
         self._http = http
@@ -164,16 +189,19 @@ class HttpLocks:
     async def cycle(self, worker: int, n: int) -> int:
         session = self._sessions.get(worker)
         if session is None:
-            made = await self._http.post(f"{self._url}/v1/sessions", {"ttl_ms": SESSION_TTL_MS})
-            session = self._sessions[worker] = made["session"]
+            created = await self._http.post(f"{self._url}/v1/sessions", {"ttl_ms": SESSION_TTL_MS})
+            session = self._sessions[worker] = created["session"]
         lock = f"{self._url}/v1/locks/bench-{worker}-{n}"
         held = await self._http.post(f"{lock}/acquire", {"session": session})
         await self._http.post(f"{lock}/release", {"session": session, "token": held["token"]})
         return 1
 
 
-class Queues:
-    """Send, receive and acknowledge `batch` messages a cycle; workers spread over the nodes."""
+class HttpQueues:
+    """Queue load over HTTP. A cycle sends, receives and acknowledges `batch` messages.
+
+    The workers are spread evenly over the nodes.
+    """
 
     def __init__(self, http: Http, urls: list[str], batch: int) -> None:
         self._http = http
@@ -182,7 +210,7 @@ class Queues:
 
     async def create(self) -> None:
         async with self._http.session.put(self._urls[0], data=b"{}", headers=_JSON) as response:
-            _checked(response.status, await response.text(), "create queue")
+            check_status(response.status, await response.text(), "create queue")
 
     async def cycle(self, worker: int, n: int) -> int:
         url = self._urls[worker % len(self._urls)]
@@ -202,8 +230,8 @@ class Queues:
         return sum(1 for result in acked["results"] if result["ok"])
 
 
-class Cache:
-    """Reads of a few keys that the asked node holds after the first round."""
+class HttpCache:
+    """Cache hits over HTTP. Call `fill` first, so that the node has every key cached."""
 
     def __init__(self, http: Http, url: str) -> None:
         self._http = http
@@ -212,11 +240,11 @@ class Cache:
     async def fill(self) -> None:
         for key in self._keys:
             async with self._http.session.put(key, data=CACHE_VALUE) as response:
-                _checked(response.status, await response.text(), "cache put")
+                check_status(response.status, await response.text(), "cache put")
             await self._http.get(key)
 
     async def cycle(self, worker: int, n: int) -> int:
         value = await self._http.get(self._keys[(worker * 7 + n) % CACHE_KEYS])
         if value != CACHE_VALUE:
-            raise RuntimeError(f"the cache answered {base64.b64encode(value)!r}")
+            raise RuntimeError(f"unexpected cache value: {base64.b64encode(value)!r}")
         return 1

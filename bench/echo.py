@@ -1,6 +1,6 @@
-"""`python bench/echo.py PORT`: a server that says back what it hears, and who asks it.
+"""A TCP echo server and its client: the baseline for a round trip between two event loops.
 
-No protocol and no work: what a round trip between two event loops costs by itself.
+Run the server with `python bench/echo.py PORT`.
 """
 
 from __future__ import annotations
@@ -12,13 +12,13 @@ from typing import cast
 import uvloop
 
 
-class Asker(asyncio.Protocol):
-    """Set `answer` before each write."""
+class EchoClient(asyncio.Protocol):
+    """The client side. Set `response` to a new future before each write; the echo resolves it."""
 
-    answer: asyncio.Future[bytes]
+    response: asyncio.Future[bytes]
 
     def data_received(self, data: bytes) -> None:
-        self.answer.set_result(data)
+        self.response.set_result(data)
 
 
 class _Echo(asyncio.Protocol):

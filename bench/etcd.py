@@ -1,7 +1,7 @@
-"""The competitor: a local three-node etcd with its default settings (fsync on), and v3lock.
+"""etcd for comparison: a local three-node cluster with default settings, and a v3lock client.
 
-The few protobuf messages are encoded by hand after etcd's published API: tag = field << 3 | type,
-type 0 is a varint, type 2 is length-delimited. Nothing else of protobuf is needed.
+The few protobuf messages are encoded by hand from etcd's published API, which avoids generated
+stubs. A tag is `field << 3 | type`, where type 0 is a varint and type 2 is length-delimited.
 """
 
 from __future__ import annotations
@@ -10,12 +10,12 @@ import os
 from collections.abc import Callable
 from pathlib import Path
 
-# Its fork handlers only complain of the processes that we start.
+# gRPC's fork handlers would log a warning for each subprocess that the benchmark starts.
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
 
 import grpc.aio  # type: ignore[import-untyped]
 
-from bench.processes import Started, free_ports, wait_ready
+from bench.processes import ChildProcess, free_ports, wait_ready
 
 LEASE_TTL_S = 600
 
@@ -50,7 +50,7 @@ def _read_varint(data: bytes, at: int) -> tuple[int, int]:
 
 
 def parse(data: bytes) -> dict[int, int | bytes]:
-    """Field number -> its last value (varints and length-delimited fields only)."""
+    """Decode a protobuf message into {field number: last value}. Supports wire types 0 and 2."""
     fields: dict[int, int | bytes] = {}
     at = 0
     while at < len(data):
@@ -66,7 +66,7 @@ def parse(data: bytes) -> dict[int, int | bytes]:
     return fields
 
 
-def _same(data: bytes) -> bytes:
+def _identity(data: bytes) -> bytes:
     return data
 
 
@@ -93,14 +93,14 @@ class Etcd:
             )  # fmt: skip
         self.nodes = [self._start(i) for i in range(3)]
 
-    def _start(self, i: int) -> Started:
-        return Started(self._commands[i], self._folder / f"e{i}.log")
+    def _start(self, i: int) -> ChildProcess:
+        return ChildProcess(self._commands[i], self._folder / f"e{i}.log")
 
     def addresses(self) -> list[str]:
         return [f"127.0.0.1:{port}" for port in self._clients]
 
     def kill(self, address: str) -> int:
-        """kill -9 of the node at `address`; its number, for `restart`."""
+        """Kill the node at `address` with SIGKILL, and return its index for `restart`."""
         i = self.addresses().index(address)
         self.nodes[i].kill()
         return i
@@ -114,20 +114,20 @@ class Etcd:
             await wait_ready([f"http://127.0.0.1:{port}/health"], node)
 
     async def leader(self) -> str:
-        """The leader's client address: the DSS client goes to its leader too."""
+        """Return the leader's client address. DSS is also measured against its leader."""
         for port, node in zip(self._clients, self.nodes, strict=True):
             if node.process.poll() is not None:
                 continue
             async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
                 status = channel.unary_unary(
                     "/etcdserverpb.Maintenance/Status",
-                    request_serializer=_same,
+                    request_serializer=_identity,
                     response_deserializer=parse,
                 )
-                answer = await status(b"")
-                header = answer[1]
+                response = await status(b"")
+                header = response[1]
                 assert isinstance(header, bytes)
-                if parse(header)[2] == answer[4]:
+                if parse(header)[2] == response[4]:
                     return f"127.0.0.1:{port}"
         raise RuntimeError("etcd has no leader")
 
@@ -137,12 +137,14 @@ class Etcd:
 
 
 class EtcdLocks:
-    """v3lock over one channel; each worker has a lease of its own, made once."""
+    """Lock load on etcd's v3lock API, over one gRPC channel, with one lease per worker."""
 
     def __init__(self, address: str) -> None:
         self._channel = grpc.aio.insecure_channel(address)
         make: Callable[[str], grpc.aio.UnaryUnaryMultiCallable] = lambda path: (  # noqa: E731
-            self._channel.unary_unary(path, request_serializer=_same, response_deserializer=parse)
+            self._channel.unary_unary(
+                path, request_serializer=_identity, response_deserializer=parse
+            )
         )
         self._grant = make("/etcdserverpb.Lease/LeaseGrant")
         self._lock = make("/v3lockpb.Lock/Lock")
@@ -150,19 +152,19 @@ class EtcdLocks:
         self._leases: dict[int, int] = {}
 
     async def lease(self, worker: int) -> int:
-        """The worker's lease."""
+        """Return the worker's lease id, creating the lease on first use."""
         lease = self._leases.get(worker)
         if lease is None:
-            answer = await self._grant(_int_field(1, LEASE_TTL_S))
-            granted = answer[2]
+            response = await self._grant(_int_field(1, LEASE_TTL_S))
+            granted = response[2]
             assert isinstance(granted, int)
             lease = self._leases[worker] = granted
         return lease
 
     async def acquire(self, name: str, lease: int) -> bytes:
-        """Wait for the lock; the key that releases it."""
-        answer = await self._lock(_bytes_field(1, name.encode()) + _int_field(2, lease))
-        key = answer[2]
+        """Wait for the lock, and return the key needed to unlock it."""
+        response = await self._lock(_bytes_field(1, name.encode()) + _int_field(2, lease))
+        key = response[2]
         assert isinstance(key, bytes)
         return key
 
@@ -172,7 +174,7 @@ class EtcdLocks:
         return 1
 
     async def hand_off(self, worker: int, n: int) -> int:
-        """One lock for all workers."""
+        """Acquire and release the one lock that all workers contend for."""
         key = await self.acquire("bench/one", await self.lease(worker))
         await self._unlock(_bytes_field(1, key))
         return 1

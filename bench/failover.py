@@ -1,7 +1,8 @@
-"""Fail-over: kill -9 of the leader, then the time until an acquire begun after it is granted.
+"""Measure failover: the time from `kill -9` of the leader until a new acquire is granted.
 
-Peers are measured in the same way: a client of one surviving node begins a fresh acquire every
-STEP_S and the first grant counts, so that no client's own time-out hides in the figure.
+DSS and etcd are measured in the same way. A client of a surviving node starts a new acquire every
+ATTEMPT_INTERVAL_S, and the first grant ends the trial. The result therefore does not depend on a
+client library's timeouts or backoff.
 """
 
 from __future__ import annotations
@@ -12,25 +13,27 @@ import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from bench.cluster import StreamLocks
-from bench.etcd import Etcd, EtcdLocks
-from bench.locknodes import LockNodes
+from bench.lock_nodes import LockNodes
 
-STEP_S = 0.005
-GIVE_UP_S = 20.0
+if TYPE_CHECKING:
+    from bench.etcd import Etcd
+
+ATTEMPT_INTERVAL_S = 0.005
+TIMEOUT_S = 20.0
 SETTLE_S = 0.5
-"""Between a restarted node's readiness and the next kill: it must be a follower in good order."""
+"""The time that a restarted node gets to settle as a follower before the next trial."""
 
 Value = TypeVar("Value")
 Acquire = Callable[[int], Awaitable[Any]]
-"""acquire(n) takes a lock with a name of its own; any failure is a failed try."""
+"""`acquire(n)` acquires a lock whose name is unique to attempt `n`, or raises."""
 
 
 @dataclass(slots=True)
 class Failovers:
-    """Seconds without service, one a trial."""
+    """The failover time of each trial, in seconds."""
 
     trials_s: list[float]
 
@@ -40,33 +43,36 @@ class Failovers:
 
     @property
     def p99_s(self) -> float:
-        """With 20 trials the longest."""
+        """The 99th percentile, which is the maximum for up to 100 trials."""
         ordered = sorted(self.trials_s)
         return ordered[min(len(ordered) - 1, len(ordered) * 99 // 100)]
 
 
-async def patiently(ask: Callable[[], Awaitable[Value]]) -> Value:
-    """Before a kill: a node that was only just started may not know the leader yet."""
-    until = time.monotonic() + GIVE_UP_S
+async def with_retries(request: Callable[[], Awaitable[Value]]) -> Value:
+    """Retry `request` for up to TIMEOUT_S, because a restarted node may not know the leader yet."""
+    until = time.monotonic() + TIMEOUT_S
     while True:
         try:
-            return await ask()
-        except Exception:  # see above; what lasts is raised
+            return await request()
+        except Exception:  # each client library has its own error types
             if time.monotonic() > until:
                 raise
             await asyncio.sleep(SETTLE_S / 10)
 
 
 async def first_grant_s(acquire: Acquire, first: int, since: float) -> float:
-    """From `since` (perf_counter) to the first grant; tries are numbered from `first` on."""
+    """Return the seconds from `since` (a `perf_counter` value) until an attempt is granted.
+
+    Attempts are numbered from `first`.
+    """
     loop = asyncio.get_running_loop()
     granted: asyncio.Future[float] = loop.create_future()
-    tries: set[asyncio.Task[None]] = set()
+    attempts: set[asyncio.Task[None]] = set()
 
-    async def one(n: int) -> None:
+    async def attempt(n: int) -> None:
         try:
             await acquire(n)
-        except Exception:  # a peer's client raises what it likes: the next try is on its way
+        except Exception:  # errors are expected until there is a new leader
             await asyncio.sleep(0)
             return
         if not granted.done():
@@ -74,66 +80,68 @@ async def first_grant_s(acquire: Acquire, first: int, since: float) -> float:
 
     n = first
     while not granted.done():
-        if time.perf_counter() - since > GIVE_UP_S:
-            raise RuntimeError(f"no grant within {GIVE_UP_S:.0f} s of the leader's death")
-        task = asyncio.create_task(one(n))
-        tries.add(task)
-        task.add_done_callback(tries.discard)
+        if time.perf_counter() - since > TIMEOUT_S:
+            raise RuntimeError(f"no grant within {TIMEOUT_S:.0f} s of killing the leader")
+        task = asyncio.create_task(attempt(n))
+        attempts.add(task)
+        task.add_done_callback(attempts.discard)
         n += 1
-        await asyncio.wait([granted], timeout=STEP_S)
-    for task in list(tries):
+        await asyncio.wait([granted], timeout=ATTEMPT_INTERVAL_S)
+    for task in list(attempts):
         task.cancel()
-    await asyncio.gather(*tries, return_exceptions=True)
+    await asyncio.gather(*attempts, return_exceptions=True)
     return granted.result()
 
 
 async def dss(nodes: LockNodes, trials: int) -> Failovers:
-    """`nodes` must all run."""
-    found = []
+    """Measure `trials` failovers of DSS over the raw stream. All nodes must be running."""
+    trials_s = []
     for trial in range(trials):
         leader = await nodes.leader()
         survivor = next(node.url for node_id, node in nodes.nodes.items() if node_id != leader)
         locks = StreamLocks([survivor])
         try:
-            session = await patiently(partial(locks.session, 0))
+            session = await with_retries(partial(locks.session, 0))
 
             def acquire(
                 n: int, trial: int = trial, locks: StreamLocks = locks, session: str = session
             ) -> Awaitable[Any]:
-                wanted = {"session": session, "name": f"failover/{trial}/{n}"}
-                return locks.ask("acquire", wanted)
+                args = {"session": session, "name": f"failover/{trial}/{n}"}
+                return locks.request("acquire", args)
 
-            await patiently(partial(acquire, -1))
+            await with_retries(partial(acquire, -1))
             nodes.kill(leader)
-            found.append(await first_grant_s(acquire, 0, time.perf_counter()))
+            trials_s.append(await first_grant_s(acquire, 0, time.perf_counter()))
         finally:
             await locks.close()
         nodes.start(leader)
         await nodes.ready(leader)
         await asyncio.sleep(SETTLE_S)
-    return Failovers(found)
+    return Failovers(trials_s)
 
 
 async def etcd(cluster: Etcd, trials: int) -> Failovers:
-    """The same against etcd; its leader is the one that serves `cluster.leader()`."""
-    found = []
+    """Measure `trials` failovers of etcd. All nodes must be running."""
+    from bench.etcd import EtcdLocks  # needs grpcio, which is optional
+
+    trials_s = []
     for trial in range(trials):
         leader = await cluster.leader()
         survivor = next(each for each in cluster.addresses() if each != leader)
         locks = EtcdLocks(survivor)
         try:
-            lease = await patiently(partial(locks.lease, 0))
+            lease = await with_retries(partial(locks.lease, 0))
 
             def acquire(
                 n: int, trial: int = trial, locks: EtcdLocks = locks, lease: int = lease
             ) -> Awaitable[Any]:
                 return locks.acquire(f"failover/{trial}/{n}", lease)
 
-            await patiently(partial(acquire, -1))
+            await with_retries(partial(acquire, -1))
             number = cluster.kill(leader)
-            found.append(await first_grant_s(acquire, 0, time.perf_counter()))
+            trials_s.append(await first_grant_s(acquire, 0, time.perf_counter()))
         finally:
             await locks.close()
         await cluster.restart(number)
         await asyncio.sleep(SETTLE_S)
-    return Failovers(found)
+    return Failovers(trials_s)

@@ -1,7 +1,4 @@
-"""What the locks are to reach beside their peers, and how a run did: the table and the JSON.
-
-Source: docs/reference/performance.md.
-"""
+"""Performance goals: the `Goal` type, its table and JSON output, and the lock service's goals."""
 
 from __future__ import annotations
 
@@ -15,12 +12,12 @@ from rich.console import Console
 from rich.table import Table
 
 from bench.measure import Workload
-from bench.report import rates, ratio, write_json
+from bench.report import ratio, throughput_table, write_json
 
 
 @dataclass(slots=True, frozen=True)
 class Goal:
-    """`measured` against `goal`; between `floor` and `goal` it is acceptable, not reached."""
+    """A measured value and its goal. A value between `floor` and `goal` is acceptable."""
 
     title: str
     measured: float
@@ -42,23 +39,29 @@ class Goal:
 
     @property
     def mark(self) -> str:
-        """✔ reached, ~ above the floor, ✘ below it."""
+        """✔ if the goal is reached, ~ if only the floor is, and ✘ otherwise."""
         return "✔" if self.reached else "~" if self.acceptable else "✘"
 
-    def wanted(self) -> str:
+    def describe(self) -> str:
         sign = "≤" if self.at_most else "≥"
-        floor = f" (never below {self.floor:g})" if self.floor is not None else ""
+        floor = f" (floor {self.floor:g})" if self.floor is not None else ""
         return f"{sign} {self.goal:g} {self.unit}{floor}"
 
 
 RATIOS = (
-    ("64 in flight, stream / etcd v3lock", "stream-64", "etcd-64", 10.0, 7.0),
-    ("64 in flight, stream / PySyncObj tuned (no fsync)", "stream-64", "pysync-64", 4.0, None),
+    ("64 in flight, raw stream / etcd v3lock", "stream-64", "etcd-64", 10.0, 7.0),
+    ("64 in flight, raw stream / PySyncObj tuned (no fsync)", "stream-64", "pysync-64", 4.0, None),
     ("64 in flight, HTTP / etcd v3lock", "http-64", "etcd-64", 1.5, None),
-    ("1 in flight, stream / etcd v3lock", "stream-1", "etcd-1", 3.0, 2.5),
-    ("hand-offs, 16 on one lock, stream / etcd v3lock", "handoff", "etcd-handoff", 10.0, None),
+    ("1 in flight, raw stream / etcd v3lock", "stream-1", "etcd-1", 3.0, 2.5),
+    (
+        "hand-offs, 16 on one lock, raw stream / etcd v3lock",
+        "stream-handoff",
+        "etcd-handoff",
+        10.0,
+        None,
+    ),
 )
-"""Title, numerator, denominator, goal, floor."""
+"""Rows of (title, numerator key, denominator key, goal, floor)."""
 
 HANDOFF_SPREAD = 3.0
 FAILOVER_S = 0.5
@@ -68,52 +71,58 @@ RECOVERY_S = 10.0
 KEEPALIVE_PERCENT = 20.0
 
 
-def judge(workloads: Sequence[Workload], found: dict[str, Any]) -> list[Goal]:
-    """The goals that this run has figures for."""
+def evaluate(workloads: Sequence[Workload], results: dict[str, Any]) -> list[Goal]:
+    """Return the lock goals that this run measured, each with its measured value."""
     goals = []
-    for title, over, under, goal, floor in RATIOS:
-        value = ratio(workloads, over, under)
+    for title, numerator, denominator, goal, floor in RATIOS:
+        value = ratio(workloads, numerator, denominator)
         if value is not None:
             goals.append(Goal(title, value, goal, "x", floor=floor))
     for workload in workloads:
-        if workload.key == "handoff" and workload.rounds:
+        if workload.key == "stream-handoff" and workload.rounds:
             spread = median(r.p99_ms / r.p50_ms for r in workload.rounds)
             goals.append(Goal("hand-offs, p99 / p50", spread, HANDOFF_SPREAD, "x", at_most=True))
-    if "out_of_turn" in found:
-        goals.append(Goal("hand-offs out of turn", found["out_of_turn"], 0, "", at_most=True))
-    if "failover" in found:
-        p99 = found["failover"]["p99_s"]
-        goals.append(Goal("fail-over, p99", p99, FAILOVER_S, "s", at_most=True))
-        if "etcd_failover" in found:
-            part = p99 / found["etcd_failover"]["median_s"]
-            title = "fail-over, p99 / etcd's median"
+    if "out_of_order" in results:
+        goals.append(
+            Goal("hand-offs out of FIFO order", results["out_of_order"], 0, "", at_most=True)
+        )
+    if "failover" in results:
+        p99 = results["failover"]["p99_s"]
+        goals.append(Goal("failover, p99", p99, FAILOVER_S, "s", at_most=True))
+        if "etcd_failover" in results:
+            part = p99 / results["etcd_failover"]["median_s"]
+            title = "failover, p99 / etcd's median"
             goals.append(Goal(title, part, FAILOVER_OF_ETCD, "x", at_most=True))
-    for key, title, most, unit in (
+    for key, title, limit, unit in (
         ("lock_kib", "memory per held lock", LOCK_KIB, "KiB"),
-        ("recovery_s", "recovery of the log", RECOVERY_S, "s"),
+        ("recovery_s", "log recovery time", RECOVERY_S, "s"),
     ):
-        if key in found:
-            goals.append(Goal(title, found[key], most, unit, at_most=True))
-    if "keepalive" in found:
-        kept = found["keepalive"]
-        percent = kept["leader_percent"]
+        if key in results:
+            goals.append(Goal(title, results[key], limit, unit, at_most=True))
+    if "keepalive" in results:
+        keepalive = results["keepalive"]
+        percent = keepalive["leader_percent"]
         title = "sessions kept alive, leader's CPU"
         goals.append(Goal(title, percent, KEEPALIVE_PERCENT, "% of a core", at_most=True))
-        goals.append(Goal("sessions lost meanwhile", kept["expired"], 0, "", at_most=True))
+        goals.append(
+            Goal(
+                "sessions expired during keepalive test", keepalive["expired"], 0, "", at_most=True
+            )
+        )
     return goals
 
 
 def show(console: Console, workloads: Sequence[Workload], goals: Sequence[Goal]) -> None:
-    table = rates(workloads)
+    table = throughput_table(workloads)
     if table.row_count:
         console.print(table)
     table = Table(title="goals", title_justify="left")
-    for column in ("", "what", "measured", "to reach"):
+    for column in ("", "metric", "measured", "goal"):
         table.add_column(column, justify="right" if column == "measured" else "left")
     for goal in goals:
         style = "green" if goal.reached else "yellow" if goal.acceptable else "bold red"
         measured = f"{goal.measured:.2f} {goal.unit}"
-        table.add_row(f"[{style}]{goal.mark}[/{style}]", goal.title, measured, goal.wanted())
+        table.add_row(f"[{style}]{goal.mark}[/{style}]", goal.title, measured, goal.describe())
     if table.row_count:
         console.print(table)
 
@@ -122,10 +131,10 @@ def write(
     path: Path,
     workloads: Sequence[Workload],
     goals: Sequence[Goal],
-    found: dict[str, Any],
+    results: dict[str, Any],
     settings: dict[str, Any],
 ) -> None:
-    judged = [
+    evaluated = [
         {**asdict(goal), "reached": goal.reached, "acceptable": goal.acceptable} for goal in goals
     ]
-    write_json(path, workloads, settings, {"found": found, "goals": judged})
+    write_json(path, workloads, settings, {"found": results, "goals": evaluated})

@@ -1,7 +1,8 @@
-"""`python -m bench.locks`: the lock service beside etcd and PySyncObj, in turns in one run.
+"""Benchmark the lock service beside etcd and PySyncObj.
 
-Rates and hand-offs round by round, fail-over, what one node can carry. Prints what is to be
-reached and whether it is; exits 0 all the same: a busy machine is no defect of the code.
+Measures throughput, latency, hand-offs of a contended lock, failover and the capacity of a node.
+The "DSS SDK" rows show what an application gets. A missed goal does not change the exit code,
+because the results depend on the machine's load.
 """
 
 from __future__ import annotations
@@ -20,15 +21,16 @@ import uvloop
 from rich.console import Console
 
 from bench import capacity, failover, goals, report
-from bench.cluster import Http, HttpLocks, StreamLocks
-from bench.locknodes import LockNodes, metric
+from bench.cluster import Http, HttpLocks, SdkLocks, StreamLocks
+from bench.lock_nodes import LockNodes, metric
 from bench.measure import Cycle, Workload, measure
+from dss.client import connect
 
 PARTS = ("rates", "handoff", "fsync", "failover", "memory", "keepalive", "recovery")
 PEERS = ("etcd", "pysync")
 IN_FLIGHT = (1, 16, 64, 256)
 HTTP_IN_FLIGHT = 64
-CLIENTS = 16
+HANDOFF_WORKERS = 16
 RESULTS = Path(__file__).parent / "results" / "locks.json"
 
 console = Console()
@@ -36,7 +38,7 @@ console = Console()
 
 @dataclass(slots=True, frozen=True)
 class Sizes:
-    """How much is measured."""
+    """The duration, repetitions and data sizes of a run."""
 
     seconds: float
     rounds: int
@@ -44,27 +46,31 @@ class Sizes:
     etcd_trials: int
     locks: int
     sessions: int
-    keep_s: float
+    keepalive_s: float
     entries: int
 
 
 FULL = Sizes(2.0, 3, 20, 10, 100_000, 10_000, 10.0, 1_000_000)
 QUICK = Sizes(0.5, 1, 2, 1, 10_000, 1_000, 4.0, 50_000)
-"""A try of the benchmark itself: its figures say little."""
+"""Sizes for a smoke test of the benchmark. Its results are not meaningful."""
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.locks", description=__doc__)
-    parser.add_argument("--only", default=",".join(PARTS), help=f"of {','.join(PARTS)}")
-    parser.add_argument("--peers", default=",".join(PEERS), help=f"of {','.join(PEERS)}")
-    parser.add_argument("--quick", action="store_true", help="a try: seconds instead of minutes")
-    parser.add_argument("--seconds", type=float, help="per workload and round")
-    parser.add_argument("--rounds", type=int)
-    parser.add_argument("--trials", type=int, help="of the fail-over")
-    parser.add_argument("--output", type=Path, default=RESULTS)
+    parser.add_argument(
+        "--only", default=",".join(PARTS), help=f"benchmarks to run, from {','.join(PARTS)}"
+    )
+    parser.add_argument(
+        "--peers", default=",".join(PEERS), help=f"systems to compare with, from {','.join(PEERS)}"
+    )
+    parser.add_argument("--quick", action="store_true", help="run a short smoke test")
+    parser.add_argument("--seconds", type=float, help="duration of each measurement")
+    parser.add_argument("--rounds", type=int, help="measurements per workload")
+    parser.add_argument("--trials", type=int, help="number of DSS failovers to measure")
+    parser.add_argument("--output", type=Path, default=RESULTS, help="the JSON result file")
     arguments = parser.parse_args()
-    only = report.chosen(parser, "only", arguments.only, PARTS)
-    peers = report.chosen(parser, "peers", arguments.peers, PEERS)
+    only = report.parse_choices(parser, "only", arguments.only, PARTS)
+    peers = report.parse_choices(parser, "peers", arguments.peers, PEERS)
     base = QUICK if arguments.quick else FULL
     sizes = Sizes(
         **asdict(base)
@@ -81,14 +87,14 @@ def main() -> int:
 
 
 class Run:
-    """One run: what has been found so far, and what must be stopped at its end."""
+    """One run of the lock benchmark, and its results so far."""
 
     def __init__(self, only: list[str], peers: list[str], sizes: Sizes) -> None:
         self.only = set(only)
         self.peers = set(peers)
         self.sizes = sizes
         self.workloads: list[Workload] = []
-        self.found: dict[str, Any] = {}
+        self.results: dict[str, Any] = {}
 
     async def run(self, output: Path) -> None:
         load = report.warn_if_busy(console)
@@ -96,98 +102,101 @@ class Run:
         try:
             async with contextlib.AsyncExitStack() as stack:
                 await self._measure(stack, folder)
-        finally:  # what was measured before a failure is worth keeping
+        finally:  # report partial results after a failure
             shutil.rmtree(folder, ignore_errors=True)
             self._report(output, load)
 
     def _report(self, output: Path, load: float) -> None:
-        judged = goals.judge(self.workloads, self.found)
-        goals.show(console, self.workloads, judged)
-        for key, value in self.found.items():
+        evaluated = goals.evaluate(self.workloads, self.results)
+        goals.show(console, self.workloads, evaluated)
+        ratios = _ratios_to_etcd(self.workloads)
+        for title, value in ratios.items():
+            console.print(f"{title}: [bold]{value:.2f}x[/bold] (median of per-round ratios)")
+        for key, value in self.results.items():
             console.print(f"{key}: {value}", highlight=False)
         settings = {"sizes": asdict(self.sizes), "load_before": load, "only": sorted(self.only)}
-        goals.write(output, self.workloads, judged, self.found, settings)
-        console.print(f"written to {output}")
+        goals.write(output, self.workloads, evaluated, self.results | {"ratios": ratios}, settings)
+        console.print(f"Results written to {output}")
 
     async def _measure(self, stack: contextlib.AsyncExitStack, folder: Path) -> None:
         nodes = LockNodes(folder / "dss")
         stack.push_async_callback(nodes.stop)
-        with console.status("the lock nodes start"):
+        with console.status("starting the lock nodes"):
             await nodes.start_all()
         etcd = await self._etcd(stack, folder) if "etcd" in self.peers else None
         if {"rates", "handoff"} & self.only:
-            await self._rates(nodes, etcd)
-        await self._carry(nodes, folder)
+            await self._throughput(nodes, etcd)
+        await self._capacity(nodes, folder)
         if "failover" in self.only:
             await self._failover(nodes, etcd)
 
     async def _etcd(self, stack: contextlib.AsyncExitStack, folder: Path) -> Any:
         binary = shutil.which("etcd")
         if binary is None:
-            report.left_out(console, "etcd is not installed", "apt-get install etcd-server")
+            report.skipped(console, "etcd is not installed", "apt-get install etcd-server")
             return None
         try:
             from bench.etcd import Etcd
         except ImportError:
-            report.left_out(console, "grpcio is not installed", ".venv/bin/pip install grpcio")
+            report.skipped(console, "grpcio is not installed", ".venv/bin/pip install grpcio")
             return None
         etcd = Etcd(binary, folder)
         stack.callback(etcd.stop)
-        with console.status("etcd starts"):
+        with console.status("starting etcd"):
             await etcd.ready()
         return etcd
 
-    # --- rates and hand-offs ------------------------------------------------------------------
+    # --- throughput and hand-offs -------------------------------------------------------------
 
-    async def _rates(self, nodes: LockNodes, etcd: Any) -> None:
-        """All in turns, round by round; a workload's fsyncs are those of its leader."""
+    async def _throughput(self, nodes: LockNodes, etcd: Any) -> None:
+        """Measure every workload once per round, and count the fsyncs of each system's leader."""
         async with contextlib.AsyncExitStack() as stack:
             leader = await nodes.leader()
             url = nodes.nodes[leader].url
+            sdk = SdkLocks(await stack.enter_async_context(connect(nodes.urls)))
             stream, http = StreamLocks([url]), Http()
             stack.push_async_callback(stream.close)
             stack.push_async_callback(http.close)
-            ours = Counted(nodes, f"{url}/metrics", "dss_raft_wal_syncs_total")
-            theirs: Counted | None = None
+            dss_fsyncs = FsyncCounter(nodes, f"{url}/metrics", "dss_raft_wal_syncs_total")
+            etcd_fsyncs: FsyncCounter | None = None
             if etcd is not None:
                 from bench.etcd import EtcdLocks
 
                 address = await etcd.leader()
                 locks = EtcdLocks(address)
                 stack.push_async_callback(locks.close)
-                theirs = Counted(
+                etcd_fsyncs = FsyncCounter(
                     nodes,
                     f"http://{address}/metrics",
                     "etcd_disk_wal_fsync_duration_seconds_count",
                 )
-            plan: list[tuple[Workload, Counted]] = []
+            plan: list[tuple[Workload, FsyncCounter]] = []
             if "rates" in self.only:
-                plan += _plan("stream", "DSS stream", IN_FLIGHT, stream.cycle, ours)
-                plain = HttpLocks(http, url)
-                plan += _plan("http", "DSS HTTP", (HTTP_IN_FLIGHT,), plain.cycle, ours)
-                if theirs is not None:
-                    plan += _plan("etcd", "etcd v3lock", IN_FLIGHT, locks.cycle, theirs)
+                plan += _plan("sdk", "DSS SDK", IN_FLIGHT, sdk.cycle, dss_fsyncs)
+                plan += _plan("stream", "DSS raw stream", IN_FLIGHT, stream.cycle, dss_fsyncs)
+                http_locks = HttpLocks(http, url)
+                plan += _plan("http", "DSS HTTP", (HTTP_IN_FLIGHT,), http_locks.cycle, dss_fsyncs)
+                if etcd_fsyncs is not None:
+                    plan += _plan("etcd", "etcd v3lock", IN_FLIGHT, locks.cycle, etcd_fsyncs)
             if "handoff" in self.only:
-                title = "hand-offs of one lock"
-                one = Workload("handoff", f"DSS, {title}", "", CLIENTS, stream.hand_off)
-                plan.append((one, ours))
-                if theirs is not None:
-                    other = Workload("etcd-handoff", f"etcd, {title}", "", CLIENTS, locks.hand_off)
-                    plan.append((other, theirs))
+                plan.append((_handoff("sdk", "DSS SDK", sdk.hand_off), dss_fsyncs))
+                plan.append((_handoff("stream", "DSS raw stream", stream.hand_off), dss_fsyncs))
+                if etcd_fsyncs is not None:
+                    plan.append((_handoff("etcd", "etcd v3lock", locks.hand_off), etcd_fsyncs))
             self.workloads = [workload for workload, _ in plan]
             pysync = self._pysync()
             for number in range(self.sizes.rounds):
-                for workload, counted in plan:
+                for workload, counter in plan:
                     with console.status(f"round {number + 1}: {workload.title}"):
-                        await counted.measure(workload, self.sizes.seconds)
+                        await counter.measure(workload, self.sizes.seconds)
                 await self._pysync_round(pysync)
             self.workloads += pysync
             if "handoff" in self.only:
-                self.found["out_of_turn"] = stream.out_of_turn
+                self.results["out_of_order"] = stream.out_of_order
             if "fsync" in self.only:
-                self.found["fsyncs_per_cycle"] = {
-                    workload.key: round(counted.per_cycle(workload), 3)
-                    for workload, counted in plan
+                self.results["fsyncs_per_cycle"] = {
+                    workload.key: round(counter.per_cycle(workload), 3)
+                    for workload, counter in plan
                 }
 
     def _pysync(self) -> list[Workload]:
@@ -196,15 +205,17 @@ class Run:
         try:
             import pysyncobj  # type: ignore[import-untyped]  # noqa: F401
         except ImportError:
-            report.left_out(
-                console, "PySyncObj is not installed", ".venv/bin/pip install pysyncobj"
-            )
+            report.skipped(console, "PySyncObj is not installed", ".venv/bin/pip install pysyncobj")
             return []
         title = "PySyncObj tuned, no fsync"
-        return [Workload(f"pysync-{n}", title, "", n, _never) for n in IN_FLIGHT]
+        return [Workload(f"pysync-{n}", title, "", n, _measured_elsewhere) for n in IN_FLIGHT]
 
     async def _pysync_round(self, workloads: list[Workload]) -> None:
-        """Started for its turn only: its nodes poll all the time."""
+        """Measure one round on a new PySyncObj cluster.
+
+        The cluster is stopped afterwards, because its nodes poll constantly and would slow down the
+        other systems.
+        """
         if not workloads:
             return
         from bench.pysync import PySync
@@ -215,40 +226,40 @@ class Run:
                     figures = await cluster.measure(workload.in_flight, self.sizes.seconds)
                     workload.rounds.append(figures)
 
-    # --- the rest -----------------------------------------------------------------------------
+    # --- capacity and failover ----------------------------------------------------------------
 
-    async def _carry(self, nodes: LockNodes, folder: Path) -> None:
+    async def _capacity(self, nodes: LockNodes, folder: Path) -> None:
         sizes = self.sizes
         if "memory" in self.only:
             with console.status(f"{sizes.locks} held locks"):
-                self.found["lock_kib"] = await capacity.memory_kib(nodes, sizes.locks)
+                self.results["lock_kib"] = await capacity.memory_kib(nodes, sizes.locks)
         if "keepalive" in self.only:
             with console.status(f"{sizes.sessions} sessions"):
-                kept = await capacity.keep_alive(nodes, sizes.sessions, sizes.keep_s)
-                self.found["keepalive"] = asdict(kept)
+                keepalive = await capacity.keep_alive(nodes, sizes.sessions, sizes.keepalive_s)
+                self.results["keepalive"] = asdict(keepalive)
         if "recovery" in self.only:
             with console.status(f"recovery of {sizes.entries} entries"):
                 took = await capacity.recovery_s(folder / "recovery", sizes.entries)
-                self.found["recovery_s"] = took
+                self.results["recovery_s"] = took
 
     async def _failover(self, nodes: LockNodes, etcd: Any) -> None:
-        with console.status("fail-over"):
-            self.found["failover"] = _failovers(await failover.dss(nodes, self.sizes.trials))
+        with console.status("failover"):
+            self.results["failover"] = _failovers(await failover.dss(nodes, self.sizes.trials))
             if etcd is not None:
-                found = await failover.etcd(etcd, self.sizes.etcd_trials)
-                self.found["etcd_failover"] = _failovers(found)
+                results = await failover.etcd(etcd, self.sizes.etcd_trials)
+                self.results["etcd_failover"] = _failovers(results)
 
 
-class Counted:
-    """fsyncs of one node's log over the cycles of each workload, warm-up included."""
+class FsyncCounter:
+    """Counts one node's WAL fsyncs and the cycles of each workload, including the warm-up."""
 
     def __init__(self, nodes: LockNodes, url: str, name: str) -> None:
-        self._look: Callable[[], Any] = lambda: metric(nodes.http, url, name)
+        self._read_fsyncs: Callable[[], Any] = lambda: metric(nodes.http, url, name)
         self._cycles: dict[str, int] = {}
         self._syncs: dict[str, float] = {}
 
     def cycle(self, key: str, inner: Cycle) -> Cycle:
-        """`inner`, counted."""
+        """Wrap `inner` so that its calls are counted under `key`."""
         cycles = self._cycles
         cycles[key] = 0
 
@@ -261,27 +272,41 @@ class Counted:
     async def measure(self, workload: Workload, seconds: float) -> None:
         if workload.key not in self._cycles:
             workload.cycle = self.cycle(workload.key, workload.cycle)
-        before = await self._look()
+        before = await self._read_fsyncs()
         await measure(workload, seconds)
-        grown = await self._look() - before
+        grown = await self._read_fsyncs() - before
         self._syncs[workload.key] = self._syncs.get(workload.key, 0.0) + grown
 
     def per_cycle(self, workload: Workload) -> float:
         return self._syncs[workload.key] / max(1, self._cycles[workload.key])
 
 
+def _ratios_to_etcd(workloads: list[Workload]) -> dict[str, float]:
+    """Return the SDK's throughput relative to etcd's, for each load that both ran."""
+    titles = {str(n): f"{n} in flight" for n in IN_FLIGHT} | {"handoff": "hand-offs"}
+    return {
+        f"{title}, DSS SDK / etcd v3lock": value
+        for load, title in titles.items()
+        if (value := report.ratio(workloads, f"sdk-{load}", f"etcd-{load}")) is not None
+    }
+
+
 def _plan(
-    key: str, title: str, in_flight: tuple[int, ...], cycle: Cycle, counted: Counted
-) -> list[tuple[Workload, Counted]]:
-    return [(Workload(f"{key}-{n}", title, "", n, cycle), counted) for n in in_flight]
+    key: str, title: str, in_flight: tuple[int, ...], cycle: Cycle, counter: FsyncCounter
+) -> list[tuple[Workload, FsyncCounter]]:
+    return [(Workload(f"{key}-{n}", title, "", n, cycle), counter) for n in in_flight]
 
 
-def _failovers(found: failover.Failovers) -> dict[str, Any]:
-    trials = [round(each, 4) for each in found.trials_s]
-    return {"median_s": found.median_s, "p99_s": found.p99_s, "trials_s": trials}
+def _handoff(key: str, title: str, cycle: Cycle) -> Workload:
+    return Workload(f"{key}-handoff", f"{title}: hand-offs", "", HANDOFF_WORKERS, cycle)
 
 
-async def _never(worker: int, n: int) -> int:
+def _failovers(results: failover.Failovers) -> dict[str, Any]:
+    trials = [round(each, 4) for each in results.trials_s]
+    return {"median_s": results.median_s, "p99_s": results.p99_s, "trials_s": trials}
+
+
+async def _measured_elsewhere(worker: int, n: int) -> int:
     raise AssertionError("measured inside PySyncObj's leader")
 
 

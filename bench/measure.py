@@ -1,4 +1,4 @@
-"""Closed-loop measuring: N workers, each with one cycle in flight, for some seconds."""
+"""Closed-loop measurement: N workers each start a new cycle as soon as their last one ends."""
 
 from __future__ import annotations
 
@@ -11,12 +11,13 @@ from time import perf_counter
 WARM_UP_S = 0.4
 
 Cycle = Callable[[int, int], Awaitable[int]]
-"""cycle(worker, n) does one cycle and returns how many units (requests, messages) it did."""
+"""`cycle(worker, n)` runs the worker's n-th cycle and returns the number of operations completed.
+"""
 
 
 @dataclass(slots=True)
 class Round:
-    """One workload's numbers in one round."""
+    """The throughput and latency percentiles of one workload in one round."""
 
     per_s: float
     p50_ms: float
@@ -25,7 +26,7 @@ class Round:
 
 @dataclass(slots=True)
 class Workload:
-    """What is measured: `cycle` at `in_flight`, counted in `unit`."""
+    """A `cycle` run by `in_flight` concurrent workers, and the results of its rounds so far."""
 
     key: str
     title: str
@@ -43,14 +44,14 @@ class Workload:
 
 
 async def measure(workload: Workload, seconds: float) -> None:
-    """One round of `workload`, its result appended. Latencies are those of whole cycles."""
+    """Warm up, measure one round, and append it to `workload.rounds`. Latency is per cycle."""
     await _run(workload, WARM_UP_S)
     units, latencies, elapsed = await _run(workload, seconds)
     workload.rounds.append(summary(units, latencies, elapsed))
 
 
 def summary(units: int, latencies: list[float], elapsed_s: float) -> Round:
-    """Rate and percentiles; `latencies` in s, in any order, at least one."""
+    """Compute throughput and percentiles. `latencies` is in seconds, and must not be empty."""
     latencies.sort()
     return Round(
         per_s=units / elapsed_s,

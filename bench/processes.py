@@ -1,4 +1,4 @@
-"""Starting, watching and stopping the measured processes; their CPU and memory out of /proc."""
+"""Start and stop the processes under test, and read their CPU time and memory from /proc."""
 
 from __future__ import annotations
 
@@ -16,22 +16,24 @@ from typing import IO
 
 import aiohttp
 
-START_S = 180.0
+START_TIMEOUT_S = 180.0
 TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
-_SETTINGS = (
+_SETTING_PREFIXES = (
     "ALLOW_", "AUTH_", "CACHE_", "CLUSTER_", "DATA_", "DSS_", "ELECTION_", "HEARTBEAT_",
     "MEMORY_", "NODE_", "QUEUE_", "RAFT_", "TEST_",
 )  # fmt: skip
 
 
 def environment() -> dict[str, str]:
-    """This shell's, without settings that must not reach the measured nodes."""
-    return {name: value for name, value in os.environ.items() if not name.startswith(_SETTINGS)}
+    """Return the environment without the DSS settings, so that nodes run with their defaults."""
+    return {
+        name: value for name, value in os.environ.items() if not name.startswith(_SETTING_PREFIXES)
+    }
 
 
-class Started:
-    """A child process whose output goes to a file, stopped with SIGTERM, then SIGKILL."""
+class ChildProcess:
+    """A child process that logs to a file. `stop` sends SIGTERM, then SIGKILL after 15 s."""
 
     def __init__(
         self,
@@ -54,11 +56,11 @@ class Started:
         if self.process.poll() is not None:
             tail = self.log.read_text(errors="replace")[-2_000:]
             raise RuntimeError(
-                f"{self.process.args!r} ended with {self.process.returncode}:\n{tail}"
+                f"{self.process.args!r} exited with code {self.process.returncode}:\n{tail}"
             )
 
     def kill(self) -> None:
-        """kill -9, and wait until it is gone."""
+        """Send SIGKILL, and wait for the process to exit."""
         self.process.kill()
         self.process.wait()
         self._out.close()
@@ -74,14 +76,14 @@ class Started:
         self._out.close()
 
 
-def start_node(name: str, env: dict[str, str], folder: Path) -> Started:
-    """One node of DSS by itself; what it says goes to `folder`."""
+def start_node(name: str, env: dict[str, str], folder: Path) -> ChildProcess:
+    """Start one DSS node, which logs to `folder/<name>.log`."""
     command = [sys.executable, "-m", "dss.cli.main", "node"]
-    return Started(command, folder / f"{name}.log", env={**environment(), **env})
+    return ChildProcess(command, folder / f"{name}.log", env={**environment(), **env})
 
 
 def free_ports(count: int) -> list[int]:
-    """Ports that are free now, all different."""
+    """Return `count` distinct ports that are currently free."""
     sockets = [socket.socket() for _ in range(count)]
     try:
         for one in sockets:
@@ -93,7 +95,7 @@ def free_ports(count: int) -> list[int]:
 
 
 def free_base_port(offsets: Sequence[int]) -> int:
-    """A base such that base + each offset can be bound now; below the ephemeral range."""
+    """Return a base port below the ephemeral range for which every `base + offset` is free."""
     for base in range(18_000, 31_000, 200):
         with contextlib.ExitStack() as stack:
             try:
@@ -106,10 +108,10 @@ def free_base_port(offsets: Sequence[int]) -> int:
     raise RuntimeError("no free range of ports between 18000 and 31000")
 
 
-async def wait_ready(urls: Sequence[str], process: Started) -> None:
-    """Until every URL answers 200."""
-    until = time.monotonic() + START_S
-    waiting = dict.fromkeys(urls, "not asked yet")
+async def wait_ready(urls: Sequence[str], process: ChildProcess) -> None:
+    """Wait until every URL returns 200. Raise if `process` exits, or after START_TIMEOUT_S."""
+    until = time.monotonic() + START_TIMEOUT_S
+    waiting = dict.fromkeys(urls, "not polled yet")
     async with aiohttp.ClientSession() as http:
         while waiting:
             process.check()
@@ -123,12 +125,12 @@ async def wait_ready(urls: Sequence[str], process: Started) -> None:
                 except (aiohttp.ClientError, OSError, TimeoutError) as error:
                     waiting[url] = str(error) or type(error).__name__
             if waiting and time.monotonic() > until:
-                raise RuntimeError(f"not ready within {START_S:.0f} s: {waiting}")
+                raise RuntimeError(f"not ready within {START_TIMEOUT_S:.0f} s: {waiting}")
             await asyncio.sleep(0.1)
 
 
 def children(pid: int) -> list[int]:
-    """All living descendants of `pid`."""
+    """Return the pids of all running descendants of `pid`."""
     found: list[int] = []
     for task in Path(f"/proc/{pid}/task").glob("*/children"):
         for child in task.read_text().split():
@@ -137,7 +139,7 @@ def children(pid: int) -> list[int]:
 
 
 def node_id(pid: int) -> str | None:
-    """NODE_ID in the environment of a process, if it has one."""
+    """Return NODE_ID from the environment of process `pid`, or None if it is not set."""
     with contextlib.suppress(OSError):
         for pair in Path(f"/proc/{pid}/environ").read_bytes().split(b"\0"):
             if pair.startswith(b"NODE_ID="):
@@ -146,7 +148,7 @@ def node_id(pid: int) -> str | None:
 
 
 def cpu_s(pid: int) -> float:
-    """User and system time so far."""
+    """Return the user and system CPU time that the process has used, in seconds."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / TICKS_PER_S
 

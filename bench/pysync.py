@@ -1,9 +1,11 @@
-"""A competitor: PySyncObj's ReplLockManager on three processes, tuned to a 10 ms period.
+"""PySyncObj for comparison: ReplLockManager on three processes, tuned to a 10 ms tick.
 
-It keeps nothing on disk, and has no line to wait in: a held lock is asked for again and again, so
-hand-offs are not measured. Its fastest client is one inside the leader, so that is measured:
-`python -m bench.pysync PORT OTHER OTHER` is a node that takes one JSON order a line and answers
-with one.
+PySyncObj writes nothing to disk here. It has no wait queue (clients must poll a held lock), so
+hand-offs are not measured. The load is generated inside the leader's process, which is its fastest
+configuration.
+
+`python -m bench.pysync PORT PEER_PORT PEER_PORT` runs one node. The node reads one JSON command per
+line from stdin, and writes one JSON response per line.
 """
 
 from __future__ import annotations
@@ -20,11 +22,11 @@ from bench.measure import Round, summary
 from bench.processes import free_ports
 
 PERIOD_S = 0.01
-READY_S = 15.0
+LEADER_TIMEOUT_S = 15.0
 
 
 class Driver:
-    """Cycles in callbacks on PySyncObj's own thread: no hop between threads."""
+    """Runs lock cycles in callbacks on PySyncObj's own thread, which avoids thread switches."""
 
     def __init__(self, node: Any, locks: Any) -> None:
         self._node = node
@@ -35,7 +37,7 @@ class Driver:
         return bool(status["leader"] is not None and status["leader"] == status["self"])
 
     def run(self, in_flight: int, seconds: float) -> list[float]:
-        """Cycle times in s of `in_flight` clients, each with names of its own."""
+        """Run `in_flight` workers on uncontended locks, and return the latencies in seconds."""
         locks = self._locks
         until = time.perf_counter() + seconds
         latencies: list[float] = []
@@ -44,8 +46,8 @@ class Driver:
 
         def start(worker: int, n: int) -> None:
             nonlocal left
-            began = time.perf_counter()
-            if began >= until:
+            started_at = time.perf_counter()
+            if started_at >= until:
                 left -= 1
                 if left == 0:
                     ended.set()
@@ -58,7 +60,7 @@ class Driver:
                 locks.release(name, callback=released)
 
             def released(result: Any, error: int) -> None:
-                latencies.append(time.perf_counter() - began)
+                latencies.append(time.perf_counter() - started_at)
                 start(worker, n + 1)
 
             locks.tryAcquire(name, callback=acquired)
@@ -66,7 +68,7 @@ class Driver:
         for worker in range(in_flight):
             start(worker, 0)
         if not ended.wait(seconds + 30):
-            raise RuntimeError("PySyncObj does not come to an end")
+            raise RuntimeError("PySyncObj did not finish its cycles within 30 s of the deadline")
         return latencies
 
 
@@ -83,17 +85,17 @@ def serve(port: str, others: list[str]) -> None:
     )
     driver = Driver(node, manager)
     for line in sys.stdin:
-        order = json.loads(line)
-        answer: Any = driver.is_leader()
-        if "seconds" in order:
-            answer = driver.run(order["in_flight"], order["seconds"])
-        print(json.dumps(answer), flush=True)
+        command = json.loads(line)
+        response: Any = driver.is_leader()
+        if "seconds" in command:
+            response = driver.run(command["in_flight"], command["seconds"])
+        print(json.dumps(response), flush=True)
     manager.destroy()
     node.destroy()
 
 
 class PySync:
-    """Three nodes; `measure` asks the leader."""
+    """A three-node PySyncObj cluster. `measure` runs the load inside the leader."""
 
     def __init__(self) -> None:
         self._nodes: list[asyncio.subprocess.Process] = []
@@ -111,27 +113,27 @@ class PySync:
             )  # fmt: skip
         return self
 
-    async def _ask(self, node: asyncio.subprocess.Process, order: dict[str, Any]) -> Any:
+    async def _request(self, node: asyncio.subprocess.Process, command: dict[str, Any]) -> Any:
         assert node.stdin is not None
         assert node.stdout is not None
-        node.stdin.write(json.dumps(order).encode() + b"\n")
+        node.stdin.write(json.dumps(command).encode() + b"\n")
         return json.loads(await node.stdout.readline())
 
     async def _leader(self) -> asyncio.subprocess.Process:
-        until = time.monotonic() + READY_S
+        until = time.monotonic() + LEADER_TIMEOUT_S
         while time.monotonic() < until:
             for node in self._nodes:
-                if await self._ask(node, {}):
+                if await self._request(node, {}):
                     return node
             await asyncio.sleep(0.1)
         raise RuntimeError("PySyncObj has no leader")
 
     async def measure(self, in_flight: int, seconds: float) -> Round:
         leader = await self._leader()
-        order = {"in_flight": in_flight, "seconds": seconds}
-        began = time.perf_counter()
-        latencies = await self._ask(leader, order)
-        return summary(len(latencies), latencies, time.perf_counter() - began)
+        command = {"in_flight": in_flight, "seconds": seconds}
+        started_at = time.perf_counter()
+        latencies = await self._request(leader, command)
+        return summary(len(latencies), latencies, time.perf_counter() - started_at)
 
     async def __aexit__(self, *_: object) -> None:
         for node in self._nodes:

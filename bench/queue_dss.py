@@ -1,4 +1,4 @@
-"""DSS' queues under measurement: through the SDK, as a program would use them."""
+"""DSS in the queue benchmark, used through the public SDK."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from itertools import cycle
 from pathlib import Path
 
 from bench.cluster import Cluster
-from bench.queue_ends import Done, Load
+from bench.queue_clients import Load, OnAck
 from dss.client import Indeterminate, Queue, connect
 
 WAIT_S = 10.0
@@ -18,7 +18,7 @@ KEYS = 1_000
 
 
 class Servers:
-    """All of `dss up`: the queue nodes take their turns with the rest of it."""
+    """A full `dss up` cluster. Its idle lock and cache nodes count toward the CPU time."""
 
     def __init__(self, binary: str, folder: Path) -> None:
         self._cluster = Cluster(folder)
@@ -40,7 +40,7 @@ class Servers:
 
 
 class Client:
-    """See queue_ends.Client. `address`: base URLs."""
+    """Implements `queue_clients.Client`. `address` is a comma-separated list of node URLs."""
 
     def __init__(self, address: str) -> None:
         self._connection = connect(address)
@@ -56,7 +56,7 @@ class Client:
         while True:
             try:
                 await self._queue(queue).send(body, key=key)
-            except Indeterminate:  # a second copy does no harm here
+            except Indeterminate:  # a duplicate is harmless here
                 continue
             return
 
@@ -66,17 +66,17 @@ class Client:
                 await self._queue(queue).send_many(bodies)
                 return
 
-    async def consume(self, load: Load, done: Done) -> None:
+    async def consume(self, load: Load, on_ack: OnAck) -> None:
         queue = self._queue(load.queue)
         if load.batch > 1:
-            at_once = range(load.in_flight // load.batch)  # as many as the peers' consumers have
-            await asyncio.gather(*(_batches(queue, load.batch, done) for _ in at_once))
+            receivers = range(load.in_flight // load.batch)  # the same prefetch as the peers
+            await asyncio.gather(*(_batches(queue, load.batch, on_ack) for _ in receivers))
         async for message in queue.consume(load.in_flight):
-            done([message.data])
+            on_ack([message.data])
 
 
-async def _batches(queue: Queue, batch: int, done: Done) -> None:
+async def _batches(queue: Queue, batch: int, on_ack: OnAck) -> None:
     while True:
         messages = await queue.receive(batch, wait=WAIT_S)
-        done([message.data for message in messages])  # as the peers: when the ack leaves
+        on_ack([message.data for message in messages])  # count as the ack is issued, like the peers
         await queue.ack(*messages)

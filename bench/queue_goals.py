@@ -1,4 +1,4 @@
-"""What the queues are to reach beside their peers. Source: docs/reference/performance.md."""
+"""The performance goals of the queues."""
 
 from __future__ import annotations
 
@@ -13,12 +13,15 @@ RATIOS = (
     ("64 in flight, DSS / NATS", "dss-64", "nats-64", 4.0),
     ("64 in flight, DSS / Redis (not replicated)", "dss-64", "redis-64", 1.5),
     ("batches of 100, DSS / NATS", "dss-batches", "nats-batches", 9.0),
-    ("64 in flight, ten times the backlog / the backlog", "dss-backlog-10", "dss-backlog", 0.9),
+    ("64 in flight, 10x backlog / 1x backlog", "dss-backlog-10", "dss-backlog", 0.9),
 )
-"""Title, numerator, denominator, goal."""
+"""Rows of (title, numerator key, denominator key, goal)."""
 
 
-def judge(workloads: Sequence[Workload]) -> list[Goal]:
-    """The goals that this run has figures for."""
-    found = [(title, ratio(workloads, over, under), goal) for title, over, under, goal in RATIOS]
-    return [Goal(title, value, goal, "x") for title, value, goal in found if value is not None]
+def evaluate(workloads: Sequence[Workload]) -> list[Goal]:
+    """Return the queue goals that this run measured, each with its measured value."""
+    ratios = [
+        (title, ratio(workloads, numerator, denominator), goal)
+        for title, numerator, denominator, goal in RATIOS
+    ]
+    return [Goal(title, value, goal, "x") for title, value, goal in ratios if value is not None]

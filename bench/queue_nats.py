@@ -1,4 +1,4 @@
-"""NATS JetStream: three servers, a stream of three replicas, every write synced to the disk."""
+"""NATS JetStream in the queue benchmark: three servers, three replicas, fsync on every write."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ import nats
 from nats.aio.msg import Msg
 from nats.js.api import AckPolicy, ConsumerConfig, RetentionPolicy, StreamConfig
 
-from bench.processes import Started, free_ports, wait_ready
-from bench.queue_ends import Done, Load
+from bench.processes import ChildProcess, free_ports, wait_ready
+from bench.queue_clients import Load, OnAck
 
 WAIT_S = 10.0
 SERVERS = 3
@@ -23,7 +23,7 @@ class Servers:
 
     def __init__(self, binary: str, folder: Path) -> None:
         ports = free_ports(3 * SERVERS)
-        self._clients, self._watched = ports[:SERVERS], ports[SERVERS : 2 * SERVERS]
+        self._clients, self._monitoring = ports[:SERVERS], ports[SERVERS : 2 * SERVERS]
         routes = ports[2 * SERVERS :]
         known = ", ".join(f'"nats://127.0.0.1:{port}"' for port in routes)
         self.nodes = []
@@ -32,19 +32,19 @@ class Servers:
             config.write_text(
                 f"""server_name: n{i}
 listen: "127.0.0.1:{self._clients[i]}"
-http: "127.0.0.1:{self._watched[i]}"
+http: "127.0.0.1:{self._monitoring[i]}"
 jetstream {{ store_dir: "{folder}/n{i}", sync_interval: always }}
 cluster {{ name: bench, listen: "127.0.0.1:{routes[i]}", routes: [{known}] }}
 """
             )
-            self.nodes.append(Started([binary, "-c", str(config)], folder / f"n{i}.log"))
+            self.nodes.append(ChildProcess([binary, "-c", str(config)], folder / f"n{i}.log"))
 
     @property
     def address(self) -> str:
         return ",".join(f"nats://127.0.0.1:{port}" for port in self._clients)
 
     async def ready(self) -> None:
-        for port, node in zip(self._watched, self.nodes, strict=True):
+        for port, node in zip(self._monitoring, self.nodes, strict=True):
             await wait_ready([f"http://127.0.0.1:{port}/healthz"], node)
 
     async def create(self, queue: str) -> None:
@@ -66,7 +66,7 @@ cluster {{ name: bench, listen: "127.0.0.1:{routes[i]}", routes: [{known}] }}
 
 
 class Client:
-    """See queue_ends.Client."""
+    """Implements `queue_clients.Client` with nats-py. Batches use atomic batch publishing."""
 
     def __init__(self, address: str) -> None:
         self._address = address
@@ -90,10 +90,10 @@ class Client:
         }
         await self._stream.publish(queue, bodies[-1], headers=headers)
 
-    async def consume(self, load: Load, done: Done) -> None:
+    async def consume(self, load: Load, on_ack: OnAck) -> None:
         async def handle(message: Msg) -> None:
             await message.ack()
-            done([message.data])
+            on_ack([message.data])
 
         config = ConsumerConfig(ack_policy=AckPolicy.EXPLICIT, max_ack_pending=load.in_flight)
         subscription = await self._stream.subscribe(

@@ -1,4 +1,4 @@
-"""RabbitMQ: three nodes, a quorum queue on all of them, publisher confirms and manual acks."""
+"""RabbitMQ in the queue benchmark: a three-node quorum queue, publisher confirms, manual acks."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ from typing import Any
 import aio_pika
 from aio_pika.abc import AbstractIncomingMessage
 
-from bench.processes import START_S, Started, free_ports
-from bench.queue_ends import Done, Load
+from bench.processes import START_TIMEOUT_S, ChildProcess, free_ports
+from bench.queue_clients import Load, OnAck
 
 SCRIPTS = "/usr/lib/rabbitmq/bin"
-"""Debian's commands on PATH change to another user, who may not see our folder."""
+"""Debian's real scripts. Its wrappers on PATH switch to a user who cannot read the data folder."""
 NODES = 3
-ERLANG = "+sbwt none +sbwtdcpu none +sbwtdio none"
-"""No busy waiting: as RabbitMQ's guide advises where nodes share their cores."""
+ERLANG_FLAGS = "+sbwt none +sbwtdcpu none +sbwtdio none"
+"""Disables busy waiting, as RabbitMQ's guide advises for nodes that share CPU cores."""
 
 
 class Servers:
-    """Three nodes on 127.0.0.1, and the port mapper that they find each other by."""
+    """Three RabbitMQ nodes on 127.0.0.1, with a private Erlang port mapper (epmd)."""
 
     def __init__(self, binary: str, folder: Path) -> None:
         ports = free_ports(2 * NODES + 1)
@@ -51,39 +51,39 @@ class Servers:
             "RABBITMQ_LOG_BASE": str(folder),
             "RABBITMQ_NODE_IP_ADDRESS": "127.0.0.1",
             "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": (
-                f"{ERLANG} -kernel inet_dist_use_interface {{127,0,0,1}}"
+                f"{ERLANG_FLAGS} -kernel inet_dist_use_interface {{127,0,0,1}}"
             ),
         }
         cookie = folder / ".erlang.cookie"
         cookie.write_text(os.urandom(16).hex())
         cookie.chmod(0o400)
-        self._mapper = Started(["epmd"], folder / "epmd.log", env=self._env)
+        self._mapper = ChildProcess(["epmd"], folder / "epmd.log", env=self._env)
         self.nodes = [self._start(i, folder) for i in range(NODES)]
 
-    def _start(self, i: int, folder: Path) -> Started:
-        own = {
+    def _start(self, i: int, folder: Path) -> ChildProcess:
+        node_env = {
             "RABBITMQ_NODENAME": self._names[i],
             "RABBITMQ_NODE_PORT": str(self._clients[i]),
             "RABBITMQ_DIST_PORT": str(self._peers[i]),
         }
         command = [f"{SCRIPTS}/rabbitmq-server"]
-        return Started(command, folder / f"rabbitmq{i}.log", env=self._env | own)
+        return ChildProcess(command, folder / f"rabbitmq{i}.log", env=self._env | node_env)
 
     @property
     def address(self) -> str:
         return f"amqp://guest:guest@127.0.0.1:{self._clients[0]}"
 
     async def ready(self) -> None:
-        """All nodes are in one cluster."""
+        """Wait until all nodes have joined the cluster."""
         command = [f"{SCRIPTS}/rabbitmqctl", "-n", self._names[0], "await_online_nodes", str(NODES)]
-        async with asyncio.timeout(2 * START_S):
+        async with asyncio.timeout(2 * START_TIMEOUT_S):
             while True:
                 for node in self.nodes:
                     node.check()
-                asked = await asyncio.create_subprocess_exec(
+                process = await asyncio.create_subprocess_exec(
                     *command, env=self._env, stdout=DEVNULL, stderr=DEVNULL
                 )
-                if await asked.wait() == 0:
+                if await process.wait() == 0:
                     return
                 await asyncio.sleep(1)
 
@@ -99,7 +99,7 @@ class Servers:
 
 
 class Client:
-    """See queue_ends.Client."""
+    """Implements `queue_clients.Client` with aio-pika."""
 
     def __init__(self, address: str) -> None:
         self._address = address
@@ -115,8 +115,8 @@ class Client:
     async def send_batch(self, queue: str, bodies: Sequence[bytes]) -> None:
         await asyncio.gather(*(self.send(queue, body) for body in bodies))
 
-    async def consume(self, load: Load, done: Done) -> None:
-        """The last message of a batch acknowledges all before it."""
+    async def consume(self, load: Load, on_ack: OnAck) -> None:
+        """Consume until cancelled, with one cumulative ack (`multiple`) per batch."""
         channel = await self._connection.channel()
         await channel.set_qos(load.in_flight)
         queue = await channel.get_queue(load.queue, ensure=False)
@@ -125,10 +125,10 @@ class Client:
         async def handle(message: AbstractIncomingMessage) -> None:
             bodies.append(message.body)
             if len(bodies) == load.batch:
-                own = bodies[:]
+                batch = bodies[:]
                 bodies.clear()
                 await message.ack(multiple=load.batch > 1)
-                done(own)
+                on_ack(batch)
 
         await queue.consume(handle)
         try:

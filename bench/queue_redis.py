@@ -1,4 +1,4 @@
-"""Redis Streams: one server, its append-only file synced before it answers; no replica."""
+"""Redis Streams in the queue benchmark: one unreplicated server with `appendfsync always`."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from typing import Any
 
 import redis.asyncio as redis
 
-from bench.processes import START_S, Started, free_ports
-from bench.queue_ends import Done, Load, Room
+from bench.processes import START_TIMEOUT_S, ChildProcess, free_ports
+from bench.queue_clients import Credit, Load, OnAck
 
 GROUP = "bench"
 WAIT_MS = 1_000
 LENGTH_MAX = 1_000_000
-"""Acknowledged entries stay in a stream until newer ones push them out."""
+"""The length at which XADD trims the stream, because XACK does not delete entries."""
 
 
 class Servers:
@@ -29,11 +29,11 @@ class Servers:
             binary, "--bind", "127.0.0.1", "--port", str(port), "--dir", str(folder), "--save", "",
             "--appendonly", "yes", "--appendfsync", "always",
         ]  # fmt: skip
-        self.nodes = [Started(command, folder / "redis.log")]
+        self.nodes = [ChildProcess(command, folder / "redis.log")]
 
     async def ready(self) -> None:
         client = redis.from_url(self.address)
-        async with asyncio.timeout(START_S):
+        async with asyncio.timeout(START_TIMEOUT_S):
             while True:
                 self.nodes[0].check()
                 with suppress(redis.ConnectionError, redis.BusyLoadingError):
@@ -53,7 +53,7 @@ class Servers:
 
 
 class Client:
-    """See queue_ends.Client."""
+    """Implements `queue_clients.Client` with redis-py."""
 
     def __init__(self, address: str) -> None:
         self._redis = redis.from_url(address)
@@ -70,24 +70,27 @@ class Client:
                 pipeline.xadd(queue, {"body": body}, maxlen=LENGTH_MAX)
             await pipeline.execute()
 
-    async def consume(self, load: Load, done: Done) -> None:
-        """One XREADGROUP at a time; one XACK for all that it gave, or for each batch. What
-        waits for its answer takes up room, and holds nobody up."""
-        room = Room(load.in_flight)
-        together = load.batch if load.batch > 1 else load.in_flight
+    async def consume(self, load: Load, on_ack: OnAck) -> None:
+        """Consume until cancelled, with one XREADGROUP in flight.
+
+        One XACK covers each batch, or each read if the load is not batched. Acks run in the
+        background, and their messages use up prefetch credit until Redis responds.
+        """
+        credit = Credit(load.in_flight)
+        ack_size = load.batch if load.batch > 1 else load.in_flight
 
         async def handle(entries: list[Any]) -> None:
-            done([fields[b"body"] for _, fields in entries])
+            on_ack([fields[b"body"] for _, fields in entries])
             await self._redis.xack(load.queue, GROUP, *(name for name, _ in entries))
-            room.give(len(entries))
+            credit.add(len(entries))
 
         async with asyncio.TaskGroup() as group:
             while True:
-                wanted = await room.take()
-                answer: Any = await self._redis.xreadgroup(
-                    GROUP, "consumer", {load.queue: ">"}, count=wanted, block=WAIT_MS
+                count = await credit.take()
+                response: Any = await self._redis.xreadgroup(
+                    GROUP, "consumer", {load.queue: ">"}, count=count, block=WAIT_MS
                 )
-                entries = answer[0][1] if answer else []
-                room.give(wanted - len(entries))
-                for at in range(0, len(entries), together):
-                    group.create_task(handle(entries[at : at + together]))
+                entries = response[0][1] if response else []
+                credit.add(count - len(entries))
+                for at in range(0, len(entries), ack_size):
+                    group.create_task(handle(entries[at : at + ack_size]))

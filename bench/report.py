@@ -1,7 +1,4 @@
-"""A benchmark's result: a table for people, JSON for machines.
-
-The benchmarks of locks and queues share `ratio`, `rates`, `write_json` and what is told of a run.
-"""
+"""Output shared by the benchmarks: tables, throughput ratios, warnings and the JSON result file."""
 
 from __future__ import annotations
 
@@ -22,57 +19,64 @@ from rich.table import Table
 from bench.measure import Workload
 
 BUSY_PER_CPU = 0.5
-"""Load average per CPU before we start, from which on the numbers say more about the others."""
+"""The load average per CPU above which other processes distort the results."""
 
 RATIOS = (
-    ("stream 64 / etcd 64", "stream-64", "etcd-64", 1.0, "≥ 4x"),
-    ("stream 1 / etcd 1", "stream-1", "etcd-1", 1.0, ""),
-    ("HTTP lock requests 64 / hello, JSON POST 64", "http-64", "post-64", 2.0, "≥ 0.5x"),
-    ("HTTP lock requests 64 / hello, GET 64", "http-64", "get-64", 2.0, ""),
-    ("HTTP lock requests 1 / hello, JSON POST 1", "http-1", "post-1", 2.0, ""),
+    ("SDK 64 / etcd 64", "sdk-64", "etcd-64", 1.0, ""),
+    ("SDK 1 / etcd 1", "sdk-1", "etcd-1", 1.0, ""),
+    ("raw stream 64 / etcd 64", "stream-64", "etcd-64", 1.0, "≥ 4x"),
+    ("raw stream 1 / etcd 1", "stream-1", "etcd-1", 1.0, ""),
+    ("HTTP lock requests 64 / minimal server, JSON POST 64", "http-64", "post-64", 2.0, "≥ 0.5x"),
+    ("HTTP lock requests 64 / minimal server, GET 64", "http-64", "get-64", 2.0, ""),
+    ("HTTP lock requests 1 / minimal server, JSON POST 1", "http-1", "post-1", 2.0, ""),
 )
-"""Title, numerator, denominator, requests a cycle of the numerator, the aim."""
+"""Rows of (title, numerator key, denominator key, requests per cycle of the numerator, goal)."""
 
 
-def chosen(
-    parser: argparse.ArgumentParser, option: str, given: str, known: Container[str]
+def parse_choices(
+    parser: argparse.ArgumentParser, option: str, value: str, known: Container[str]
 ) -> list[str]:
-    """What a comma-separated option names; ends with an error where it names what is not known."""
-    named = [part.strip() for part in given.split(",") if part.strip()]
+    """Split a comma-separated option. Exit with a usage error if a value is not in `known`."""
+    named = [part.strip() for part in value.split(",") if part.strip()]
     if unknown := [part for part in named if part not in known]:
         parser.error(f"--{option}: unknown {', '.join(unknown)}; see --help")
     return named
 
 
 def warn_if_busy(console: Console) -> float:
-    """The load average before a run."""
+    """Return the one-minute load average, and print a warning if it is too high to measure."""
     load = os.getloadavg()[0]
     if load > BUSY_PER_CPU * (os.cpu_count() or 1):
         console.print(
             f"[bold red]This machine is busy (load {load:.1f} on {os.cpu_count()} CPUs): "
-            "the rates are too low and the ratios uncertain.[/bold red]"
+            "throughput will be too low and the ratios unreliable.[/bold red]"
         )
     return load
 
 
-def left_out(console: Console, why: str, remedy: str) -> None:
-    """A peer is missing."""
+def skipped(console: Console, reason: str, install_command: str) -> None:
+    """Report that a comparison is skipped because a program or package is missing."""
     console.print(
-        f"[bold red]{why}: the comparison is LEFT OUT.[/bold red] Install it with: {remedy}"
+        f"[bold red]{reason}: comparison skipped.[/bold red] Install it with: {install_command}"
     )
 
 
-def ratio(workloads: Sequence[Workload], over: str, under: str) -> float | None:
-    """The median over the rounds of each round's ratio: the machine's drift cancels out."""
+def ratio(workloads: Sequence[Workload], numerator: str, denominator: str) -> float | None:
+    """Return the median of the per-round throughput ratios, or None if a workload did not run.
+
+    Comparing within each round cancels out slow changes in the machine's speed.
+    """
     rounds = {w.key: w.rounds for w in workloads if w.rounds}
-    if over not in rounds or under not in rounds:
+    if numerator not in rounds or denominator not in rounds:
         return None
-    pairs = zip(rounds[over], rounds[under], strict=False)  # a failed run ends within a round
+    pairs = zip(
+        rounds[numerator], rounds[denominator], strict=False
+    )  # a failed run leaves a partial round
     return median(a.per_s / b.per_s for a, b in pairs)
 
 
 def ratios(workloads: Sequence[Workload]) -> dict[str, float]:
-    """Those of RATIOS that there are figures for."""
+    """Return the value of each entry of RATIOS whose two workloads were measured."""
     found = {title: (ratio(workloads, a, b), factor) for title, a, b, factor, _ in RATIOS}
     return {title: value * factor for title, (value, factor) in found.items() if value is not None}
 
@@ -84,9 +88,9 @@ def write(
 
 
 def write_json(
-    path: Path, workloads: Sequence[Workload], settings: dict[str, Any], rest: dict[str, Any]
+    path: Path, workloads: Sequence[Workload], settings: dict[str, Any], extra: dict[str, Any]
 ) -> None:
-    """What was measured, on what and when, and what follows from it (`rest`)."""
+    """Write the time, machine, settings and measurements to `path`, plus the keys of `extra`."""
     document = {
         "at": datetime.now(UTC).isoformat(timespec="seconds"),
         "machine": {
@@ -106,19 +110,19 @@ def write_json(
             for w in workloads
             if w.rounds
         },
-        **rest,
+        **extra,
     }
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(json.dumps(document, indent=2, ensure_ascii=False) + "\n")
 
 
-def rates(workloads: Sequence[Workload]) -> Table:
-    """What was measured; the units only where there are any."""
+def throughput_table(workloads: Sequence[Workload]) -> Table:
+    """Build the throughput and latency table. The unit column is omitted if no workload has one."""
     units = any(w.unit for w in workloads)
     table = Table(title="median of the rounds", title_justify="left")
     unit = ["unit"] if units else []
-    for column in ("what", "in flight", "per second", *unit, "p50 ms", "p99 ms"):
-        table.add_column(column, justify="left" if column in ("what", "unit") else "right")
+    for column in ("workload", "in flight", "per second", *unit, "p50 ms", "p99 ms"):
+        table.add_column(column, justify="left" if column in ("workload", "unit") else "right")
     for w in workloads:
         if w.rounds:
             m = w.median()
@@ -131,21 +135,21 @@ def rates(workloads: Sequence[Workload]) -> Table:
 
 
 def show(console: Console, workloads: Sequence[Workload], idle: dict[str, Any]) -> None:
-    console.print(rates(workloads))
-    aims = {title: aim for title, _, _, _, aim in RATIOS}
+    console.print(throughput_table(workloads))
+    goals = {title: goal for title, _, _, _, goal in RATIOS}
     for title, value in ratios(workloads).items():
-        aim = f"   (aim {aims[title]})" if aims[title] else ""
-        console.print(f"{title}: [bold]{value:.2f}x[/bold]{aim}")
+        goal = f"   (goal {goals[title]})" if goals[title] else ""
+        console.print(f"{title}: [bold]{value:.2f}x[/bold]{goal}")
     if not idle:
         return
-    for who, part in idle.items():
+    for system, part in idle.items():
         cpu = part["cpu_percent"]
         rss = part["rss_mib"]
         console.print(
-            f"idle {who}: {cpu['all']:.1f} % of one core together"
-            + ("   (aim 10 %)" if who == "dss" else "")
-            + f"; memory {max(rss.values()):.0f} MiB at most"
-            + ("   (aim 60 MiB)" if who == "dss" else "")
+            f"idle {system}: {cpu['all']:.1f} % of one core in total"
+            + ("   (goal 10 %)" if system == "dss" else "")
+            + f"; largest RSS {max(rss.values()):.0f} MiB"
+            + ("   (goal 60 MiB)" if system == "dss" else "")
         )
         console.print(
             "   " + ", ".join(f"{n} {cpu[n]:.1f} % {rss[n]:.0f} MiB" for n in rss), highlight=False

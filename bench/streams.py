@@ -1,6 +1,7 @@
-"""`python -m bench.streams`: queues and cache over their streams beside the same over HTTP.
+"""Compare the raw stream protocol with HTTP, for queues and the cache.
 
-Both in the same run, round by round in turns, so that the machine's drift cancels out of the ratio.
+Both transports are measured in every round, so changes in the machine's speed cancel out of the
+ratios. Neither uses the SDK's queue or cache API.
 """
 
 from __future__ import annotations
@@ -18,7 +19,16 @@ import uvloop
 from rich.console import Console
 
 from bench import report
-from bench.cluster import CACHE_KEYS, CACHE_VALUE, QUEUE, Cache, Cluster, Http, Queues, _checked
+from bench.cluster import (
+    CACHE_KEYS,
+    CACHE_VALUE,
+    QUEUE,
+    Cluster,
+    Http,
+    HttpCache,
+    HttpQueues,
+    check_status,
+)
 from bench.measure import Workload, measure
 from dss.base.errors import DssError
 from dss.client.transport.stream import Stream
@@ -33,16 +43,16 @@ PAIRS = (
 console = Console()
 
 
-async def _ask(stream: Stream, op: str, args: dict[str, Any]) -> Any:
+async def _request(stream: Stream, op: str, args: dict[str, Any]) -> Any:
     try:
         status, body = await stream.request(op, args)
     except DssError as error:
         raise RuntimeError(f"{op}: {error.code} {error.message}") from error
-    return _checked(status, body, op)
+    return check_status(status, body, op)
 
 
 class StreamQueues:
-    """Send, receive and acknowledge one message a cycle; workers spread over the nodes."""
+    """Queue load over the raw stream. A cycle sends, receives and acknowledges one message."""
 
     def __init__(self, urls: list[str]) -> None:
         self._streams = [Stream([url], path="/v1/queues:stream") for url in urls]
@@ -50,10 +60,10 @@ class StreamQueues:
     async def cycle(self, worker: int, n: int) -> int:
         stream = self._streams[worker % len(self._streams)]
         body = msgspec.json.encode({"worker": worker, "n": n})
-        await _ask(stream, "send", {"queue": QUEUE, "body_json": body})
-        received = await _ask(stream, "receive", {"queue": QUEUE, "wait_ms": 1_000})
+        await _request(stream, "send", {"queue": QUEUE, "body_json": body})
+        received = await _request(stream, "receive", {"queue": QUEUE, "wait_ms": 1_000})
         for message in received["messages"]:
-            await _ask(stream, "ack", {"queue": QUEUE, "receipt": message["receipt"]})
+            await _request(stream, "ack", {"queue": QUEUE, "receipt": message["receipt"]})
         return len(received["messages"])
 
     async def close(self) -> None:
@@ -62,16 +72,16 @@ class StreamQueues:
 
 
 class StreamCache:
-    """Reads of the keys that `Cache` has filled."""
+    """Cache hits over the raw stream, on the keys that `HttpCache.fill` wrote."""
 
     def __init__(self, url: str) -> None:
         self._stream = Stream([url], path="/v1/cache:stream")
 
     async def cycle(self, worker: int, n: int) -> int:
         key = f"bench-{(worker * 7 + n) % CACHE_KEYS}"
-        found = await _ask(self._stream, "get", {"key": key})
+        found = await _request(self._stream, "get", {"key": key})
         if found["value"] != CACHE_VALUE:
-            raise RuntimeError(f"the cache answered {found!r}")
+            raise RuntimeError(f"unexpected cache value: {found!r}")
         return 1
 
     async def close(self) -> None:
@@ -86,9 +96,9 @@ async def run(seconds: float, rounds: int) -> None:
         stack.push_async_callback(http.close)
         cluster = Cluster(folder)
         stack.callback(cluster.stop)
-        with console.status("dss up"):
+        with console.status("starting dss up"):
             await cluster.ready(["queues", "cache"])
-        queues, cache = Queues(http, cluster.queue, 1), Cache(http, cluster.cache[0])
+        queues, cache = HttpQueues(http, cluster.queue, 1), HttpCache(http, cluster.cache[0])
         stream_queues, stream_cache = StreamQueues(cluster.queue), StreamCache(cluster.cache[0])
         stack.push_async_callback(stream_queues.close)
         stack.push_async_callback(stream_cache.close)
@@ -96,12 +106,14 @@ async def run(seconds: float, rounds: int) -> None:
         await cache.fill()
         workloads = [
             Workload("queue-http", "queue, HTTP", "messages", IN_FLIGHT, queues.cycle),
-            Workload("queue-stream", "queue, stream", "messages", IN_FLIGHT, stream_queues.cycle),
+            Workload(
+                "queue-stream", "queue, raw stream", "messages", IN_FLIGHT, stream_queues.cycle
+            ),
             Workload("cache-http-1", "cache hits, HTTP", "reads", 1, cache.cycle),
-            Workload("cache-stream-1", "cache hits, stream", "reads", 1, stream_cache.cycle),
+            Workload("cache-stream-1", "cache hits, raw stream", "reads", 1, stream_cache.cycle),
             Workload("cache-http-64", "cache hits, HTTP", "reads", IN_FLIGHT, cache.cycle),
             Workload(
-                "cache-stream-64", "cache hits, stream", "reads", IN_FLIGHT, stream_cache.cycle
+                "cache-stream-64", "cache hits, raw stream", "reads", IN_FLIGHT, stream_cache.cycle
             ),
         ]
         for number in range(rounds):
@@ -110,15 +122,17 @@ async def run(seconds: float, rounds: int) -> None:
                     await measure(workload, seconds)
     report.show(console, workloads, {})
     per_s = {workload.key: [r.per_s for r in workload.rounds] for workload in workloads}
-    for plain, stream, title in PAIRS:
-        ratio = statistics.median(b / a for a, b in zip(per_s[plain], per_s[stream], strict=True))
-        console.print(f"{title}: stream / HTTP [bold]{ratio:.1f}x[/bold]")
+    for http_key, stream, title in PAIRS:
+        ratio = statistics.median(
+            b / a for a, b in zip(per_s[http_key], per_s[stream], strict=True)
+        )
+        console.print(f"{title}: raw stream / HTTP [bold]{ratio:.1f}x[/bold]")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.streams", description=__doc__)
-    parser.add_argument("--seconds", type=float, default=2.0, help="per workload and round")
-    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--seconds", type=float, default=2.0, help="duration of each measurement")
+    parser.add_argument("--rounds", type=int, default=3, help="measurements per workload")
     arguments = parser.parse_args()
     uvloop.run(run(arguments.seconds, arguments.rounds))
 

@@ -1,4 +1,4 @@
-"""The HTTP floor: the least an aiohttp server can do. `python -m bench.hello PORT` serves it."""
+"""A minimal aiohttp server, as the baseline for HTTP: `python -m bench.http_baseline PORT`."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ async def hello(request: web.Request) -> web.Response:
 
 
 async def greet(request: web.Request) -> web.Response:
-    """JSON in, JSON out: what a lock request over HTTP costs without the lock."""
+    """Decode a JSON request and encode a JSON response, as a lock node does for each request."""
     name = json.loads(await request.read())["name"]
     return web.Response(body=json.dumps({"hello": name}).encode(), content_type="application/json")
 

@@ -1,6 +1,6 @@
-"""Lock nodes alone, as processes that the benchmark starts, kills and starts again itself.
+"""Lock nodes run as separate processes, so that a benchmark can kill and restart them.
 
-`dss up` would restart a killed node by its own clock.
+`dss up` is unsuitable for this, because it restarts a killed node automatically.
 """
 
 from __future__ import annotations
@@ -13,16 +13,16 @@ from typing import Any
 
 import aiohttp
 
-from bench.processes import Started, free_base_port, start_node, wait_ready
+from bench.processes import ChildProcess, free_base_port, start_node, wait_ready
 from dss.topology.model import cluster_of
 from dss.topology.render_local import LocalNode, render_local
 
-LEADER_S = 20.0
+LEADER_TIMEOUT_S = 20.0
 _OFFSETS = [extra + n for extra in (0, 1_000) for n in range(1, 30)]
 
 
 class LockNodes:
-    """`count` lock nodes with their data under `folder` and the default timings."""
+    """A cluster of `count` lock nodes with default timeouts, and their data under `folder`."""
 
     def __init__(self, folder: Path, count: int = 3) -> None:
         self.folder = folder
@@ -35,7 +35,7 @@ class LockNodes:
             cluster_secret=secrets.token_hex(32),
         )
         self.nodes: dict[str, LocalNode] = {node.id: node for node in nodes if node.role == "lock"}
-        self.running: dict[str, Started] = {}
+        self.running: dict[str, ChildProcess] = {}
         self.http = aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=5))
 
     @property
@@ -55,15 +55,15 @@ class LockNodes:
             await self.ready(node_id)
 
     async def status(self, node_id: str) -> dict[str, Any]:
-        """The lock group as this node sees it."""
+        """Return this node's Raft status for the lock group."""
         async with self.http.get(f"{self.nodes[node_id].url}/v1/raft/status") as response:
             groups = (await response.json())["groups"]
         found: dict[str, Any] = next(group for group in groups if group["group_id"] == 1)
         return found
 
     async def leader(self) -> str:
-        """The node that says of itself that it leads."""
-        until = time.monotonic() + LEADER_S
+        """Wait until a running node reports that it is the leader, and return its id."""
+        until = time.monotonic() + LEADER_TIMEOUT_S
         while time.monotonic() < until:
             for node_id, process in self.running.items():
                 if process.process.poll() is None:
@@ -71,7 +71,7 @@ class LockNodes:
                     if status["role"] == "leader" and status["leader"] == node_id:
                         return node_id
             await asyncio.sleep(0.05)
-        raise RuntimeError(f"no leader of the lock nodes within {LEADER_S:.0f} s")
+        raise RuntimeError(f"the lock nodes elected no leader within {LEADER_TIMEOUT_S:.0f} s")
 
     async def metric(self, node_id: str, name: str) -> float:
         return await metric(self.http, f"{self.nodes[node_id].url}/metrics", name)
@@ -86,7 +86,7 @@ class LockNodes:
 
 
 async def metric(http: aiohttp.ClientSession, url: str, name: str) -> float:
-    """The sum of a metric's samples at `url`."""
+    """Fetch the Prometheus metrics at `url`, and return the sum of the samples of `name`."""
     async with http.get(url) as response:
         text = await response.text()
     samples = [

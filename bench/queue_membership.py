@@ -1,7 +1,7 @@
-"""`python -m bench.moves`: what clients notice while queue nodes come, go and lose a disk.
+"""Measure message latency while queue nodes are added, removed and replaced.
 
-Messages wait in every partition. Beside them a producer sends one every few milliseconds and a
-consumer takes them, through the SDK; a message's time is from before its send until it has come.
+Every partition holds a backlog. A producer sends a message every few milliseconds and a consumer
+receives it, both through the SDK. Latency runs from the start of the send until delivery.
 """
 
 from __future__ import annotations
@@ -22,31 +22,33 @@ import uvloop
 from rich.console import Console
 from rich.table import Table
 
-from bench.processes import Started, free_base_port, start_node, wait_ready
+from bench.processes import ChildProcess, free_base_port, start_node, wait_ready
 from dss.client import DssError, NewMessage, Queue, connect
 from dss.topology.model import cluster_of
 from dss.topology.render_local import LocalNode, render_local
 
 FILL_BATCH = 100
 WARM_UP_S = 2.0
-LOST_S = 5.0
-"""For so long nobody says that the disk is lost."""
+EMPTY_DISK_S = 5.0
+"""How long a node runs with an empty disk before it is replaced."""
 
 console = Console()
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m bench.moves", description=__doc__)
-    parser.add_argument("--messages", type=int, default=40_000, help="that wait")
-    parser.add_argument("--bytes", type=int, default=1_000, help="of each")
-    parser.add_argument("--every-ms", type=float, default=5.0, help="between two sends")
-    parser.add_argument("--quiet-s", type=float, default=10.0, help="for comparison")
+    parser = argparse.ArgumentParser(prog="python -m bench.queue_membership", description=__doc__)
+    parser.add_argument("--messages", type=int, default=40_000, help="messages in the backlog")
+    parser.add_argument("--bytes", type=int, default=1_000, help="size of each backlog message")
+    parser.add_argument("--every-ms", type=float, default=5.0, help="interval between sends")
+    parser.add_argument(
+        "--quiet-s", type=float, default=10.0, help="duration of the baseline measurement"
+    )
     uvloop.run(run(parser.parse_args()))
     return 0
 
 
 class Nodes:
-    """Three lock nodes, three queue nodes, and a fourth that no other node's list names."""
+    """Three lock nodes, three queue nodes, and a spare queue node that starts as a non-member."""
 
     def __init__(self, folder: Path, stack: contextlib.ExitStack) -> None:
         self._folder, self._stack = folder, stack
@@ -58,7 +60,7 @@ class Nodes:
             cluster_secret=secrets.token_hex(32),
         )
         self._nodes: dict[str, LocalNode] = {node.id: node for node in rendered}
-        self.running: dict[str, Started] = {}
+        self.running: dict[str, ChildProcess] = {}
 
     def urls(self, role: str) -> str:
         return ",".join(self._nodes[name].url for name in self.running if name.startswith(role))
@@ -74,30 +76,30 @@ class Nodes:
         for name, started in self.running.items():
             await wait_ready([f"{self._nodes[name].url}/readyz"], started)
 
-    async def loses_disk(self, name: str) -> None:
+    async def wipe_and_restart(self, name: str) -> None:
         self.running[name].kill()
         shutil.rmtree(self._nodes[name].env["DATA_DIR"])
         await self.start(name)
-        await asyncio.sleep(LOST_S)
+        await asyncio.sleep(EMPTY_DISK_S)
 
-    async def members(self, *words: str) -> None:
-        """`dss members …`, until all is in place."""
-        command = ["-m", "dss.cli.main", "members", *words, "--wait", "600"]
+    async def members(self, *arguments: str) -> None:
+        """Run `dss members` with these arguments, and wait until the change is complete."""
+        command = ["-m", "dss.cli.main", "members", *arguments, "--wait", "600"]
         process = await asyncio.create_subprocess_exec(
             sys.executable, *command, "--endpoints", self.urls("lock") + "," + self.urls("queue")
         )
         if await process.wait():
-            raise RuntimeError(f"dss members {' '.join(words)} failed")
+            raise RuntimeError(f"dss members {' '.join(arguments)} failed")
 
 
 class Traffic:
-    """A producer and a consumer that never rest."""
+    """A constant-rate producer and a consumer, which record latencies and failed sends."""
 
     def __init__(self, queue: Queue, every_s: float) -> None:
         self._queue, self._every_s = queue, every_s
         self._sent: dict[str, float] = {}
-        self.took_ms: list[float] = []
-        self.came: list[float] = []
+        self.latencies_ms: list[float] = []
+        self.arrivals: list[float] = []
         self.failed = 0
 
     async def produce(self) -> None:
@@ -117,21 +119,21 @@ class Traffic:
 
     async def consume(self) -> None:
         async for message in self._queue.consume(32):
-            began = self._sent.pop(str(message.body), None)
-            if began is not None:
+            started_at = self._sent.pop(str(message.body), None)
+            if started_at is not None:
                 now = time.perf_counter()
-                self.came.append(now)
-                self.took_ms.append(1_000 * (now - began))
+                self.arrivals.append(now)
+                self.latencies_ms.append(1_000 * (now - started_at))
 
-    def begin(self) -> None:
-        self.took_ms, self.came, self.failed = [], [time.perf_counter()], 0
+    def reset(self) -> None:
+        self.latencies_ms, self.arrivals, self.failed = [], [time.perf_counter()], 0
 
     def row(self, title: str) -> list[str]:
-        took = sorted(self.took_ms)
-        gap = max(b - a for a, b in zip(self.came, self.came[1:], strict=False))
+        took = sorted(self.latencies_ms)
+        gap = max(b - a for a, b in zip(self.arrivals, self.arrivals[1:], strict=False))
         return [
             title,
-            f"{self.came[-1] - self.came[0]:.1f}",
+            f"{self.arrivals[-1] - self.arrivals[0]:.1f}",
             f"{took[len(took) // 2]:.1f}",
             f"{took[len(took) * 99 // 100]:.1f}",
             f"{1_000 * gap:.0f}",
@@ -140,7 +142,7 @@ class Traffic:
 
 
 @contextlib.asynccontextmanager
-async def at_work(nodes: Nodes, every_s: float) -> AsyncIterator[Traffic]:
+async def running_traffic(nodes: Nodes, every_s: float) -> AsyncIterator[Traffic]:
     async with connect(nodes.urls("queue")) as client:
         queue = client.queue("traffic")
         await queue.create()
@@ -167,8 +169,8 @@ async def fill(nodes: Nodes, messages: int, size: int) -> None:
 
 async def run(arguments: argparse.Namespace) -> None:
     folder = Path(tempfile.mkdtemp(prefix="dss-bench-"))
-    table = Table(title=f"{arguments.messages:,} messages of {arguments.bytes:,} bytes wait")
-    for column in ("", "took s", "p50 ms", "p99 ms", "longest gap ms", "failures"):
+    table = Table(title=f"backlog: {arguments.messages:,} messages of {arguments.bytes:,} bytes")
+    for column in ("", "duration s", "p50 ms", "p99 ms", "longest gap ms", "failed sends"):
         table.add_column(column, justify="left" if not column else "right")
     with contextlib.ExitStack() as stack:
         stack.callback(shutil.rmtree, folder, ignore_errors=True)
@@ -177,21 +179,23 @@ async def run(arguments: argparse.Namespace) -> None:
             await nodes.start(name)
         await nodes.ready()
         await fill(nodes, arguments.messages, arguments.bytes)
-        async with at_work(nodes, arguments.every_ms / 1_000) as traffic:
+        async with running_traffic(nodes, arguments.every_ms / 1_000) as traffic:
 
             async def measured(title: str, work: Callable[[], object]) -> None:
-                traffic.begin()
+                traffic.reset()
                 result = work()
                 assert asyncio.iscoroutine(result)
                 await result
                 table.add_row(*traffic.row(title))
 
-            await measured("nothing happens", lambda: asyncio.sleep(arguments.quiet_s))
+            await measured("baseline", lambda: asyncio.sleep(arguments.quiet_s))
             await nodes.start("queue-4")
             await nodes.ready()
             await measured("queue-4 is added", lambda: nodes.members("add", "queue-4"))
             await measured("queue-4 is removed", lambda: nodes.members("remove", "queue-4"))
-            await measured("queue-2 comes back empty", lambda: nodes.loses_disk("queue-2"))
+            await measured(
+                "queue-2 restarts with an empty disk", lambda: nodes.wipe_and_restart("queue-2")
+            )
             await measured("queue-2 is replaced", lambda: nodes.members("replace", "queue-2"))
     console.print(table)
 

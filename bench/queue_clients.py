@@ -1,0 +1,249 @@
+"""The producer and consumer processes of the queue benchmark.
+
+`python -m bench.queue_clients ROLE SYSTEM ADDRESS PIPE` reads one JSON command per line from stdin,
+and writes one JSON response per line.
+
+The load is a closed loop. When the consumer hands a message's ack to its client library, it writes
+the message's latency in microseconds to the pipe. The producer sends another message only after
+reading that latency. A message is therefore in flight from the start of its send until its ack is
+issued.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import importlib
+import json
+import os
+import struct
+import sys
+import time
+import traceback
+from array import array
+from collections import Counter, deque
+from collections.abc import Callable, Sequence
+from dataclasses import asdict, dataclass
+from typing import Any, Protocol
+
+import uvloop
+
+from bench.measure import Round, summary
+
+BODY_BYTES = 100
+_BODY = struct.Struct(f"<Q{BODY_BYTES - 8}x")
+WARM_UP_S = 0.5
+DRAIN_TIMEOUT_S = 60.0
+"""How long in-flight messages may take to arrive after the producer stops sending."""
+FILL_BATCH = 100
+FILL_CONCURRENCY = 10
+
+OnAck = Callable[[Sequence[bytes]], None]
+"""The callback that a consumer calls with the bodies of the messages it is acknowledging."""
+
+
+@dataclass(slots=True, frozen=True)
+class Load:
+    """A load on `queue`: `in_flight` messages, sent and received `batch` at a time."""
+
+    queue: str
+    in_flight: int
+    batch: int = 1
+    keyed: bool = False
+    """If True, each message has an ordering key. Only DSS is measured with keys."""
+
+
+class Client(Protocol):
+    """The interface of the `Client(address)` class in each `bench.queue_<system>` module."""
+
+    async def open(self) -> None: ...
+
+    async def send(self, queue: str, body: bytes) -> None:
+        """Send one message, and return when the server has confirmed it."""
+
+    async def send_batch(self, queue: str, bodies: Sequence[bytes]) -> None:
+        """Send a batch by the system's fastest method, and return when it is confirmed."""
+
+    async def consume(self, load: Load, on_ack: OnAck) -> None:
+        """Receive and acknowledge messages until cancelled."""
+
+
+class Credit:
+    """Prefetch credit: the number of further messages that a consumer may receive."""
+
+    def __init__(self, count: int) -> None:
+        self._count = count
+        self._available = asyncio.Event()
+
+    async def take(self) -> int:
+        """Wait until there is credit, then take all of it and return the amount."""
+        while not self._count:
+            self._available.clear()
+            await self._available.wait()
+        count, self._count = self._count, 0
+        return count
+
+    def add(self, count: int) -> None:
+        self._count += count
+        self._available.set()
+
+
+def new_body() -> bytes:
+    """Return a body that holds the current monotonic time, which all processes share."""
+    return _BODY.pack(time.monotonic_ns())
+
+
+class Consumer:
+    """The consumer process. Its commands are `consume` and `stop`."""
+
+    def __init__(self, client: Client, pipe: int) -> None:
+        self._client = client
+        self._pipe = pipe
+        self._work: asyncio.Task[None] | None = None
+        self._loop = asyncio.get_running_loop()
+        self._bodies: list[bytes] = []
+
+    async def consume(self, **load: Any) -> None:
+        self._work = asyncio.create_task(self._client.consume(Load(**load), self._on_ack))
+        self._work.add_done_callback(_must_be_cancelled)
+
+    async def stop(self) -> None:
+        assert self._work is not None
+        while self._work.cancel():  # a client can swallow a cancellation that races a timeout
+            await asyncio.wait([self._work], timeout=1.0)
+
+    def _on_ack(self, bodies: Sequence[bytes]) -> None:
+        """Buffer the bodies, so that one pipe write per loop iteration reports all latencies."""
+        if not self._bodies:
+            self._loop.call_soon(self._report_latencies)
+        self._bodies += bodies
+
+    def _report_latencies(self) -> None:
+        now_ns = time.monotonic_ns()
+        bodies, self._bodies = self._bodies, []
+        latencies_us = array("I", [(now_ns - _BODY.unpack(body)[0]) // 1_000 for body in bodies])
+        os.write(self._pipe, latencies_us.tobytes())
+
+
+def _must_be_cancelled(work: asyncio.Task[None]) -> None:
+    if not work.cancelled():
+        traceback.print_exception(
+            work.exception() or RuntimeError("the consumer exited unexpectedly")
+        )
+        os._exit(1)
+
+
+class Producer:
+    """The producer process. Its commands are `fill` and `produce`."""
+
+    def __init__(self, client: Client, pipe: int) -> None:
+        self._client = client
+        self._pipe = pipe
+        self._latencies_us = array("I")
+        self._count = 0
+        self._queue = ""
+        self._unacked: Counter[str] = Counter()
+        """The number of messages sent but not yet acknowledged, by queue."""
+        self._add_credit: Callable[[int], None] = lambda count: None
+        os.set_blocking(pipe, False)
+        asyncio.get_running_loop().add_reader(pipe, self._read)
+
+    async def fill(self, queue: str, count: int) -> None:
+        """Top up the queue's backlog to `count` messages. Called before each round."""
+        self._queue = queue
+
+        async def send() -> None:
+            while self._unacked[queue] < count:
+                self._unacked[queue] += FILL_BATCH
+                await self._client.send_batch(queue, [new_body() for _ in range(FILL_BATCH)])
+
+        await asyncio.gather(*(send() for _ in range(FILL_CONCURRENCY)))
+
+    async def produce(self, seconds: float, **load: Any) -> dict[str, Any]:
+        """Measure one round.
+
+        Return its result, the number of messages acknowledged (including warm-up and drain), and
+        the remaining backlog.
+        """
+        figures = await self._measure(Load(**load), seconds)
+        backlog = self._unacked[self._queue]
+        return {"round": asdict(figures), "messages": self._count, "backlog": backlog}
+
+    async def _measure(self, load: Load, seconds: float) -> Round:
+        slots = load.in_flight // load.batch
+        loop = asyncio.get_running_loop()
+        # asyncio.Semaphore is too slow here: each release scans the waiters already woken.
+        waiting: deque[asyncio.Future[None]] = deque()
+        credit = load.in_flight
+        send_one = getattr(self._client, "send_with_key" if load.keyed else "send")
+
+        def add_credit(count: int) -> None:
+            nonlocal credit
+            credit += count
+            while waiting and credit >= load.batch:
+                credit -= load.batch
+                waiting.popleft().set_result(None)
+
+        self._add_credit = add_credit
+        self._count = 0
+        until = time.perf_counter() + WARM_UP_S + seconds
+
+        async def send() -> None:
+            nonlocal credit
+            while True:
+                if credit >= load.batch:
+                    credit -= load.batch
+                else:
+                    waiting.append(loop.create_future())
+                    await waiting[-1]
+                if time.perf_counter() > until:
+                    return
+                self._unacked[load.queue] += load.batch
+                if load.batch == 1:
+                    await send_one(load.queue, new_body())
+                else:
+                    await self._client.send_batch(load.queue, [new_body()] * load.batch)
+
+        async with asyncio.TaskGroup() as group:
+            sending = [group.create_task(send()) for _ in range(slots)]
+            await asyncio.sleep(WARM_UP_S)
+            del self._latencies_us[:]
+            started_at = time.perf_counter()
+            await asyncio.sleep(seconds)
+            # On a very busy machine, extend the round until at least one message has arrived.
+            while not self._latencies_us and time.perf_counter() < until + DRAIN_TIMEOUT_S:  # noqa: ASYNC110
+                await asyncio.sleep(0.1)
+            latencies_s = [us / 1_000_000 for us in self._latencies_us]
+            elapsed_s = time.perf_counter() - started_at
+            _, late = await asyncio.wait(sending, timeout=DRAIN_TIMEOUT_S)
+            if late:
+                raise RuntimeError(f"in-flight messages did not drain in {DRAIN_TIMEOUT_S:.0f} s")
+        if not latencies_s:
+            raise RuntimeError(f"no message arrived within {DRAIN_TIMEOUT_S:.0f} s")
+        return summary(len(latencies_s), latencies_s, elapsed_s)
+
+    def _read(self) -> None:
+        data = os.read(self._pipe, 65_536)
+        if not data:
+            print("the consumer exited unexpectedly", file=sys.stderr)
+            os._exit(1)
+        self._latencies_us.frombytes(data)
+        count = len(data) // self._latencies_us.itemsize
+        self._count += count
+        self._unacked[self._queue] -= count
+        self._add_credit(count)
+
+
+async def serve(role: str, peer: str, address: str, pipe: int) -> None:
+    loop = asyncio.get_running_loop()
+    client: Client = importlib.import_module(f"bench.queue_{peer}").Client(address)
+    await client.open()
+    handler: Any = (Producer if role == "producer" else Consumer)(client, pipe)
+    print(json.dumps(None), flush=True)
+    while line := await loop.run_in_executor(None, sys.stdin.readline):
+        command = json.loads(line)
+        response = await getattr(handler, command.pop("action"))(**command)
+        print(json.dumps(response), flush=True)
+
+
+if __name__ == "__main__":
+    uvloop.run(serve(sys.argv[1], sys.argv[2], sys.argv[3], int(sys.argv[4])))
