@@ -121,8 +121,11 @@ class Client:
         await channel.set_qos(load.in_flight)
         queue = await channel.get_queue(load.queue, ensure=False)
         bodies: list[bytes] = []
+        stopping = False
 
         async def handle(message: AbstractIncomingMessage) -> None:
+            if stopping:
+                return
             bodies.append(message.body)
             if len(bodies) == load.batch:
                 batch = bodies[:]
@@ -130,8 +133,12 @@ class Client:
                 await message.ack(multiple=load.batch > 1)
                 on_ack(batch)
 
-        await queue.consume(handle)
+        tag = await queue.consume(handle)
         try:
             await asyncio.Event().wait()
         finally:
+            # With a backlog, deliveries keep arriving. Stop them and their acks first, because a
+            # frame on a closing channel can close the whole connection.
+            stopping = True
+            await queue.cancel(tag)
             await channel.close()
