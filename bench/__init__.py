@@ -1,4 +1,4 @@
-"""Benchmarks of DSS beside comparable systems. docs/performance.md has the method and results.
+"""Benchmarks of DSS beside comparable systems (docs/reference/performance.md).
 
 Run with `python -m bench` or `python -m bench.<module>`:
 
