@@ -6,6 +6,7 @@ retried only if it is idempotent, and from then on its outcome stays unknown unt
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -23,7 +24,7 @@ ShouldRetry = Callable[[DssError, float, float], bool]
 """`should_retry(error, started_s, retry_at_s)` returns True if there is time for another attempt.
 
 `error` is what the caller gets otherwise. The times, on `clock_s()`, are when the first attempt
-started and when the next one would.
+started and when the next one would. The latter is infinite if no further attempt is allowed.
 """
 
 
@@ -54,6 +55,8 @@ class Retries:
         """Return the delay before the next attempt, or raise the error that ends the request."""
         if isinstance(error, Indeterminate):
             if not self._operation.is_idempotent(self._args):
+                if self._count:  # a circuit breaker must learn that the retries have failed
+                    self._should_retry(error, self._started_s, math.inf)
                 raise error
             self._unknown_outcome = error
         delay_s = BACKOFF.delay_s(self._count, error)

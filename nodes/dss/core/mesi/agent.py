@@ -66,6 +66,7 @@ from dss.core.mesi.messages import (
     Refuse,
     Renew,
     Request,
+    describe_key,
 )
 from dss.core.mesi.routes import Routes
 from dss.core.mesi.states import STABLE_MAX, IllegalTransition, State
@@ -567,7 +568,7 @@ class Agent:
             self._park(line, batch, now_ms)
             return
         if reason:
-            reason = f"cache key {line.key!r}: {reason}"
+            reason = f"{describe_key(line.key)}: {reason}"
             self._refuse(refs, 503, "home_unavailable", reason, retry_after_ms=RETRY_AFTER_MS)
             self._forget_if_idle(line)
             return
@@ -640,7 +641,7 @@ class Agent:
         if now_ms - batch.since_ms < limits.CACHE_REQUEST_MS + self._failover_wait_ms:
             self._send_request(line, state, batch, now_ms)
         else:  # rerouted for too long, for example because the link is flapping
-            reason = f"cache key {line.key!r}: its home {self._home_of(line.key)} did not respond"
+            reason = f"{describe_key(line.key)}: its home {self._home_of(line.key)} did not respond"
             self._refuse(batch.refs, 503, "home_unavailable", reason, retry_after_ms=RETRY_AFTER_MS)
         self._drain(line, now_ms)
 
@@ -672,14 +673,14 @@ class Agent:
                 pending.batch.refs,
                 504,
                 "indeterminate",
-                f"cache key {pending.key!r}: {reason}; the write may or may not have happened",
+                f"{describe_key(pending.key)}: {reason}; the write may or may not have happened",
             )
         else:
             self._refuse(
                 pending.batch.refs,
                 503,
                 "home_unavailable",
-                f"cache key {pending.key!r}: {reason}",
+                f"{describe_key(pending.key)}: {reason}",
                 retry_after_ms=RETRY_AFTER_MS,
             )
         self._drain(line, now_ms)
@@ -711,7 +712,7 @@ class Agent:
     def _refuse_if_unsupported(self, op: Write, refs: list[int]) -> bool:
         """Refuse a write that a legacy home would misinterpret. Return True if it was refused."""
         feature = unsupported_by_legacy(op)
-        key = f"cache key {op.key!r}"
+        key = describe_key(op.key)
         if len(refs) > 1:  # combined before a legacy process became the home
             reason = "its home node changed, so nothing was written: retry the request"
             self._refuse(refs, 503, "home_unavailable", f"{key}: {reason}", retry_after_ms=1)
@@ -724,7 +725,7 @@ class Agent:
         return bool(len(refs) > 1 or op.claim or feature)
 
     def _refuse_busy(self, line: Line, batch: RequestBatch, cause: str) -> None:
-        reason = f"cache key {line.key!r}: {cause}"
+        reason = f"{describe_key(line.key)}: {cause}"
         self._refuse(batch.refs, 429, "overloaded", reason, retry_after_ms=RETRY_AFTER_MS)
 
     def _drain(self, line: Line, now_ms: int) -> None:

@@ -92,6 +92,7 @@ from dss.core.mesi.messages import (
     Refuse,
     Renew,
     Request,
+    describe_key,
 )
 from dss.core.mesi.states import IllegalTransition, Phase, State
 
@@ -865,7 +866,7 @@ class Directory:
                 message.request,
                 status,
                 code,
-                f"cache key {message.key!r}: {reason}",
+                f"{describe_key(message.key)}: {reason}",
                 entry.version if entry is not None and entry.known else 0,
                 retry_after_ms,
                 boot,

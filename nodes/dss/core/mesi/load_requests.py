@@ -26,7 +26,7 @@ from dss.core.mesi.effects import (
     ReleaseLoadLease,
     Send,
 )
-from dss.core.mesi.messages import EndLoadLease, GetLoadLease, LoadLeaseReply
+from dss.core.mesi.messages import EndLoadLease, GetLoadLease, LoadLeaseReply, describe_key
 
 REFRESH_SUPPRESS_MS = 100
 """How long a node stops requesting the load lease of a value that is already being refreshed."""
@@ -198,7 +198,7 @@ class LoadRequester:
         if read_result.status == 200:
             self._agent.on_loading(load.op.key, now_ms + REFRESH_SUPPRESS_MS)
         elif reason:
-            read_result = replace(read_result, message=f"cache key {load.op.key!r}: {reason}")
+            read_result = replace(read_result, message=f"{describe_key(load.op.key)}: {reason}")
         self._agent.emit(replace(read_result, claim=claim, key=load.op.key))
 
     def _node_of(self, key: str) -> str:

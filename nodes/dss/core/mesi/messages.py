@@ -24,6 +24,16 @@ TAGS: Final = "; dss-tags="
 """Separates a stored content type from the value's tags, which follow it. An increment keeps the
 counter's tags.
 """
+TAG_KEY_PREFIX: Final = "\0tag:"
+"""The prefix of the reserved keys under which tags are stored."""
+
+
+def describe_key(key: str) -> str:
+    """Name a key for an error message. A tag's reserved key is shown as that tag."""
+    if key.startswith(TAG_KEY_PREFIX):
+        return f"cache tag {key.removeprefix(TAG_KEY_PREFIX)!r}"
+    return f"cache key {key!r}"
+
 
 ANY_VERSION: Final = -1
 """`*` in If-Match / If-None-Match: any existing version."""

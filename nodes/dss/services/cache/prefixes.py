@@ -14,14 +14,14 @@ from typing import Final
 
 from dss.base import limits
 from dss.core.mesi.effects import CacheResult
-from dss.core.mesi.messages import DELETE
+from dss.core.mesi.messages import DELETE, TAG_KEY_PREFIX
 from dss.memory.ports import KeyPage
 from dss.services.cache import tags
 from dss.services.cache.errors import to_error
 from dss.services.cache.service import CacheService
 from dss.services.cache.views import DeletedPage, Keys
 
-COPIES_CURSOR_PREFIX: Final = f"{tags.KEY_PREFIX}\0"
+COPIES_CURSOR_PREFIX: Final = f"{TAG_KEY_PREFIX}\0"
 """Marks a `delete_prefix` cursor that points into the third phase, the nodes' copies."""
 
 
@@ -81,7 +81,7 @@ async def _delete_page(service: CacheService, page: KeyPage) -> int:
 
 
 def _without_tag_keys(page: KeyPage) -> KeyPage:
-    names = [name for name in page.names if not name.key.startswith(tags.KEY_PREFIX)]
+    names = [name for name in page.names if not name.key.startswith(TAG_KEY_PREFIX)]
     return KeyPage(names, page.after)
 
 

@@ -25,12 +25,10 @@ import msgspec
 from dss.base import limits
 from dss.base.errors import Conflict
 from dss.core.mesi.effects import CacheResult
-from dss.core.mesi.messages import ANY_VERSION, DELETE, PUT, TAGS
+from dss.core.mesi.messages import ANY_VERSION, DELETE, PUT, TAG_KEY_PREFIX, TAGS
 from dss.services.cache.errors import to_error
 from dss.services.cache.service import CacheService
 
-KEY_PREFIX: Final = "\0tag:"
-"""The prefix of the reserved keys under which tags are stored."""
 INVALIDATED: Final = CacheResult(0, 404, "not_found", "no such key")
 """The result that replaces a value with an invalidated tag. Callers compare it by identity."""
 RETRIES_MAX: Final = 8
@@ -88,7 +86,7 @@ def verify_locally(service: CacheService, result: CacheResult) -> CacheResult | 
     """Do what `verify` does, using only local copies. Return None if a tag is not cached here."""
     content_type, generations = _split_content_type(result.content_type)
     for tag, generation in generations.items():
-        line = service.lookup(KEY_PREFIX + tag)
+        line = service.lookup(TAG_KEY_PREFIX + tag)
         if line is None:
             return None
         if line.version != generation:
@@ -101,9 +99,9 @@ async def verify_many(service: CacheService, results: Sequence[CacheResult]) -> 
     splits = [_split_content_type(result.content_type) for result in results]
     reads: dict[str, CacheResult | asyncio.Future[CacheResult]] = {}
     for tag in dict.fromkeys(tag for _, generations in splits for tag in generations):
-        line = service.lookup(KEY_PREFIX + tag)
+        line = service.lookup(TAG_KEY_PREFIX + tag)
         hit = None if line is None else CacheResult(0, 200, version=line.version)
-        reads[tag] = hit or service.read(KEY_PREFIX + tag)
+        reads[tag] = hit or service.read(TAG_KEY_PREFIX + tag)
     current = {
         tag: read if isinstance(read, CacheResult) else await read for tag, read in reads.items()
     }
@@ -122,15 +120,10 @@ def _compare_generations(
     for tag, generation in generations.items():
         line = current[tag]
         if line.status >= 400 and line.status != 404:
-            return _tag_failure(line, tag)
+            return line
         if line.version != generation:
             return INVALIDATED
     return msgspec.structs.replace(result, content_type=content_type) if generations else result
-
-
-def _tag_failure(result: CacheResult, tag: str) -> CacheResult:
-    """Add the tag's name to the message of a failed read or write of that tag's line."""
-    return msgspec.structs.replace(result, message=f"cache tag {tag!r}: {result.message}")
 
 
 async def delete_if_invalidated(service: CacheService, key: str) -> bool:
@@ -173,7 +166,7 @@ async def current_generations(service: CacheService, tags: Iterable[str]) -> Gen
 
 
 async def _generation(service: CacheService, tag: str) -> int:
-    key = KEY_PREFIX + tag
+    key = TAG_KEY_PREFIX + tag
     line = service.lookup(key)
     if line is not None:
         return line.version
@@ -183,7 +176,7 @@ async def _generation(service: CacheService, tag: str) -> int:
         result = await service.write(key, PUT, ttl_ms=ttl_ms, if_none_match=(ANY_VERSION,))
     # A 412 means that another client created the tag first. The result has that client's version.
     if result.status >= 400 and result.status != 412:
-        raise to_error(_tag_failure(result, tag))
+        raise to_error(result)
     return result.version
 
 
@@ -196,11 +189,13 @@ async def invalidate(service: CacheService, tags: Iterable[str]) -> None:
     """
     _require_tag_support(service)
     ttl_ms = limits.CACHE_TAG_MS
-    writes = {tag: service.write(KEY_PREFIX + tag, PUT, ttl_ms=ttl_ms) for tag in tags}
-    for tag, write in writes.items():
+    writes = [
+        service.write(TAG_KEY_PREFIX + tag, PUT, ttl_ms=ttl_ms) for tag in dict.fromkeys(tags)
+    ]
+    for write in writes:
         result = await write
         if result.status >= 400:
-            raise to_error(_tag_failure(result, tag))
+            raise to_error(result)
 
 
 def _require_tag_support(service: CacheService) -> None:

@@ -27,7 +27,7 @@ from cache_world import SimNode, World
 
 from dss.base.errors import DssError
 from dss.core.mesi.effects import CacheResult
-from dss.core.mesi.messages import ANY_VERSION, TAGS
+from dss.core.mesi.messages import ANY_VERSION, TAG_KEY_PREFIX, TAGS
 from dss.services.cache import load_leases, operations, tags
 from dss.services.cache.errors import require_success
 from dss.services.cache.service import CacheService
@@ -101,7 +101,7 @@ class TagWorld(World):
 
     def __init__(self, seed: int) -> None:
         super().__init__(seed, takes_over=seed % 2 == 0)
-        for key in (*TAGGED_KEYS, *(tags.KEY_PREFIX + tag for tag in TAG_NAMES)):
+        for key in (*TAGGED_KEYS, *(TAG_KEY_PREFIX + tag for tag in TAG_NAMES)):
             self.keys.append(key)
             self._homes[key] = self.random.choice(self.names)
 
@@ -261,7 +261,7 @@ class TagClients:
         """Check a value against the invalidations that had returned when its read started."""
         tagged_at = self._record_tagged(value)
         for tag in self._tags_of[int(value) // ID_STEP]:
-            rolled_back = (tags.KEY_PREFIX + tag, b"") in self._world.brought_back
+            rolled_back = (TAG_KEY_PREFIX + tag, b"") in self._world.brought_back
             assert tagged_at > cutoffs[tag] or rolled_back, (
                 f"read {value!r} after its tag {tag!r} was invalidated"
             )

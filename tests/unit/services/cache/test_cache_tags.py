@@ -12,8 +12,7 @@ from cache_streams import Setting, run_with_cache_streams
 from raw_stream import RawStream
 from waiting import until
 
-from dss.core.mesi.messages import DELETE, INCR
-from dss.services.cache.tags import KEY_PREFIX
+from dss.core.mesi.messages import DELETE, INCR, TAG_KEY_PREFIX
 
 
 async def statuses(stream: RawStream, *keys: str) -> list[int]:
@@ -132,7 +131,7 @@ def test_home_of_a_tag_is_down__the_read_fails_and_names_the_tag(tmp_path: Path)
     async def scenario(setting: Setting, one: RawStream, two: RawStream) -> None:
         made = setting.made
         ring = made.ring
-        tag = next(t for t in map(str, range(99)) if ring.home(KEY_PREFIX + t) == "cache-2")
+        tag = next(t for t in map(str, range(99)) if ring.home(TAG_KEY_PREFIX + t) == "cache-2")
         near = made.key_at("cache-1")
         assert (await one.one("set", key=near, value=b"1", tags=[tag]))[0] == 201
         assert (await one.one("set", key=near + "x", value=b"1"))[0] == 201
@@ -140,10 +139,11 @@ def test_home_of_a_tag_is_down__the_read_fails_and_names_the_tag(tmp_path: Path)
         assert service.core.takeovers is not None
         service.core.takeovers.stop()
         await made.stop("cache-2")
-        await until(lambda: service.lookup(KEY_PREFIX + tag) is None)
+        await until(lambda: service.lookup(TAG_KEY_PREFIX + tag) is None)
         status, problem = await one.one("get", key=near)
         assert status == 503
-        assert f"tag '{tag}'" in problem["message"]
+        assert problem["message"].startswith(f"cache tag '{tag}': ")
+        assert "cache key" not in problem["message"]
         _, many = await one.one("get_many", keys=[near])
         assert many["results"][0]["code"] == problem["code"]
 
