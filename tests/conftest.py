@@ -1,4 +1,4 @@
-"""How the tests are distributed over pytest-xdist's worker processes."""
+"""Hooks and fixtures for all tests, mainly to distribute them over pytest-xdist workers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One HTTP request with the standard library, for tests of real processes."""
+"""Send HTTP requests to real processes, using only the standard library."""
 
 from __future__ import annotations
 
@@ -32,9 +32,10 @@ def http(
     headers: dict[str, str] | None = None,
     timeout_s: float = 40.0,
 ) -> Answer:
-    """One request; `body` as JSON, or as it is when it is bytes. Any status is an answer.
+    """Send one request and return the response, whatever its status.
 
-    `timeout_s` lets a request wait at the node, as most do. Raises OSError when nobody answers.
+    `body` is encoded as JSON unless it is bytes. The default timeout allows for a long poll. Raise
+    OSError if the server does not respond.
     """
     data = body if isinstance(body, bytes) or body is None else json.dumps(body).encode()
     request = urllib.request.Request(url, data=data, method=method)

@@ -1,4 +1,4 @@
-"""Clients of two real cache nodes in this process."""
+"""Run a scenario with SDK clients of two real cache nodes, all in this process."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ from dss.client import Client, connect, sync
 def run_with_cache_clients(
     folder: Path, scenario: Callable[[Client, Client], Awaitable[None]], *, over_http: bool = False
 ) -> None:
-    """`scenario(one, two)`, each client with a node of its own.
+    """Run `scenario` with two clients, each connected to a different cache node.
 
-    `over_http`: as behind a proxy that lets no WebSocket through.
+    With `over_http`, the clients use plain HTTP, as they do behind a proxy that blocks WebSockets.
     """
 
     async def main() -> None:
@@ -39,7 +39,7 @@ def run_with_cache_clients(
 
 
 def run_blocking(folder: Path, scenario: Callable[[sync.Client], Any]) -> None:
-    """`scenario(client)` in a thread, with the blocking client."""
+    """Run `scenario` in a thread, with a blocking client connected to the first cache node."""
 
     def blocking(url: str) -> None:
         with sync.connect(url) as client:

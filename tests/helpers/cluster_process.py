@@ -18,11 +18,11 @@ from waiting import wait_until
 
 ROLE_OFFSET = {"lock": 0, "queue": 10, "cache": 20}
 READY_S = 90
-"""Two slow cores shared with other work: eight interpreters start, three groups elect."""
+"""The startup timeout. It allows eight nodes to start and elect leaders on two busy cores."""
 
 
 class Reply(NamedTuple):
-    """status 0: nobody answered."""
+    """An HTTP response. If the request failed, `status` is 0 and `body` is the error message."""
 
     status: int
     body: Any
@@ -30,7 +30,7 @@ class Reply(NamedTuple):
 
 
 def environment() -> dict[str, str]:
-    """This process's environment without any setting of DSS."""
+    """Return this process's environment without the variables that configure DSS."""
     mine = (
         "ALLOW_", "AUTH_", "CACHE_", "CLUSTER_", "DATA_", "DSS_", "MAKE", "MEMORY_", "NODE_",
         "QUEUE_", "RAFT_", "TEST_",
@@ -39,7 +39,7 @@ def environment() -> dict[str, str]:
 
 
 def dss(*arguments: str, env: dict[str, str] | None = None, timeout: float = 60) -> Any:
-    """One `dss` command; a CompletedProcess with text."""
+    """Run a `dss` command and return its CompletedProcess, with the output as text."""
     return subprocess.run(
         [sys.executable, "-m", "dss.cli.main", *arguments],
         capture_output=True,
@@ -58,7 +58,7 @@ def request(
     headers: dict[str, str] | None = None,
     timeout: float = 40,
 ) -> Reply:
-    """One HTTP request; JSON both ways unless `raw`."""
+    """Send an HTTP request with `body` as JSON, or with the bytes `raw`. Decode a JSON response."""
     sent = raw if raw is not None else body
     try:
         answer = http(method, url, sent, headers=headers, timeout_s=timeout)
@@ -70,7 +70,7 @@ def request(
 
 
 class Cluster:
-    """One `dss up`. `stop()` is safe to call at any time; nothing outlives it."""
+    """A cluster run by `dss up`. `stop()` may be called at any time, and ends all its nodes."""
 
     def __init__(
         self,
@@ -117,7 +117,7 @@ class Cluster:
             raise AssertionError(f"{error}\n{self.report()}") from None
 
     def stop(self, number: signal.Signals = signal.SIGINT) -> int:
-        """End `dss up`; its exit code. SIGKILL after 30 s."""
+        """Signal `dss up` and return its exit code. Kill it if it still runs after 30 s."""
         process = self.process
         if process is None:
             return 0
@@ -132,7 +132,7 @@ class Cluster:
         return code
 
     def report(self) -> str:
-        """What `dss up` printed, and the end of each node's log."""
+        """Return the output of `dss up` and the last lines of each node's log."""
         parts = ["\n".join(self.lines)]
         for log in sorted(self.data_dir.glob("logs/*.log")):
             tail = log.read_text(errors="replace").splitlines()[-15:]
@@ -161,7 +161,7 @@ class Cluster:
         return ",".join(self.url(name) for name in self.all_names())
 
     def pid(self, name: str) -> int:
-        """Return the child of `dss up` that listens on the node's port, or 0."""
+        """Return the pid of the process that listens on the node's port, or 0 if there is none."""
         assert self.process is not None
         for child in psutil.Process(self.process.pid).children():
             with contextlib.suppress(psutil.Error):
@@ -174,20 +174,20 @@ class Cluster:
         return {name: self.pid(name) for name in self.all_names()}
 
     def kill(self, name: str) -> int:
-        """SIGKILL one node; its process id."""
+        """Kill a node with SIGKILL and return its pid."""
         pid = self.pid(name)
         assert pid, f"{name} does not run\n{self.report()}"
         os.kill(pid, signal.SIGKILL)
         return pid
 
-    # --- looking ---
+    # --- cluster state ---
 
     def raft_groups(self, name: str) -> list[dict[str, Any]]:
         reply = request("GET", f"{self.url(name)}/v1/raft/status", timeout=5)
         return reply.body["groups"] if reply.status == 200 else []
 
     def lock_leader(self) -> str:
-        """The leader of the lock group, of the highest term seen."""
+        """Wait for a leader of the lock group and return its name. The highest term wins."""
 
         def look() -> str | None:
             found = [
@@ -208,7 +208,7 @@ class Cluster:
 
 
 def alive(pid: int) -> bool:
-    """A process that runs, zombies not counted."""
+    """Return True if the process exists and is not a zombie."""
     try:
         return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
     except psutil.NoSuchProcess:

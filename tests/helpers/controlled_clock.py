@@ -70,14 +70,18 @@ class Clock:
         self.gap_max_ns = GAP_MAX_NS
         self.executor_jobs = 0
         self.idle_threads = set(threading.enumerate())
-        """Threads that do no work for the test, unless `executor_jobs` counts it."""
+        """The threads that do not force real mode. Work in executor threads is counted separately.
+        """
 
     def loop_is_alone(self) -> bool:
         others_work = _external_servers or self.executor_jobs
         return not others_work and self.idle_threads.issuperset(threading.enumerate())
 
     def advance(self, seconds: float = 0, *, virtual: bool | None = None) -> int:
-        """Add `seconds` and the real time that counts, set the mode, and return the time."""
+        """Advance the clock, optionally switch the mode, and return the new time in nanoseconds.
+
+        The clock advances by `seconds` and, in real mode, by the real time since the last call.
+        """
         with _lock:
             real_ns = _real_ns(time.CLOCK_MONOTONIC)
             # Like a real clock, the virtual one never returns the same value twice.

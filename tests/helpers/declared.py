@@ -1,4 +1,4 @@
-"""Every answer that a test's HTTP client gets has a status that `/openapi.json` declares for it."""
+"""Check that `/openapi.json` declares the status of every response that a test receives."""
 
 from __future__ import annotations
 
@@ -14,8 +14,10 @@ from dss.api.routes import Route
 
 
 def declared(routes: Sequence[Route], *, tokens: bool = False) -> TraceConfig:
-    """For a ClientSession: its requests fail when their answer is not declared. What no route
-    matches is not looked at."""
+    """Return a ClientSession trace that fails a request if its response status is not declared.
+
+    Requests that match no route are not checked.
+    """
     api = msgspec.json.decode(openapi.document(routes, "any", tokens=tokens))
     operations = [
         (method.upper(), re.compile(re.sub(r"{\w+}", "[^/]+", path)), set(operation["responses"]))

@@ -37,4 +37,4 @@ VALUES = [
     ("C=\nA=1", "1"),
 ]
 SHELL = {"SHELLS": "sh"}
-"""Of the shell, for the table; tests/compose compares it with what Compose says."""
+"""The shell environment that VALUES assumes. tests/compose checks VALUES against real Compose."""

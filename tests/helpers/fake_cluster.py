@@ -1,4 +1,4 @@
-"""A cluster of one process for the SDK's tests: the real lock machine, fakes for the rest."""
+"""An in-process cluster for SDK tests: the real lock state machine, and fake queues and cache."""
 
 from __future__ import annotations
 
@@ -18,16 +18,16 @@ from dss.core.machine import PENDING
 
 
 class FakeCluster:
-    """One process that is all nodes of a cluster of three: `n0` locks, `n1` queues, `n2` cache."""
+    """Serves three nodes: `n0` for locks, `n1` for queues and `n2` for the cache."""
 
     def __init__(self) -> None:
         self.machine = LockMachine()
         self.index = 0
         self.ops: list[str] = []
         self.refuse: list[tuple[int, dict[str, Any]]] = []
-        """Answers to give to the next stream requests instead of carrying them out."""
+        """The (status, body) responses that the next lock commands get instead of being applied."""
         self.hang_up_on: str | None = None
-        """Carry this op out once, then break the connection instead of answering."""
+        """An op to apply once and then close the connection without responding."""
         self.refuse_after_hang_up: list[tuple[int, dict[str, Any]]] = []
         self.waits: dict[tuple[int, int], tuple[web.WebSocketResponse, int]] = {}
         self.messages: list[Any] = []
@@ -37,7 +37,7 @@ class FakeCluster:
         self.urls: list[str] = []
         self.streams: set[web.WebSocketResponse] = set()
         self.swallow_answers = False
-        """Keep answers back until `give_swallowed`."""
+        """While True, responses are held back until `send_delayed_responses` is called."""
         self.swallowed: list[tuple[web.WebSocketResponse, list[Any]]] = []
 
     def app(self, number: int) -> web.Application:
@@ -112,18 +112,18 @@ class FakeCluster:
             await ws.send_bytes(msgspec.msgpack.encode([[request_id, *result]]))
 
     async def give_swallowed(self) -> None:
-        """What was kept back, in its order."""
+        """Send the responses that were held back, in order, and stop delaying new ones."""
         self.swallow_answers = False
         kept, self.swallowed = self.swallowed, []
         for ws, answer in kept:
             await ws.send_bytes(msgspec.msgpack.encode([answer]))
 
     def command(self, op: str, args: dict[str, Any]) -> Any:
-        """As a client's bytes give it."""
+        """Build a lock command by decoding it as if a client had sent it."""
         return self.machine.codec.decode_args(op, msgspec.msgpack.encode(args))
 
     async def push(self, body: Any) -> None:
-        """To every stream, unasked."""
+        """Send a push notification on every open stream."""
         for ws in self.streams:
             if not ws.closed:
                 await ws.send_bytes(msgspec.msgpack.encode([[0, 200, body]]))
@@ -134,6 +134,7 @@ class FakeCluster:
             await self.answer(ws, request_id, wake.status, wake.body)
 
     async def pass_time(self) -> None:
+        """Apply the state machine's timed commands, such as expiries, as they become due."""
         while True:
             await asyncio.sleep(0.02)
             commands = self.machine.due(int(time.monotonic() * 1_000))
@@ -147,7 +148,7 @@ class FakeCluster:
         return web.json_response({"max_deliveries": 20})
 
     async def queue(self, request: web.Request) -> web.Response:
-        if request.method == "GET":  # a look at messages, or at dead letters
+        if request.method == "GET":  # peek at messages or dead letters
             items = [
                 {"id": f"m{i}", "tries": 0, "deliveries": 0, "age_ms": 5, "state": "ready", **m}
                 for i, m in enumerate(self.messages)
@@ -195,6 +196,7 @@ class FakeCluster:
 
 @asynccontextmanager
 async def running(fake: FakeCluster) -> AsyncIterator[None]:
+    """Serve the three nodes of `fake` on free local ports for the duration of the block."""
     runners = []
     clock = asyncio.create_task(fake.pass_time())
     try:
@@ -212,9 +214,11 @@ async def running(fake: FakeCluster) -> AsyncIterator[None]:
 
 
 def run_with_fake_cluster(scenario: Callable[[FakeCluster, Client], Awaitable[None]]) -> None:
+    """Run `scenario` with a new fake cluster and a client connected to it."""
+
     async def main() -> None:
         fake = FakeCluster()
-        # Only the cache node is given: the cluster list must lead to the others.
+        # The client is given only the cache node, so it has to discover the others.
         async with running(fake), connect(fake.urls[2]) as client:
             await scenario(fake, client)
 
@@ -222,7 +226,7 @@ def run_with_fake_cluster(scenario: Callable[[FakeCluster, Client], Awaitable[No
 
 
 def in_thread(fake: FakeCluster, scenario: Any) -> None:
-    """Run blocking code while the cluster serves."""
+    """Serve `fake` and run `scenario` in a thread, with a blocking client."""
 
     def blocking() -> None:
         with sync.connect(fake.urls[0], name="blocking") as client:

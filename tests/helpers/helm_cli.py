@@ -1,4 +1,4 @@
-"""The `helm` command for tests, on charts/dss-operator."""
+"""Run `helm` on charts/dss-operator."""
 
 from __future__ import annotations
 
@@ -12,21 +12,21 @@ from typing import Any, Final
 
 CHART: Final = Path(__file__).parents[2] / "charts/dss-operator"
 NAME: Final = "dss-operator"
-"""Of every release here."""
+"""The release name that all tests use."""
 
 
 class HelmFailed(Exception):
-    """Helm ended with an error; the message has what it said."""
+    """Helm exited with an error. The message contains its standard error."""
 
 
 def helm_command() -> str | None:
-    """Helm of the virtual environment (`make e2e-kube` puts it there) or on PATH."""
+    """Find `helm` in the virtual environment, where `make e2e-kube` installs it, or on PATH."""
     beside = Path(sys.executable).parent / "helm"
     return str(beside) if beside.exists() else shutil.which("helm")
 
 
 def helm(*args: str, values: dict[str, Any] | None = None, timeout_s: float = 60) -> str:
-    """What Helm prints. Raises HelmFailed with what it said."""
+    """Run `helm` and return its standard output. Raise HelmFailed if it fails."""
     command = [helm_command() or "helm", *args]
     if values is not None:
         command += ["--values", "-"]
@@ -39,7 +39,7 @@ def helm(*args: str, values: dict[str, Any] | None = None, timeout_s: float = 60
 
 
 def templates(values: dict[str, Any], namespace: str) -> dict[str, str]:
-    """`helm template`: file -> what the chart makes of it."""
+    """Run `helm template` and return the rendered text of each template, by file name."""
     text = helm("template", NAME, str(CHART), "--namespace", namespace, values=values)
     files: dict[str, str] = {}
     for part in re.split(r"^---\n# Source: ", text, flags=re.MULTILINE)[1:]:
@@ -50,6 +50,6 @@ def templates(values: dict[str, Any], namespace: str) -> dict[str, str]:
 
 
 def notes(values: dict[str, Any], namespace: str) -> str:
-    """What `helm install` would say at its end."""
+    """Return the notes that `helm install` would print."""
     args = ("install", NAME, str(CHART), "--dry-run=client", "--namespace", namespace)
     return helm(*args, values=values).partition("\nNOTES:\n")[2]

@@ -12,7 +12,7 @@ async def counter(queue: Queue, name: str) -> int:
 
 
 async def counts(queue: Queue, **wanted: int) -> None:
-    """Wait until the queue's counters have the wanted values."""
+    """Wait until the queue's counters have the expected values."""
 
     async def reached() -> bool:
         return wanted.items() <= (await queue.stats()).items()

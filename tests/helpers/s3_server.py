@@ -1,4 +1,4 @@
-"""A real S3 server for tests: SeaweedFS on 127.0.0.1, which checks signatures and calls nobody."""
+"""A real S3 server for tests: SeaweedFS on 127.0.0.1, with signature checks and no telemetry."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ READY_S = 120
 
 @contextlib.contextmanager
 def s3_server(folder: Path) -> Iterator[dict[str, str]]:
-    """With BUCKET in it; the variables that lead there."""
+    """Run a server that has BUCKET, and yield the AWS environment variables that point to it."""
     if shutil.which("weed") is None:
         pytest.skip("needs SeaweedFS: weed")
     keys = [{"accessKey": KEY, "secretKey": SECRET}]
@@ -54,7 +54,7 @@ def s3_server(folder: Path) -> Iterator[dict[str, str]]:
             }
         finally:
             process.kill()
-            for part in parts:  # no option says where these go
+            for part in parts:  # SeaweedFS has no option for the location of these sockets
                 socket = f"/tmp/seaweedfs-{part}-grpc-{ports[f'{part}.port.grpc']}.sock"
                 Path(socket).unlink(missing_ok=True)
 

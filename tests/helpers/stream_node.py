@@ -1,4 +1,4 @@
-"""One node with a stream, whose answers a test writes down beforehand."""
+"""A fake queue or cache node that returns scripted responses."""
 
 from __future__ import annotations
 
@@ -21,17 +21,20 @@ from dss.client.transport.stream import Stream
 
 
 class FakeNode:
-    """Gives the next of `answers` to each request; None hangs up; () says nothing."""
+    """Records each request and responds with the next entry of `responses`.
+
+    An entry is (status, body), None to close the connection, or () to send no response.
+    """
 
     def __init__(self) -> None:
         self.answers: list[tuple[int, Any] | tuple[()] | None] = []
         self.asked: list[tuple[str, Any]] = []
         self.together: list[int] = []
-        """Requests of each message."""
+        """The number of requests in each WebSocket message received."""
         self.handshakes = 0
         self.refuse = 0
         self.posted: list[tuple[str, Any]] = []
-        """Over HTTP, where WebSockets are refused; each gets the next of `answers`."""
+        """The (path, body) of each HTTP POST. These requests also consume `responses`."""
         self.sockets: list[web.WebSocketResponse] = []
 
     async def handle(self, request: web.Request) -> web.StreamResponse:
@@ -66,6 +69,7 @@ class FakeNode:
 
 @asynccontextmanager
 async def running(node: FakeNode, role: str) -> AsyncIterator[Channel]:
+    """Serve `node` on a free local port, and yield a client channel for `role` connected to it."""
     app = web.Application()
     path = f"/v1/{role}s:stream" if role == "queue" else "/v1/cache:stream"
     app.router.add_get(path, node.handle)
@@ -89,6 +93,8 @@ async def running(node: FakeNode, role: str) -> AsyncIterator[Channel]:
 def run_with_fake_node(
     scenario: Callable[[FakeNode, Channel], Awaitable[None]], role: str = "queue"
 ) -> None:
+    """Run `scenario` with a new fake node and a client channel connected to it."""
+
     async def main() -> None:
         node = FakeNode()
         async with running(node, role) as channel:

@@ -1,4 +1,4 @@
-"""The newest CRD in the cluster, and a namespace for all tests of this folder."""
+"""Fixtures that install the current CRDs and create a namespace for the tests in this folder."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""The table of resources that cannot work: (part of the spec, part of the API server's message).
-
-What must not live here: calls (test_crd_refused.py).
-"""
+"""Specs that the CRD must reject, each with a fragment of the API server's error message."""
 
 from __future__ import annotations
 

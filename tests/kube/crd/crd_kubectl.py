@@ -1,4 +1,4 @@
-"""kubectl with documents on standard input, and a namespace that enforces restricted pods."""
+"""Helpers for the CRD tests: kubectl calls, a temporary namespace and DSSCluster manifests."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def _command() -> str:
 
 
 def kubectl(*arguments: str, document: Object | None = None) -> subprocess.CompletedProcess[str]:
-    """One call; asks again while nobody listens (other tests may restart the API server)."""
+    """Run kubectl. Retry while the API server is unreachable, since other tests may restart it."""
     end = time.monotonic() + CALL_S
     while True:
         answer = subprocess.run(
@@ -41,6 +41,7 @@ def kubectl(*arguments: str, document: Object | None = None) -> subprocess.Compl
 
 
 def must(*arguments: str, document: Object | None = None) -> str:
+    """Run kubectl, assert that it succeeds, and return its standard output."""
     answer = kubectl(*arguments, document=document)
     assert answer.returncode == 0, f"kubectl {' '.join(arguments)}: {answer.stderr}"
     return answer.stdout
@@ -48,7 +49,7 @@ def must(*arguments: str, document: Object | None = None) -> str:
 
 @contextmanager
 def namespace() -> Iterator[str]:
-    """A new one; its end does not wait for its objects'."""
+    """Yield a new namespace that enforces restricted pods. Start its deletion afterwards."""
     name = f"topo-{uuid.uuid4().hex[:8]}"
     level = {f"pod-security.kubernetes.io/{what}": "restricted" for what in ("enforce", "warn")}
     must(
@@ -74,7 +75,7 @@ def merged(base: Object, over: Object) -> Object:
 
 
 def cluster(namespace: str, spec: Object, name: str = "demo") -> Object:
-    """A DSSCluster that an operator beside these tests leaves alone."""
+    """Return a DSSCluster manifest. It is paused, so that a running operator ignores it."""
     return {
         "apiVersion": "dss.io/v1alpha1",
         "kind": "DSSCluster",

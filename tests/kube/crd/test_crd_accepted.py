@@ -1,4 +1,4 @@
-"""What must be accepted: defaults, samples, and every rendered object under restricted pods."""
+"""The API server accepts defaults, samples and all rendered objects, with restricted pods."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def name_of(case: str) -> str:
 
 
 @pytest.mark.parametrize("case", SPECS)
-def test_resource__accepted_and_defaulted_as_the_model_says(namespace: str, case: str) -> None:
+def test_resource__accepted_with_the_models_defaults(namespace: str, case: str) -> None:
     document = cluster(namespace, SPECS[case], name_of(case))
     text = must("create", "--dry-run=server", "-o", "json", "-f", "-", document=document)
     stored = json.loads(text)
@@ -106,7 +106,7 @@ def test_rendered_objects__accepted_by_the_api_server_without_a_warning(
         document={"apiVersion": "v1", "kind": "List", "items": objects},
     )  # fmt: skip
     assert answer.returncode == 0, answer.stderr
-    # A StatefulSet whose pods break the restricted standard is accepted with a warning.
+    # A StatefulSet that violates the restricted standard is accepted, but with a warning.
     assert answer.stderr == ""
     stored = json.loads(answer.stdout)["items"]
     assert len(stored) == len(objects)
@@ -115,7 +115,10 @@ def test_rendered_objects__accepted_by_the_api_server_without_a_warning(
 
 
 def lost(sent: Any, got: Any, path: str = "") -> list[str]:
-    """Where the API server keeps something else than it was sent: drift without end."""
+    """List the fields that the API server stored with another value than was sent.
+
+    The operator would see such a field as drift in every reconcile.
+    """
     if isinstance(sent, dict) and isinstance(got, dict):
         return [
             each
@@ -141,7 +144,7 @@ def test_install__every_manifest_accepted(crd: None) -> None:
     ]  # fmt: skip
 
 
-def test_operator__its_pod_holds_the_restricted_standard(namespace: str) -> None:
+def test_operator__pod_meets_the_restricted_standard(namespace: str) -> None:
     text = (ROOT / "manifests/namespaced/operator.yaml").read_text()
     items = list(yaml.safe_load_all(text))
     for item in items:

@@ -1,6 +1,6 @@
-"""The table of refusals is complete: every rule of the CRD is broken by one of its cases.
+"""Every validation rule of the CRD is violated by a case in crd_cases.py.
 
-Needs no Kubernetes.
+This test does not need Kubernetes.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ def rules(schema: dict[str, Any]) -> Iterator[dict[str, str]]:
             yield from rules(schema[key])
 
 
-def test_every_rule__has_a_case_that_breaks_it() -> None:
+def test_every_rule__has_a_case_that_violates_it() -> None:
     (version,) = render_crd()["spec"]["versions"]
     root = version["schema"]["openAPIV3Schema"]
     messages = [message for _, message in INVALID + FIXED]

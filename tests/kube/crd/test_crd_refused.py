@@ -1,4 +1,4 @@
-"""Resources that cannot work: the API server itself says no, and what was expected instead."""
+"""The API server rejects invalid resources with a message that states what it expected."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def _id(case: Any) -> str | None:
 
 
 @pytest.mark.parametrize(("spec", "message"), INVALID, ids=_id)
-def test_invalid_resource__refused_with_what_was_expected(
+def test_invalid_resource__error_states_what_was_expected(
     namespace: str, spec: dict[str, Any], message: str
 ) -> None:
     document = cluster(namespace, spec)
@@ -28,7 +28,7 @@ def test_invalid_resource__refused_with_what_was_expected(
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_name_that_no_service_can_have__refused(namespace: str, name: str) -> None:
+def test_name_is_not_a_valid_service_name__refused(namespace: str, name: str) -> None:
     document = cluster(namespace, {}, name)
     answer = kubectl("create", "--dry-run=server", "-f", "-", document=document)
     assert answer.returncode != 0, "accepted"
@@ -37,7 +37,7 @@ def test_name_that_no_service_can_have__refused(namespace: str, name: str) -> No
 
 @pytest.fixture(scope="module")
 def made(namespace: str) -> Iterator[str]:
-    """A real object: what cannot change later shows only there."""
+    """Create a Ready DSSCluster and yield its name. Immutability rules apply only to updates."""
     document = cluster(namespace, {"monitoring": {"grafana": {"enabled": False}}}, "made")
     must("create", "-f", "-", document=document)
     ready = {
@@ -61,7 +61,7 @@ def made(namespace: str) -> Iterator[str]:
 
 
 @pytest.mark.parametrize(("spec", "message"), FIXED, ids=_id)
-def test_what_cannot_change_later__refused_says_put_it_back(
+def test_immutable_field_changed__refused_with_advice_to_revert(
     namespace: str, made: str, spec: dict[str, Any], message: str
 ) -> None:
     patch = json.dumps({"spec": spec})
@@ -73,7 +73,7 @@ def test_what_cannot_change_later__refused_says_put_it_back(
     assert "put the old value back" in answer.stderr
 
 
-def test_class_and_size_of_a_cluster_that_never_served__may_be_corrected(namespace: str) -> None:
+def test_cluster_never_ready__storage_class_and_size_can_be_corrected(namespace: str) -> None:
     document = cluster(namespace, {"pod": {"storageClassName": "missing"}}, "forming")
     must("create", "-f", "-", document=document)
     good = {"pod": {"storageClassName": "standard"}, "queue": {"storage": {"size": "1Gi"}}}
@@ -94,6 +94,6 @@ CHANGEABLE = [
 
 
 @pytest.mark.parametrize("spec", CHANGEABLE, ids=_id)
-def test_what_may_change_later__accepted(namespace: str, made: str, spec: dict[str, Any]) -> None:
+def test_mutable_field_changed__accepted(namespace: str, made: str, spec: dict[str, Any]) -> None:
     patch = json.dumps({"spec": spec})
     must("-n", namespace, "patch", "dss", made, "--type=merge", "--dry-run=server", "-p", patch)

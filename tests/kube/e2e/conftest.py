@@ -1,7 +1,4 @@
-"""One operator and one demo cluster for all end-to-end tests: cheap tests first, breaking last.
-
-Fixtures only; what they hand out is in e2e_*.py.
-"""
+"""Fixtures for the end-to-end tests, which share one operator and one demo cluster."""
 
 from __future__ import annotations
 
@@ -26,9 +23,12 @@ ORDER = (
     "test_e2e_many", "test_e2e_kill_points", "test_e2e_nodes", "test_e2e_outage", "test_e2e_rbac",
     "test_e2e_namespaced",
 )  # fmt: skip
-"""What breaks things comes late. The outage comes after the nodes: a scheduler whose watch is cut
-off may not know for a minute which nodes are cordoned. RBAC looks back at all calls; the last one
-installs anew."""
+"""The order of the test modules: cheap ones first, disruptive ones last.
+
+The API server outage follows the node tests, because a scheduler that has lost its watch may not
+know for a minute which nodes are cordoned. The RBAC tests examine the API calls of all earlier
+tests. The namespaced test is last because it reinstalls the operator.
+"""
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
@@ -75,14 +75,14 @@ def kubectl() -> Kubectl:
 
 @pytest.fixture(scope="session")
 def suite_audit() -> AuditLog | None:
-    """The audit log from the suite's first moment, where there is one."""
+    """Return the audit log from the start of the suite, or None if E2E_AUDIT_LOG is not set."""
     file = os.environ.get("E2E_AUDIT_LOG")
     return AuditLog(Path(file)) if file else None
 
 
 @pytest.fixture
 def audit() -> AuditLog:
-    """The audit log from now on."""
+    """Return the audit log from the start of the current test."""
     return AuditLog(Path(need("E2E_AUDIT_LOG", "the operator's API calls are read"))).settle()
 
 
@@ -95,7 +95,7 @@ def faults() -> Faults:
 def operator(
     kubectl: Kubectl, suite_audit: AuditLog | None, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Operator]:
-    """Installed cluster-wide by `kubectl apply -k manifests`."""
+    """Install the operator cluster-wide with `kubectl apply -k manifests`."""
     found = Operator(kubectl, tmp_path_factory.mktemp("kustomize"))
     kubectl.run("-n", SYSTEM, "delete", "deployment", "dss-operator", "--ignore-not-found")
     kubectl.run("-n", SYSTEM, "delete", "lease", "--all")
@@ -109,7 +109,7 @@ def operator(
 
 @pytest.fixture(scope="session")
 def demo(kubectl: Kubectl, operator: Operator) -> Iterator[Cluster]:
-    """Three lock, three queue, two cache nodes, Redis, Prometheus, an ingress; Ready."""
+    """Yield a Ready cluster: 3 lock, 3 queue and 2 cache nodes, Redis, Prometheus, an ingress."""
     kubectl.delete_namespace(NAMESPACE)
     kubectl.namespace(NAMESPACE)
     cluster = Cluster(kubectl, "demo", NAMESPACE, HOST)
@@ -128,4 +128,4 @@ DEMO_SPEC = {
     "ingress": {"enabled": True, "host": HOST},
     "remediation": {"windowSeconds": 20},
 }
-"""Everything else is the CRD's default."""
+"""The demo cluster's spec. All other fields have the CRD's defaults."""

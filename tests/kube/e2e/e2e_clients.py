@@ -1,4 +1,4 @@
-"""Clients of the SDK in a pod beside a cluster, at work while a test changes that."""
+"""Run SDK clients in a pod to generate load while a test changes the cluster."""
 
 import contextlib
 import json
@@ -15,6 +15,7 @@ POD = "clients"
 
 
 def make_pod(cluster):
+    """Start the idle pod in which `clients` runs its workload, and wait until it is ready."""
     token = {"secretKeyRef": {"name": f"{cluster.name}-tokens", "key": "client"}}
     container = {
         "name": POD,
@@ -37,7 +38,10 @@ def make_pod(cluster):
 
 @contextlib.contextmanager
 def clients(cluster, what):
-    """Until the change that the block makes is carried out; then the list has their failures."""
+    """Run the workload during the block and until the cluster has settled afterwards.
+
+    Yield a list that is filled with the clients' errors on exit. Fail if a message was lost.
+    """
     program = Path(__file__).with_name("sdk_clients.py").read_text()
     command = [kubectl_command(), "-n", cluster.namespace, "exec", "-i", POD, "--", "python", "-c"]
     failures, pipe = [], subprocess.PIPE

@@ -1,7 +1,4 @@
-"""One DSSCluster for tests: manifest, objects, HTTP API, and work that must not get lost.
-
-What must not live here: what is right or wrong; kubectl itself (e2e_kubectl.py).
-"""
+"""Helpers for a DSSCluster under test: its manifest, objects, HTTP API and test data."""
 
 from __future__ import annotations
 
@@ -25,11 +22,11 @@ ROLES: Final = ("lock", "queue", "cache")
 LABEL: Final = "dss.io/cluster"
 HTTP_PORT: Final = 8_000
 READY_S: Final = 600.0
-"""From apply to Ready, on a slow machine with images to pull."""
+"""The timeout from apply to Ready. It allows for a slow machine that has to pull images."""
 
 
 def manifest(name: str, namespace: str, spec: Object, **annotations: str) -> Object:
-    """A DSSCluster with Grafana off: its image cannot be had everywhere."""
+    """Return a DSSCluster manifest. Grafana is off, because its image is not always available."""
     grafana = {"monitoring": {"grafana": {"enabled": False}}}
     return {
         "apiVersion": "dss.io/v1alpha1",
@@ -40,7 +37,7 @@ def manifest(name: str, namespace: str, spec: Object, **annotations: str) -> Obj
 
 
 def small(**changes: Any) -> Object:
-    """A spec with one node of each role, without monitoring and ingress."""
+    """Return a spec with one node of each role, without monitoring and ingress."""
     return {
         "lock": {"replicas": 1},
         "queue": {"replicas": 1, "replicationFactor": 1, "partitions": 4},
@@ -51,16 +48,17 @@ def small(**changes: Any) -> Object:
 
 
 NOWHERE: Final = {"pod": {"nodeSelector": {"dss.io/test-nowhere": "true"}}}
-"""No node has this label: the pods stay Pending, and cost nothing."""
+"""A spec fragment whose node selector matches no node, so the pods stay Pending and cost nothing.
+"""
 
 
 def change_all_pods(cluster: Cluster, value: str) -> None:
-    """A harmless change that needs restarts: the pods tolerate a taint that no machine has."""
+    """Trigger a rolling restart by adding a toleration for a taint that no node has."""
     cluster.patch({"pod": {"tolerations": [{"key": "dss.io/test-change", "value": value}]}})
 
 
 class Api:
-    """The HTTP API of one cluster: by its ingress where the tests have one, else port-forwards."""
+    """A client for a cluster's HTTP API. It uses the ingress if available, else port-forwards."""
 
     def __init__(self, cluster: Cluster, *, forwards: bool = False) -> None:
         self._cluster = cluster
@@ -78,7 +76,7 @@ class Api:
         token: str | None = None,
         timeout_s: float = 30.0,
     ) -> Answer:
-        """To any node of `role`, or to one pod. Raises OSError when nobody answers."""
+        """Send a request to `pod`, or to any node of `role`. Raise OSError if no node responds."""
         token = self._cluster.token("client") if token is None else token
         if self._ingress and not pod:
             host = self._cluster.host
@@ -93,7 +91,7 @@ class Api:
             raise
 
     def base_url(self, role: str, pod: str = "") -> str:
-        """Of a port-forward to that pod, or to a ready pod of the role."""
+        """Return the local URL of a port-forward to `pod`, or to a ready pod of `role`."""
         key = pod or role
         if key not in self._forwards:
             if not pod:
@@ -112,7 +110,7 @@ class Api:
             raise OSError(str(error)) from error
 
     def raft(self, pod: str) -> Object:
-        """`GET /v1/raft/status` of one lock node."""
+        """Return the Raft status of the node in `pod`."""
         answer = self("GET", "/v1/raft/status", pod=pod, token=self._cluster.token("admin"))
         assert answer.status == 200, answer.body
         found: Object = answer.json
@@ -125,7 +123,7 @@ class Api:
 
 
 class Cluster:
-    """One DSSCluster as kubectl sees it."""
+    """A DSSCluster that is managed and inspected with kubectl."""
 
     def __init__(self, kubectl: Kubectl, name: str, namespace: str, host: str = "") -> None:
         self.kubectl, self.name, self.namespace, self.host = kubectl, name, namespace, host
@@ -154,7 +152,7 @@ class Cluster:
         return condition(self.resource(), kind, field)
 
     def wait(self, what: str = "Ready", timeout_s: float = READY_S) -> float:
-        """`kubectl wait --for=condition=…`; how long it took."""
+        """Wait for a status condition with `kubectl wait`, and return the elapsed seconds."""
         began = time.monotonic()
         self.kubectl(
             "-n", self.namespace, "wait", f"--for=condition={what}", f"dss/{self.name}",
@@ -163,7 +161,7 @@ class Cluster:
         return time.monotonic() - began
 
     def wait_settled(self, timeout_s: float = READY_S) -> None:
-        """Every pod is ready, and the operator has seen it so."""
+        """Wait until all pods are ready and the status reports the current spec as rolled out."""
         wanted = ("Ready", "True"), ("Progressing", "False"), ("Degraded", "False")
 
         def settled() -> bool:
@@ -183,7 +181,7 @@ class Cluster:
         return {pod["metadata"]["name"]: pod for pod in found}
 
     def owned(self, kinds: str) -> dict[tuple[str, str], Object]:
-        """(kind, name) -> object, by the cluster's label."""
+        """Return the objects of `kinds` that have this cluster's label, by (kind, name)."""
         found = self.kubectl.items("-n", self.namespace, kinds, "-l", f"{LABEL}={self.name}")
         return {(obj["kind"], obj["metadata"]["name"]): obj for obj in found}
 
@@ -192,20 +190,20 @@ class Cluster:
         return {key: base64.b64decode(value).decode() for key, value in found["data"].items()}
 
     def token(self, who: str) -> str:
-        """A bearer token; read once, so that it is there while the API server is not."""
+        """Return a bearer token. Tokens are cached, so they work during an API server outage."""
         if not self._tokens:
             self._tokens = self.secret("tokens")
         return self._tokens[who]
 
     def events(self) -> list[Object]:
-        """Events about the DSSCluster itself."""
+        """Return the Events of the DSSCluster object."""
         return self.kubectl.items(
             "-n", self.namespace, "events", "--field-selector",
             f"involvedObject.kind=DSSCluster,involvedObject.name={self.name}",
         )  # fmt: skip
 
     def leader(self) -> str:
-        """The pod that leads the lock service's data group, by the status."""
+        """Return the pod that leads the lock service's data group, according to the status."""
         member = wait_until("the status names a leader", lambda: self.status().get("leader"))
         return f"{self.name}-{member}"
 
@@ -224,19 +222,19 @@ class Cluster:
 
 @dataclass
 class Ledger:
-    """Locks held and messages acknowledged: all of it must be there, whatever happens."""
+    """Records granted locks and acknowledged messages, to check later that none was lost."""
 
     cluster: Cluster
     name: str
     locks: dict[str, int] = field(default_factory=dict)
-    """Name -> token."""
+    """The fencing token of each held lock, by name."""
     sent: set[str] = field(default_factory=set)
-    """Ids of acknowledged messages."""
+    """The IDs of the messages whose send was acknowledged."""
     session: str = ""
 
     def __post_init__(self) -> None:
         self.queue = f"{self.name}-{secrets.token_hex(3)}"
-        """Of this run alone: a suite may be repeated on a cluster that was kept."""
+        """A queue name that is unique per run, since the suite may be rerun on the same cluster."""
 
     def write(self, locks: int, messages: int) -> None:
         api = self.cluster.api
@@ -254,7 +252,7 @@ class Ledger:
             wait_until(f"message {number} is acknowledged", lambda n=number: self.send(n))  # type: ignore[misc]
 
     def send(self, number: int) -> bool:
-        """One message; whether it was acknowledged. Keys spread them over the partitions."""
+        """Send a message with its own partition key. Return True if the send was acknowledged."""
         body = {"body": {"n": number}, "key": f"k{number}"}
         path = f"/v1/queues/{self.queue}/messages"
         try:
@@ -266,7 +264,7 @@ class Ledger:
         return answer.status == 201
 
     def keep_alive(self) -> bool:
-        """A write through the lock leader."""
+        """Renew the session, which is a write through the lock leader. Return True on success."""
         try:
             path = f"/v1/sessions/{self.session}/keepalive"
             return self.cluster.api("POST", path, {}, timeout_s=10).status == 200
@@ -274,7 +272,7 @@ class Ledger:
             return False
 
     def cache(self) -> bool:
-        """A write to one key, whose home is one of the cache nodes."""
+        """Write one cache key. Return True on success."""
         try:
             path = f"/v1/cache/{self.queue}"
             return (
@@ -284,7 +282,7 @@ class Ledger:
             return False
 
     def check(self) -> None:
-        """All locks are held with their tokens; every acknowledged message can be received."""
+        """Assert that all locks are still held and all acknowledged messages can be received."""
         api = self.cluster.api
         for name, token in self.locks.items():
             path = f"/v1/locks/{name}"
@@ -299,7 +297,7 @@ class Ledger:
         say(f"{len(self.locks)} locks and {len(self.sent)} messages are all there")
 
     def _receive(self) -> set[str]:
-        """A batch received and acknowledged; its ids."""
+        """Receive and acknowledge a batch of messages, and return their IDs."""
         path, asked = f"/v1/queues/{self.queue}", {"max": 100, "wait_ms": 1_000}
         api = self.cluster.api
         try:
@@ -316,7 +314,7 @@ class Ledger:
 
 
 def until_answer(what: str, ask: Callable[[], Answer], timeout_s: float = 180.0) -> Answer:
-    """The first 2xx answer; refusals and broken connections are tried again."""
+    """Retry `send` until it returns a 2xx response, and return that response."""
     last = ""
 
     def good() -> Answer | None:
@@ -338,7 +336,7 @@ def until_answer(what: str, ask: Callable[[], Answer], timeout_s: float = 180.0)
 
 
 class Traffic:
-    """Messages, keepalives and cache writes, each on a thread: how long was service away?"""
+    """Writes continuously to all three services and measures the longest outage of each."""
 
     def __init__(self, ledger: Ledger) -> None:
         self._ledger = ledger

@@ -1,12 +1,13 @@
-"""What only some clusters offer: nodes and control plane parts to break, the audit log, an ingress.
+"""Optional features of the test cluster: fault injection, the audit log and an ingress.
 
-| environment | what | without it |
-|---|---|---|
-| `E2E_FAULT_CMD` | a command with `pid NAME`, `start NAME`, `kill-node N` | nothing is broken |
-| `E2E_AUDIT_LOG` | the API server's audit log, JSON lines | no look at the API calls |
-| `E2E_INGRESS` | where the ingress controller listens, `http://127.0.0.1:18080` | port-forwards |
+| variable | value |
+|---|---|
+| `E2E_FAULT_CMD` | a command that accepts `pid NAME`, `start NAME` and `kill-node N` |
+| `E2E_AUDIT_LOG` | the path of the API server's audit log, in JSON lines |
+| `E2E_INGRESS` | the URL of the ingress controller, such as `http://127.0.0.1:18080` |
 
-Whatever needs a missing one is skipped, loudly. What must not live here: what is right or wrong.
+A test that requires an unset variable is skipped with a prominent notice. Without an ingress, the
+other tests use port-forwards.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ full = pytest.mark.skipif(not FULL, reason="in make e2e-kube-full")
 
 
 def need(variable: str, purpose: str) -> str:
-    """The variable's value; without it the test is skipped, loudly."""
+    """Return an environment variable. If it is unset, print a notice and skip the test."""
     value = os.environ.get(variable, "")
     if not value:
         say_loudly(
@@ -48,7 +49,7 @@ def ingress_url() -> str:
 
 
 class Faults:
-    """E2E_FAULT_CMD."""
+    """Stops and starts Kubernetes components by running E2E_FAULT_CMD."""
 
     def __init__(self, command: str) -> None:
         self._command = shlex.split(command)
@@ -68,7 +69,7 @@ class Faults:
         return self._run("pid", part).returncode == 0
 
     def stop(self, part: str) -> None:
-        """Kill a part of the control plane at once."""
+        """Kill a control plane component with SIGKILL."""
         os.kill(int(self("pid", part)), signal.SIGKILL)
         say(f"{part} killed")
 
@@ -96,7 +97,7 @@ class Call:
 
     @property
     def place(self) -> tuple[str, str, str, str]:
-        """Roles are given for a verb on a resource in a namespace."""
+        """The (group, resource, verb, namespace) that a role must grant for this call."""
         return (self.group, self.resource, self.verb, self.namespace)
 
     @property
@@ -105,7 +106,7 @@ class Call:
 
 
 class AuditLog:
-    """The audit log from one moment on. API servers write it within a second or two."""
+    """A reader of the audit log from a given offset. Entries appear within a second or two."""
 
     def __init__(self, file: Path, offset: int | None = None) -> None:
         self._file = file
@@ -113,21 +114,21 @@ class AuditLog:
         self._without: list[tuple[int, int]] = []
 
     def since(self, user: str) -> list[Call]:
-        """Finished requests of this user (a suffix) since the log was opened."""
+        """Return the logged requests of users whose name ends with `user`."""
         return list(self._read(lambda name: name.endswith(user)))
 
     def settle(self) -> AuditLog:
-        """Wait until what has happened is written, and begin there."""
+        """Wait until earlier requests are logged, and return a reader that starts after them."""
         time.sleep(1.5)
         return AuditLog(self._file)
 
     def whole(self) -> AuditLog:
-        """From the cluster's first moment."""
+        """Return a reader that starts at the beginning of the log."""
         return AuditLog(self._file, 0)
 
     @contextmanager
     def left_out(self) -> Iterator[None]:
-        """What is asked meanwhile is not in this log."""
+        """Exclude the requests that are made during the block from this reader's results."""
         begin = self.settle()._offset
         yield
         self._without.append((begin, self.settle()._offset))
@@ -143,7 +144,7 @@ class AuditLog:
                 if any(first <= at < last for first, last in self._without):
                     continue
                 event = json.loads(line)
-                # A watch is written at its start and at its end.
+                # A watch is logged twice: when it starts and when it ends.
                 if event["stage"] not in ("ResponseComplete", "ResponseStarted", "Panic"):
                     continue
                 call = _call(event)

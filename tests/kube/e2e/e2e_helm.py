@@ -1,7 +1,4 @@
-"""One release of charts/dss-operator, by the `helm` command.
-
-What must not live here: what is right or wrong.
-"""
+"""Manage a Helm release of charts/dss-operator."""
 
 from __future__ import annotations
 
@@ -19,7 +16,7 @@ ACTION_S: Final = 300
 
 
 class Release:
-    """`helm install`, `upgrade`, `rollback`, `test` and `uninstall` in one namespace."""
+    """Runs `helm install`, `upgrade`, `rollback`, `test` and `uninstall` in one namespace."""
 
     def __init__(self, namespace: str) -> None:
         self.namespace = namespace
@@ -29,7 +26,6 @@ class Release:
         return helm(*args, values=values, timeout_s=ACTION_S + 60)
 
     def install(self, values: Object, *options: str) -> None:
-        """`helm install --wait`."""
         self._run("install", NAME, str(CHART), "--wait", *options, values=values)
 
     def upgrade(self, values: Object, chart: Path = CHART) -> None:
@@ -39,7 +35,7 @@ class Release:
         self._run("rollback", NAME, "--wait")
 
     def test(self) -> str:
-        """What the test's pod printed."""
+        """Run `helm test` and return its output, which includes the test pod's log."""
         return self._run("test", NAME, "--logs")
 
     def uninstall(self) -> None:

@@ -1,6 +1,6 @@
-"""kubectl for tests: one cluster by KUBECONFIG, waiting, port-forwards, what to say at a failure.
+"""Generic Kubernetes helpers: kubectl, port-forwards, progress output and failure reports.
 
-Nothing here knows DSS; that is in e2e_dss.py. What must not live here: what is right or wrong.
+The helpers for a DSSCluster are in e2e_dss.py.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ import yaml
 ROOT: Final = Path(__file__).parents[3]
 BEGAN: Final = time.monotonic()
 CALL_S: Final = 60.0
-"""For one kubectl call that waits for nothing."""
+"""The timeout of a kubectl call that does not wait for a condition."""
 _T = TypeVar("_T")
 Object = dict[str, Any]
 
 
 def say(text: str) -> None:
-    """One line of progress (the target runs pytest with -s)."""
+    """Print a line of progress. It is visible because the make target runs pytest with -s."""
     print(f"kube: {time.monotonic() - BEGAN:5.0f} s  {text}", flush=True)
 
 
@@ -41,7 +41,7 @@ def say_loudly(*lines: str) -> None:
 
 
 def holds(what: str, check: Callable[[], bool], for_s: float, *, every_s: float = 1.0) -> None:
-    """`check` stays true for that long."""
+    """Assert that `check` stays true for `for_s` seconds."""
     end = time.monotonic() + for_s
     while time.monotonic() < end:
         assert check(), f"no longer true: {what}"
@@ -49,17 +49,17 @@ def holds(what: str, check: Callable[[], bool], for_s: float, *, every_s: float 
 
 
 class KubectlFailed(AssertionError):
-    """kubectl ended with an error; the message has what it said."""
+    """kubectl exited with an error. The message contains its standard error."""
 
 
 def kubectl_command() -> str | None:
-    """kubectl of the virtual environment (the `kube` extra) or on PATH."""
+    """Find kubectl in the virtual environment (the `kube` extra) or on PATH."""
     beside = Path(sys.executable).parent / "kubectl"
     return str(beside) if beside.exists() else shutil.which("kubectl")
 
 
 class Kubectl:
-    """kubectl with the environment's KUBECONFIG, or with another one."""
+    """Runs kubectl with the given kubeconfig, or by default with the environment's KUBECONFIG."""
 
     def __init__(self, kubeconfig: str | None = None) -> None:
         self._command = kubectl_command() or "kubectl"
@@ -76,19 +76,19 @@ class Kubectl:
         )  # fmt: skip
 
     def __call__(self, *args: str, stdin: str | None = None, timeout_s: float = CALL_S) -> str:
-        """What kubectl prints. Raises KubectlFailed with what it said."""
+        """Run kubectl and return its standard output. Raise KubectlFailed if it fails."""
         done = self.run(*args, stdin=stdin, timeout_s=timeout_s)
         if done.returncode:
             raise KubectlFailed(f"kubectl {' '.join(args)}: {done.stderr.strip()[-3000:]}")
         return done.stdout
 
     def get(self, *args: str) -> Object:
-        """`get … -o json`: an object, or a List."""
+        """Run `kubectl get` and return the decoded object or List."""
         found: Object = json.loads(self("get", *args, "-o", "json"))
         return found
 
     def find(self, *args: str) -> Object | None:
-        """The object, or None where there is none."""
+        """Run `kubectl get` and return the object, or None if it does not exist."""
         text = self("get", *args, "--ignore-not-found", "-o", "json")
         return json.loads(text) if text.strip() else None
 
@@ -106,14 +106,14 @@ class Kubectl:
         )
 
     def process(self, *args: str) -> subprocess.Popen[str]:
-        """A kubectl that goes on until it is terminated."""
+        """Start a long-running kubectl command. The caller must terminate it."""
         return subprocess.Popen(
             [self._command, *args], stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
             text=True, env=self._env, cwd=ROOT,
         )  # fmt: skip
 
     def namespace(self, name: str, *, restricted: bool = True) -> None:
-        """Make it; every pod in it must keep to the restricted Pod Security Standard."""
+        """Create a namespace. By default it enforces the restricted Pod Security Standard."""
         labels = {"dss.io/test": "e2e"}
         if restricted:
             labels["pod-security.kubernetes.io/enforce"] = "restricted"
@@ -121,7 +121,7 @@ class Kubectl:
         self.apply({"apiVersion": "v1", "kind": "Namespace", "metadata": metadata})
 
     def delete_namespace(self, name: str, *, wait_s: float = 300.0) -> None:
-        """And everything in it; `wait_s` 0: it goes while other things are done."""
+        """Delete a namespace and its contents. If `wait_s` is 0, do not wait for the deletion."""
         if not wait_s:
             self("delete", "namespace", name, "--ignore-not-found", "--wait=false")
             return
@@ -132,7 +132,7 @@ class Kubectl:
 
 
 class PortForward:
-    """`kubectl port-forward` to one pod or Service; made anew by `open` when it has broken."""
+    """A `kubectl port-forward` to a pod or Service. `open` restarts it if it has exited."""
 
     def __init__(self, kubectl: Kubectl, namespace: str, target: str, port: int) -> None:
         self._kubectl, self._namespace, self._target, self._port = kubectl, namespace, target, port
@@ -140,7 +140,7 @@ class PortForward:
         self.url = ""
 
     def open(self, timeout_s: float = 60.0) -> str:
-        """The local URL. Raises KubectlFailed when the target cannot be reached."""
+        """Return the local URL. Raise KubectlFailed if the target cannot be reached."""
         if self._process is not None and self._process.poll() is None:
             return self.url
         self.close()
@@ -175,7 +175,7 @@ def forwarded(kubectl: Kubectl, namespace: str, target: str, port: int) -> Itera
 
 
 def dump(kubectl: Kubectl, namespaces: Sequence[str], operator_namespace: str) -> str:
-    """What a person wants to see after a failure: objects, events, logs of what is not ready."""
+    """Return a failure report: objects, Events, and the logs of unready pods and the operator."""
     parts = []
 
     def show(title: str, *args: str, tail: int = 6_000) -> None:
@@ -213,7 +213,7 @@ def pod_ready(pod: Object) -> bool:
 
 
 def condition(obj: Object | None, kind: str, field: str = "status") -> str:
-    """The status (or `reason`, `message`) of one condition; empty where there is none."""
+    """Return a field of the condition of type `kind`, or "" if there is no such condition."""
     for found in ((obj or {}).get("status") or {}).get("conditions", []):
         if found["type"] == kind:
             return str(found.get(field, ""))

@@ -10,9 +10,9 @@ KINDS = (
 
 
 def essence(obj: Object) -> Object:
-    """What the operator is responsible for: all but what the API server adds."""
+    """Return the fields that the operator manages, without those that the API server adds."""
     metadata = {key: obj["metadata"].get(key) for key in ("name", "labels", "ownerReferences")}
     rest = {key: value for key, value in obj.items() if key not in ("metadata", "status")}
-    if obj["kind"] == "Service":  # a Service made again may get another address
+    if obj["kind"] == "Service":  # a recreated Service may get another IP address
         rest["spec"] = {k: v for k, v in obj["spec"].items() if not k.startswith("clusterIP")}
     return {"metadata": metadata} | rest

@@ -1,7 +1,4 @@
-"""The operator for tests: installed by its manifests, its Deployment, its metrics, its user.
-
-What must not live here: what is right or wrong.
-"""
+"""Install, control and inspect the operator under test."""
 
 from __future__ import annotations
 
@@ -21,20 +18,20 @@ NODE_IMAGE: Final = os.environ.get("E2E_NODE_IMAGE", "dss-node:0.1.0")
 OPERATOR_IMAGE: Final = os.environ.get("E2E_OPERATOR_IMAGE", "dss-operator:0.1.0")
 DEFAULT_OPERATOR_IMAGE: Final = "dss-operator:0.1.0"
 USER: Final = f"system:serviceaccount:{SYSTEM}:{DEPLOYMENT}"
-"""As the audit log names the operator."""
+"""The operator's user name in the audit log."""
 METRICS_PORT: Final = 8_080
 TICK_S: Final = 10.0
-"""An unchanged cluster is looked at this often; the default of 30 s would be waited for by many."""
+"""The reconcile interval. It is below the default of 30 s because many tests wait for it."""
 
 
 class Operator:
-    """`kubectl apply -k manifests`, and what became of it."""
+    """An operator that is installed with `kubectl apply -k`."""
 
     def __init__(self, kubectl: Kubectl, scratch: Path, base: str = "manifests") -> None:
         self.kubectl, self._scratch, self.base = kubectl, scratch, base
 
     def folder(self) -> str:
-        """What to give to `-k`: the manifests, or a kustomization over them with other images."""
+        """Return the directory for `kubectl -k`: the manifests, or an image overlay."""
         if OPERATOR_IMAGE == DEFAULT_OPERATOR_IMAGE:
             return self.base
         name, _, tag = OPERATOR_IMAGE.rpartition(":")
@@ -54,7 +51,7 @@ class Operator:
         return said
 
     def uninstall(self) -> None:
-        """Everything but the CRD, which would take all DSSClusters of everybody with it."""
+        """Delete the installation except the CRDs, whose deletion would remove all DSSClusters."""
         rendered = yaml.safe_load_all(self.kubectl("kustomize", self.folder()))
         objects = [obj for obj in rendered if obj["kind"] != "CustomResourceDefinition"]
         self.kubectl(
@@ -63,7 +60,7 @@ class Operator:
         )  # fmt: skip
 
     def wait(self, timeout_s: float = 300.0) -> None:
-        """The Deployment's pods are of its newest template, and ready."""
+        """Wait until the Deployment's rollout is complete."""
         self.kubectl(
             "-n", SYSTEM, "rollout", "status", f"deployment/{DEPLOYMENT}",
             f"--timeout={timeout_s:.0f}s", timeout_s=timeout_s + 10,
@@ -78,7 +75,7 @@ class Operator:
         return self.kubectl.items("-n", SYSTEM, "pods", "-l", labels)
 
     def pod(self) -> str:
-        """The one ready pod."""
+        """Wait for a ready operator pod and return its name."""
 
         def ready() -> list[str]:
             return [p["metadata"]["name"] for p in self.pods() if pod_ready(p)]
@@ -93,7 +90,7 @@ class Operator:
             wait_until("the operator's pods are gone", lambda: not self.pods())
 
     def set_env(self, **values: str) -> None:
-        """Change the Deployment's environment, as a person would, and wait for the new pod."""
+        """Set environment variables (an empty value unsets one), and wait for the new pod."""
         assignments = [f"{name}={value}" if value else f"{name}-" for name, value in values.items()]
         self.kubectl("-n", SYSTEM, "set", "env", f"deployment/{DEPLOYMENT}", *assignments)
         self.wait()
@@ -111,7 +108,7 @@ class Operator:
 
 
 class Metrics:
-    """A scrape in the text format."""
+    """The parsed samples of a Prometheus scrape."""
 
     def __init__(self, text: str) -> None:
         self.text = text
@@ -123,7 +120,7 @@ class Metrics:
                 self._samples.append((found[1], labels, float(found[3])))
 
     def sum(self, name: str, **labels: str) -> float:
-        """Of all series with these labels."""
+        """Return the sum of all series of metric `name` that have these labels."""
         return sum(value for found, have, value in self._samples
                    if found == name and labels.items() <= have.items())  # fmt: skip
 

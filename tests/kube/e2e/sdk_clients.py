@@ -1,5 +1,8 @@
-"""A program for a pod: holds a lock, takes others, works through a queue, writes and reads the
-cache, until its input ends. Then one line says what it noticed."""
+"""A workload that runs in a pod and uses locks, a queue and the cache until its stdin closes.
+
+It then prints one line of JSON: the longest outage of each service, the errors, and the number of
+lost messages.
+"""
 
 import asyncio
 import json

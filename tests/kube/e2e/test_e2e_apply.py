@@ -1,4 +1,4 @@
-"""`kubectl apply` of a DSSCluster: everything that it stands for is there, and serves."""
+"""Applying a DSSCluster creates all of its objects, and its services work."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ KINDS = (
 
 
 @pytest.mark.smoke
-def test_demo__every_object_is_there_labelled_and_owned(demo: Cluster) -> None:
+def test_demo__all_objects_exist_with_labels_and_owner(demo: Cluster) -> None:
     owned = demo.owned(KINDS)
     for kind, names in EXPECTED.items():
         assert {name for found, name in owned if found == kind} >= names, kind
@@ -43,7 +43,7 @@ def test_demo__every_object_is_there_labelled_and_owned(demo: Cluster) -> None:
 
 
 @pytest.mark.smoke
-def test_demo__pods_are_ready_restricted_and_of_the_image_that_compose_runs(demo: Cluster) -> None:
+def test_demo__pods_are_ready_restricted_and_use_the_compose_image(demo: Cluster) -> None:
     pods = demo.pods()
     wanted = [f"demo-lock-{n}" for n in (1, 2, 3)] + [f"demo-queue-{n}" for n in (1, 2, 3)]
     assert {*wanted, "demo-cache-1", "demo-cache-2"} <= set(pods)
@@ -63,7 +63,7 @@ def test_demo__pods_are_ready_restricted_and_of_the_image_that_compose_runs(demo
         assert pod["spec"].get("automountServiceAccountToken") is False, name
 
 
-def test_demo__secrets_reach_pods_as_files_alone(demo: Cluster) -> None:
+def test_demo__secrets_reach_pods_only_as_files(demo: Cluster) -> None:
     values = {value for secret in EXPECTED["Secret"]
               for value in demo.secret(secret.removeprefix("demo-")).values()}  # fmt: skip
     text = json.dumps([*demo.owned("statefulset,configmap").values(), *demo.pods().values()])
@@ -83,7 +83,7 @@ def test_demo__peer_lists_name_every_node(demo: Cluster) -> None:
             assert (peer["port"], peer["peer_port"]) == (8000, 9000)
 
 
-def test_demo__each_member_has_a_volume_and_lock_nodes_lie_apart(
+def test_demo__each_member_has_a_volume_and_lock_pods_are_spread(
     demo: Cluster, kubectl: Kubectl
 ) -> None:
     volumes = kubectl.items("-n", NAMESPACE, "pvc")
@@ -115,7 +115,7 @@ def test_demo__locks_queues_and_cache_work_with_the_client_token(demo: Cluster) 
     assert api("GET", "/v1/cache/e2e-apply", pod=second).body == b"42"
 
 
-def test_demo__no_token_is_401_and_a_clients_on_an_admin_route_403(demo: Cluster) -> None:
+def test_demo__no_token_is_401_and_client_token_on_admin_route_is_403(demo: Cluster) -> None:
     pod = next(iter(demo.pods("lock")))
     refused = demo.forwards("GET", "/v1/locks", pod=pod, token="")
     assert (refused.status, refused.json["code"]) == (401, "unauthenticated")
@@ -141,7 +141,7 @@ def test_demo__prometheus_scrapes_all_eight_nodes(demo: Cluster, kubectl: Kubect
         assert [a["labels"]["alertname"] for a in firing if a["state"] == "firing"] == []
 
 
-def test_demo__services_answer_for_their_role(demo: Cluster, kubectl: Kubectl) -> None:
+def test_demo__service_of_each_role_responds(demo: Cluster, kubectl: Kubectl) -> None:
     for role in ROLES:
         with forwarded(kubectl, NAMESPACE, f"service/demo-{role}", HTTP_PORT) as url:
             cluster = http("GET", f"{url}/v1/cluster", token=demo.token("client"))

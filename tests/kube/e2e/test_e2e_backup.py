@@ -49,7 +49,7 @@ def back_up(cluster: Cluster, name: str, **spec: Any) -> None:
 
 
 def reaches(cluster: Cluster, name: str, reason: str, words: str = "") -> Object:
-    """The DSSBackup's status, once it has this reason."""
+    """Wait until a DSSBackup has `reason` and `fragment` in its message. Return its status."""
 
     def found() -> Object:
         obj = cluster.kubectl.get("-n", cluster.namespace, "dssbackup", name)
@@ -61,7 +61,7 @@ def reaches(cluster: Cluster, name: str, reason: str, words: str = "") -> Object
 
 
 def restore(copy: Cluster, ledger: Ledger, place: Object, replicas: int = 1) -> None:
-    """With all messages of the ledger, and larger tokens."""
+    """Restore a backup into `copy`. Check its messages, and that its fencing tokens are larger."""
     partitions = ledger.cluster.resource()["spec"]["queue"]["partitions"]
     queue = {"replicas": replicas, "replicationFactor": replicas, "partitions": partitions}
     counts = {"lock": {"replicas": replicas}, "queue": queue}
@@ -85,7 +85,7 @@ def remove_backups(cluster: Cluster) -> None:
 
 @pytest.fixture
 def ledger(demo: Cluster) -> Iterator[Ledger]:
-    """What the demo cluster holds; and a claim for its backups."""
+    """Write test data to the demo cluster, and create a PVC for its backups."""
     demo.wait_settled()
     spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
     make(demo, "PersistentVolumeClaim", "backups", spec=spec)
@@ -103,7 +103,7 @@ def copy(demo: Cluster, ledger: Ledger) -> Iterator[Cluster]:
     wait_until("the copy is gone", lambda: not found.owned("pods,pvc"))
 
 
-def test_plugin__looks_and_hands_over(demo: Cluster) -> None:
+def test_plugin__inspects_the_cluster_and_transfers_leadership(demo: Cluster) -> None:
     demo.wait_settled()
     assert said(demo, "status")["name"] == demo.name
     assert {"lock-1", "queue-1", "cache-1"} <= {row["member"] for row in said(demo, "members")}
@@ -127,12 +127,12 @@ def test_plugin__looks_and_hands_over(demo: Cluster) -> None:
         ({"to": CLAIM, "schedule": "nightly"}, "expected five fields"),
     ],
 )
-def test_backup_that_cannot_work__is_refused(demo: Cluster, spec: Object, message: str) -> None:
+def test_invalid_backup__is_refused(demo: Cluster, spec: Object, message: str) -> None:
     with pytest.raises(KubectlFailed, match=message):
         back_up(demo, "refused", **spec)
 
 
-def test_mistyped_claim_corrected__backed_up_and_restored_under_another_name(
+def test_mistyped_pvc_corrected__backed_up_and_restored_under_another_name(
     demo: Cluster, ledger: Ledger, copy: Cluster
 ) -> None:
     back_up(demo, "rare", to=CLAIM, schedule="0 0 1 1 *", suspend=True)
@@ -147,7 +147,7 @@ def test_mistyped_claim_corrected__backed_up_and_restored_under_another_name(
 
 
 @full
-def test_scheduled_backup_restored_and_gone__the_cluster_restarts_and_heals(
+def test_scheduled_backup_restored_then_deleted__the_cluster_restarts_and_heals(
     demo: Cluster, ledger: Ledger, copy: Cluster
 ) -> None:
     back_up(demo, "often", to=CLAIM, schedule="* * * * *", keep=1)
@@ -176,7 +176,7 @@ def test_scheduled_backup_restored_and_gone__the_cluster_restarts_and_heals(
 
 @pytest.fixture
 def bucket(demo: Cluster, ledger: Ledger) -> Object:
-    """`s3` of a SeaweedFS in a pod."""
+    """Start SeaweedFS in a pod, and return the `s3` section of a backup spec that points to it."""
     image = need("E2E_S3_IMAGE", "a backup goes to S3")
     make(demo, "Secret", "keys", stringData=KEYS)
     server = (
@@ -193,7 +193,7 @@ def bucket(demo: Cluster, ledger: Ledger) -> Object:
             "runAsNonRoot": True, "runAsUser": 10_001, "seccompProfile": {"type": "RuntimeDefault"},
         },
     }  # fmt: skip
-    # weed would read the Service's variable S3_PORT as its own.
+    # Without this, weed would read the Service's S3_PORT variable as its own setting.
     pod = {"enableServiceLinks": False, "terminationGracePeriodSeconds": 1}
     make(demo, "Pod", "s3", spec=pod | {"containers": [container]})
     make(demo, "Service", "s3", spec={"selector": {"test": "backup"}, "ports": [{"port": 8_333}]})
@@ -206,7 +206,7 @@ def bucket(demo: Cluster, ledger: Ledger) -> Object:
 
 
 @full
-def test_bucket__a_wrong_key_is_told_and_a_backup_is_restored_in_another_namespace(
+def test_bucket__wrong_key_is_reported_and_a_backup_is_restored_in_another_namespace(
     demo: Cluster, ledger: Ledger, bucket: Object
 ) -> None:
     make(demo, "Secret", "wrong", stringData=KEYS | {"AWS_SECRET_ACCESS_KEY": "mistyped"})

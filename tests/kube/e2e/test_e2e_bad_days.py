@@ -1,4 +1,4 @@
-"""Bad input and other people's edits: what runs goes on, and the status says what to do."""
+"""Invalid specs and conflicting edits leave the cluster running, and the status reports them."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from waiting import wait_until
 pytestmark = pytest.mark.kube
 
 CALM_S = TICK_S + 5
-"""A tick, in which nothing may happen."""
+"""Long enough for one periodic reconcile, which must not change anything."""
 
 
 def running(cluster: Cluster) -> dict[str, str]:
-    """What must not change: the pods' and StatefulSets' identities and templates."""
+    """Return the UIDs of the pods and StatefulSets, and the generations of the StatefulSets."""
     found = {name: pod["metadata"]["uid"] for name, pod in cluster.pods().items()}
     for (_, name), obj in cluster.owned("statefulset").items():
         found[f"set {name}"] = f"{obj['metadata']['uid']} {obj['metadata']['generation']}"
@@ -26,7 +26,10 @@ def running(cluster: Cluster) -> dict[str, str]:
 
 
 def no_fight(calm: AuditLog, name: str) -> None:
-    """Each look asks once whether the field is free; who fights asks, and then forces."""
+    """Assert that the operator does not fight another field manager over object `name`.
+
+    A reconcile may try one unforced patch. Fighting would add a second, forced patch.
+    """
     calls = calm.since(USER)
     looks = [c for c in calls if (c.verb, c.resource, c.name) == ("get", "dssclusters", "demo")]
     writes = [call.line for call in calls if call.name == name and call.verb == "patch"]
@@ -38,7 +41,7 @@ def test_unknown_field__refused_with_its_name_and_changes_nothing(demo: Cluster)
     body = manifest("demo", NAMESPACE, {"lock": {"replicaz": 5}})
     with pytest.raises(KubectlFailed, match="replicaz"):
         demo.kubectl.apply(body)
-    # A client that does not ask for strictness: the API server prunes what it does not know.
+    # Without strict validation, the API server prunes unknown fields.
     demo.kubectl.patch(NAMESPACE, "dss", "demo", {"spec": {"lok": 1}})
     assert "lok" not in demo.resource()["spec"]
     assert demo.resource()["metadata"]["generation"] == generation
@@ -63,7 +66,7 @@ def test_impossible_value__refused_by_the_api_server_and_changes_nothing(
     assert running(demo) == before
 
 
-def test_image_that_is_missing_or_below_the_data__no_node_is_touched_and_the_condition_says_so(
+def test_missing_image_or_lower_feature_level__reported_and_no_node_is_touched(
     demo: Cluster,
 ) -> None:
     before, spec = running(demo), demo.resource()["spec"]
@@ -129,7 +132,7 @@ def test_another_managers_edits__reported_and_not_fought_over(
     no_fight(calm, "demo-queue")
     total = [c for c in audit.since(USER) if c.name == "demo-queue" and c.verb == "patch"]
     say(f"conflict reported after {len(total)} patches, then left alone")
-    # The other manager lets go: the operator's value is back, and the report ends.
+    # Once the other manager releases the field, the operator restores it and clears the condition.
     del budget["spec"]
     kubectl.apply(budget, args=("--server-side", "--field-manager=gitops"))
     wait_until("the operator's value is back", lambda: value() == 1)
@@ -138,7 +141,7 @@ def test_another_managers_edits__reported_and_not_fought_over(
 
 
 @full
-def test_a_key_that_somebody_adds_again_and_again__reported_and_not_fought_over(
+def test_key_added_repeatedly__reported_and_not_fought_over(
     demo: Cluster, kubectl: Kubectl, audit: AuditLog
 ) -> None:
     def add() -> None:

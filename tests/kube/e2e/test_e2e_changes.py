@@ -1,4 +1,4 @@
-"""A cluster's life, under a quota and with clients at work: upgrades, counts, volumes, tokens."""
+"""Upgrades, scaling, volume expansion and token rotation, under a quota and with client load."""
 
 import contextlib
 import secrets
@@ -21,6 +21,7 @@ RELEASED = "5fd9fb0"
 
 @contextlib.contextmanager
 def made(kubectl, name, quota, **spec):
+    """Yield a cluster with test data in its own namespace. Check on exit that no data was lost."""
     namespace = f"dss-e2e-{name}"
     kubectl.delete_namespace(namespace)
     kubectl.namespace(namespace)
@@ -87,13 +88,13 @@ def test_released_cluster__new_operator_restarts_nothing(kubectl, operator):
 
 
 @full
-def test_released_cluster__upgraded_put_back_and_raised_with_its_data(kubectl, operator):
+def test_released_cluster__upgrade_rollback_and_level_raise_keep_its_data(kubectl, operator):
     old = need("E2E_RELEASED_NODE_IMAGE", "a released cluster is upgraded")
     with made(kubectl, "old", "limits.memory=16Gi", image=old) as cluster:
         for image, level_max in ((NODE_IMAGE, 2), (old, 2), (NODE_IMAGE, 0)):
             with clients(cluster, f"upgrade to {image}, featureLevelMax {level_max}") as failures:
                 cluster.patch({"image": image, "featureLevelMax": level_max})
-            # Below feature level 3 a cache node cannot hand its keys over.
+            # Below feature level 3, a cache node cannot hand over its keys before it stops.
             assert [each for each in failures if not each.startswith("cache")] == []
             assert {member["image"] for member in members(cluster)} == {image}
             assert cluster.status()["featureLevel"] == (level_max or 3)
@@ -117,7 +118,7 @@ def test_all_roles_scaled_up_and_down__members_follow_and_nothing_restarts_or_is
 @pytest.mark.parametrize(
     ("role", "counts"), [("lock", (5, 3)), ("queue", (4, 3)), ("cache", (3, 2))]
 )
-def test_one_role_scaled__unnoticed(life, role, counts):
+def test_one_role_scaled__no_client_errors(life, role, counts):
     failed = []
     for count in counts:
         with clients(life, f"to {count} {role} nodes") as failures:
@@ -128,7 +129,7 @@ def test_one_role_scaled__unnoticed(life, role, counts):
 
 
 @full
-def test_scaling_down_turned_round__unnoticed(life):
+def test_scale_down_reversed__no_client_errors(life):
     larger = {"lock": {"replicas": 5}, "queue": {"replicas": 4}}
     smaller = {"lock": {"replicas": 3}, "queue": {"replicas": 3}}
     life.patch(larger)
@@ -148,7 +149,7 @@ def test_scaling_down_turned_round__unnoticed(life):
 
 
 @full
-def test_upgrade_at_level_3__unnoticed(life):
+def test_upgrade_at_level_3__no_client_errors(life):
     before = uids(life)
     with clients(life, "upgrade at feature level 3") as failures:
         life.patch({"featureLevelMax": 3})
@@ -157,7 +158,7 @@ def test_upgrade_at_level_3__unnoticed(life):
 
 
 @full
-def test_own_token_replaced__both_valid_until_the_overlap_ends(life):
+def test_user_token_rotated__both_valid_until_the_overlap_ends(life):
     def statuses(token):
         pods = [member["pod"] for member in members(life)]
         return {life.api("GET", "/v1/cluster", pod=pod, token=token).status for pod in pods}
@@ -181,13 +182,14 @@ def test_own_token_replaced__both_valid_until_the_overlap_ends(life):
 
 
 @full
-def test_larger_volumes__claims_ask_for_more_and_no_pod_restarts(life):
+def test_larger_volumes__pvcs_are_expanded_and_no_pod_restarts(life):
     kubectl, before = life.kubectl, uids(life)
     with clients(life, "larger volumes") as failures:
         life.patch({"queue": {"storage": {"size": "3Gi"}}})
         wait_until("progress", lambda: "2Gi of 3Gi" in life.condition("Progressing", "message"))
         grown = {"status": {"capacity": {"storage": "3Gi"}}}
-        for pod in life.pods("queue"):  # the driver's word: volumes that are folders have none
+        # Act as the storage driver: directory-backed volumes do not report a new capacity.
+        for pod in life.pods("queue"):
             kubectl.patch(life.namespace, "pvc", f"data-{pod}", grown, "--subresource=status")
     live = kubectl.get("-n", life.namespace, "statefulset", "life-queue")
     assert (
@@ -197,7 +199,7 @@ def test_larger_volumes__claims_ask_for_more_and_no_pod_restarts(life):
 
 
 @full
-def test_size_that_no_driver_gives__can_be_corrected(life):
+def test_size_that_no_driver_can_provide__can_be_corrected(life):
     def requested():
         claim = life.kubectl.get("-n", life.namespace, "pvc", "data-life-lock-1")
         return claim["spec"]["resources"]["requests"]["storage"]
@@ -214,12 +216,12 @@ def test_size_that_no_driver_gives__can_be_corrected(life):
 
 
 @full
-def test_machine_lost_for_good__its_members_are_filled_anew_elsewhere(life, kubectl, faults):
+def test_machine_lost_permanently__its_members_are_replaced_elsewhere(life, kubectl, faults):
     def machine(pod):
         return kubectl.get("-n", life.namespace, "pod", pod)["spec"]["nodeName"]
 
     def back():
-        if not faults.runs(f"kubelet-{number}"):  # it ends where containerd does not answer yet
+        if not faults.runs(f"kubelet-{number}"):  # the kubelet exits if containerd is not up yet
             faults.start(f"kubelet-{number}")
         return condition(kubectl.get("node", lost), "Ready") == "True"
 

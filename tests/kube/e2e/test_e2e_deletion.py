@@ -1,4 +1,4 @@
-"""Deleting a DSSCluster removes what it made; volumes as `spec.reclaim` says."""
+"""Deleting a DSSCluster removes its objects. `spec.reclaim` decides whether volumes are kept."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def gone(kubectl: Kubectl, operator: Operator) -> Iterator[Cluster]:
 
 
 def left(cluster: Cluster) -> list[str]:
-    """What the cluster made and still is there, volumes aside."""
+    """Return the cluster's objects that still exist, except for volumes."""
     found = cluster.kubectl("-n", NAMESPACE, "get", KINDS, "-l", f"{LABEL}=gone", "-o", "name")
     return found.split()
 
@@ -41,7 +41,7 @@ def volumes(cluster: Cluster) -> list[str]:
     return found.split()
 
 
-def test_deleted__all_objects_go_and_volumes_stay_and_fit_the_next_one(gone: Cluster) -> None:
+def test_deleted__objects_are_removed_and_volumes_are_kept_for_reuse(gone: Cluster) -> None:
     gone.apply(small())
     gone.wait()
     ledger = Ledger(gone, "kept")
@@ -52,7 +52,7 @@ def test_deleted__all_objects_go_and_volumes_stay_and_fit_the_next_one(gone: Clu
     gone.delete()
     wait_until("nothing is left", lambda: not left(gone))
     assert volumes(gone) == kept, "spec.reclaim is Retain by default"
-    # The new cluster has new tokens and a new cluster secret, and the old one's volumes.
+    # The recreated cluster has new tokens and a new cluster secret, but the old volumes.
     again = Cluster(gone.kubectl, gone.name, gone.namespace)
     again.apply(small(reclaim="Delete"))
     again.wait()
@@ -61,7 +61,7 @@ def test_deleted__all_objects_go_and_volumes_stay_and_fit_the_next_one(gone: Clu
     again.close()
 
 
-def test_deleted_while_the_operator_is_away__does_not_hang_and_removes_volumes_too(
+def test_deleted_while_the_operator_is_down__does_not_hang_and_removes_volumes_too(
     gone: Cluster, operator: Operator
 ) -> None:
     assert gone.resource()["spec"]["reclaim"] == "Delete"

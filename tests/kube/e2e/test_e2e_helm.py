@@ -1,6 +1,6 @@
-"""`helm install` on a real Kubernetes: taken over, upgraded, rolled back, removed, for a few.
+"""The Helm chart on a real cluster: adoption, upgrade, rollback, removal and watched namespaces.
 
-It comes before the other tests, which install the operator by its manifests again.
+These tests run first, because the others install the operator from its manifests.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ def environment(operator: Operator) -> dict[str, str]:
 
 
 def newer_chart(folder: Path) -> Path:
-    """The chart as a later release would have it: another version, a field more in the CRD."""
+    """Return a copy of the chart with a higher version and another short name in the CRD."""
     shutil.copytree(CHART, folder / "dss-operator")
     for name, old, new in (
         ("Chart.yaml", "\nversion: ", "\nversion: 9"),
@@ -57,7 +57,7 @@ def newer_chart(folder: Path) -> Path:
     return folder / "dss-operator"
 
 
-def test_what_kustomize_installed__taken_over_upgraded_rolled_back_and_removed(
+def test_kustomize_installation__adopted_upgraded_rolled_back_and_removed(
     kubectl: Kubectl, release: Release, tmp_path: Path
 ) -> None:
     operator = Operator(kubectl, tmp_path)
@@ -98,7 +98,7 @@ def test_what_kustomize_installed__taken_over_upgraded_rolled_back_and_removed(
     assert uids() == made, "every cluster stays, and so does the CRD"
 
 
-def test_chosen_namespaces__their_clusters_are_kept_and_no_others(
+def test_watch_namespaces__only_their_clusters_are_reconciled(
     kubectl: Kubectl, release: Release
 ) -> None:
     kubectl.namespace(SYSTEM)

@@ -1,4 +1,4 @@
-"""Everything a client does, through the ingress controller: paths, long waits, streams, load."""
+"""Client traffic through the ingress controller: paths, long polls, streams and load."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from e2e_kubectl import ROOT, say
 pytestmark = pytest.mark.kube
 
 LONG_MS = 25_000
-"""Longer than the 15 s at which ingress controllers cut by default."""
+"""A wait that exceeds the default request timeout of ingress controllers, 15 s."""
 _encode = msgspec.msgpack.encode
 _decode = msgspec.msgpack.decode
 Args = dict[str, Any]
@@ -52,7 +52,7 @@ def test_paths__each_service_and_each_colon_route_reaches_a_node_of_its_role(
     for path, described in paths.items():
         assert described["pathType"] == ("Exact" if ":" in path else "Prefix"), path
         status, body = probe(ingress + path, demo.token("client"))
-        # A node answers; the controller alone would give 404 without a body of ours.
+        # A node must respond. The controller's own 404 would have no DSS error body.
         assert status in (200, 400, 404, 405, 422, 426), (path, status, body)
         if status >= 400:
             assert "wrong_role" not in body, path
@@ -60,7 +60,7 @@ def test_paths__each_service_and_each_colon_route_reaches_a_node_of_its_role(
 
 
 def probe(url: str, token: str) -> tuple[int, str]:
-    """The status of a GET, and the body of a refusal; an event stream is not waited for."""
+    """Return the status of a GET, and its body if it failed. An event stream is not read."""
     headers = {"Host": HOST, "Authorization": f"Bearer {token}"}
     try:
         with urllib.request.urlopen(
@@ -72,13 +72,13 @@ def probe(url: str, token: str) -> tuple[int, str]:
             return error.code, error.read().decode()
 
 
-def test_paths__what_is_not_for_clients_is_not_published(ingress: str) -> None:
+def test_paths__internal_routes_are_not_exposed(ingress: str) -> None:
     for path in ("/metrics", "/v1/raft/status", "/v1/raft/backoff"):
         assert http("GET", ingress + path, host=HOST).status == 404, path
     assert http("GET", f"{ingress}/v1/locks", host=HOST).status == 401
 
 
-def test_long_waits__a_receive_an_acquire_and_idle_streams_outlive_the_controllers_limits(
+def test_long_polls_and_idle_streams__outlive_the_controllers_timeouts(
     demo: Cluster, ingress: str
 ) -> None:
     token = demo.token("client")
@@ -113,7 +113,7 @@ def test_long_waits__a_receive_an_acquire_and_idle_streams_outlive_the_controlle
 
 
 def events_for(ingress: str, token: str, seconds: float) -> int:
-    """Lines that an event stream sent in that time, at the end of which it is still open."""
+    """Read an event stream for `seconds` and count its keepalive comments. It must stay open."""
     url = f"{ingress}/v1/locks:events?prefix=e2e-nobody"
     headers = {"Host": HOST, "Authorization": f"Bearer {token}"}
     end, lines = time.monotonic() + seconds, 0
@@ -141,7 +141,7 @@ STREAMS: dict[str, tuple[tuple[str, Args], tuple[str, Args]]] = {
         ("get", {"key": "e2e-stream"}),
     ),
 }
-"""Path -> a request before a silence and one after it."""
+"""For each stream path, the requests to send before and after an idle period."""
 
 
 async def _idle_streams(ingress: str, token: str, idle_s: float) -> dict[str, list[int]]:
@@ -160,13 +160,13 @@ async def _idle_stream(
     idle_s: float,
     asks: tuple[tuple[str, Args], tuple[str, Args]],
 ) -> list[int]:
-    """Statuses of both requests, over one WebSocket."""
+    """Send two requests over one WebSocket, `idle_s` apart, and return their statuses."""
     headers = {"Host": HOST, "Authorization": f"Bearer {token}"}
     (first_op, first_args), (second_op, second_args) = asks
     async with session.ws_connect(url, headers=headers) as socket:
         await socket.send_bytes(_encode([[1, first_op, first_args]]))
         [[_, first, _]] = _decode((await socket.receive(timeout=60)).data)
-        # A receive must be under way for pings to be answered.
+        # aiohttp responds to pings only while a receive is pending.
         receiving = asyncio.ensure_future(socket.receive())
         early, _ = await asyncio.wait([receiving], timeout=idle_s)
         assert not early, f"{url} did not stay idle and open: {receiving.result()}"
@@ -186,7 +186,7 @@ def test_locust__thirty_seconds_through_the_ingress_zero_failures(
          "--csv", str(tmp_path / "load"), "--only-summary"],
         capture_output=True, text=True, timeout=300, env=environment, cwd=ROOT, check=False,
     )  # fmt: skip
-    print(done.stdout, done.stderr)  # the table: which of the two depends on Locust
+    print(done.stdout, done.stderr)  # the Locust version decides which one has the table
     assert done.returncode == 0, done.stdout + done.stderr[-3000:]
     with open(tmp_path / "load_stats.csv", newline="") as file:
         rows = {row["Name"]: row for row in csv.DictReader(file)}

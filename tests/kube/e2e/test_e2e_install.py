@@ -1,4 +1,4 @@
-"""`kubectl apply -k manifests`: the CRD, the rights, the operator's Deployment."""
+"""`kubectl apply -k manifests` installs the CRD, the RBAC rules and the operator's Deployment."""
 
 from __future__ import annotations
 
@@ -66,8 +66,9 @@ def test_operator__metrics_are_served(operator: Operator) -> None:
         ("create", "validatingadmissionpolicies"), ("patch", "validatingadmissionpolicies"),
     ],
 )  # fmt: skip
-def test_operator__has_no_right_to(operator: Operator, verb: str, resource: str) -> None:
-    resource, _, below = resource.partition("/")  # to kubectl, what follows "/" is an object's name
+def test_operator__lacks_permission(operator: Operator, verb: str, resource: str) -> None:
+    # kubectl would read the part after "/" as an object name.
+    resource, _, below = resource.partition("/")
     asked = operator.kubectl.run(
         "auth", "can-i", verb, resource, f"--subresource={below}", f"--as={USER}", "-A"
     )
@@ -76,7 +77,7 @@ def test_operator__has_no_right_to(operator: Operator, verb: str, resource: str)
 
 def test_installed_twice__nothing_changes(kubectl: Kubectl, operator: Operator) -> None:
     def state() -> dict[str, object]:
-        # What has no generation changes its version by nothing but a change of content.
+        # Objects without a generation get a new resourceVersion only when their content changes.
         found = kubectl.items("-k", operator.folder())
         return {f"{obj['kind']} {obj['metadata']['name']}": obj["metadata"].get("generation")
                 or obj["metadata"]["resourceVersion"] for obj in found}  # fmt: skip
@@ -87,7 +88,7 @@ def test_installed_twice__nothing_changes(kubectl: Kubectl, operator: Operator) 
     assert operator.pod() == pod
 
 
-def test_uninstalled_again_and_again__clusters_stay_until_their_end_is_meant(
+def test_uninstalled_repeatedly__clusters_stay_until_crd_protection_is_lifted(
     kubectl: Kubectl, operator: Operator, suite_audit: AuditLog | None
 ) -> None:
     kubectl.namespace(KEPT)
@@ -100,7 +101,7 @@ def test_uninstalled_again_and_again__clusters_stay_until_their_end_is_meant(
         return [obj["metadata"]["uid"] for obj in found]
 
     made = uids()
-    # Its rights go before its pod: what it is refused then says nothing of them.
+    # The roles are deleted before the pod, so these 403s do not indicate missing permissions.
     with suite_audit.left_out() if suite_audit else nullcontext():
         for _ in range(3):
             done = kubectl.run("delete", "-k", operator.folder(), timeout_s=300)
@@ -109,7 +110,7 @@ def test_uninstalled_again_and_again__clusters_stay_until_their_end_is_meant(
             assert uids() == made
             assert kubectl.find("crd", BACKUP_CRD)
     namespaces = {found["metadata"]["namespace"] for found in kubectl.items("dss", "-A")}
-    if all(name.startswith("dss-e2e") for name in namespaces):  # the tests' own
+    if all(name.startswith("dss-e2e") for name in namespaces):  # all clusters belong to the tests
         kubectl(*UNPROTECT_COMMAND.split()[1:])
         wait_until("the definition goes", lambda: not kubectl.run("delete", "crd", CRD).returncode)
         wait_until("its objects go", lambda: not cluster.owned("statefulsets"))

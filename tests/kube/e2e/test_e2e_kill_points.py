@@ -1,9 +1,10 @@
-"""The operator killed at each of its API calls: whatever it left behind, the next run completes it.
+"""If the operator is killed at any API call, its next run completes the unfinished work.
 
-Each point has a DSSCluster of its own, in a namespace of its own. An operator process beside the
-cluster, with the rights of the real one, makes it and ends at call N: before it (odd points) or
-after it (even). Then the installed operator takes all of them over, and each must come out as the
-one that nobody disturbed. `make e2e-kube` runs a recorded sample, `make e2e-kube-full` every point.
+Each kill point has its own DSSCluster and namespace. A local operator process, with the permissions
+of the installed one, reconciles the cluster and exits before (odd points) or after (even points) an
+API call. The installed operator then takes over, and each cluster must end up equal to a reference
+cluster that was not interrupted. `make e2e-kube` runs a fixed sample of the points, and `make
+e2e-kube-full` runs all.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ pytestmark = pytest.mark.kube
 
 POINTS_MAX = 160
 SAMPLE = (1, 8, 17, 30, 41, 56, 73, 90, 107, 122, 135, 150)
-"""Reads and writes, before and after, of the first tick and of later ones."""
+"""Kill points before and after reads and writes, in the first reconcile and in later ones."""
 KILLED = 137
 POINT_S = 180.0
 NAMESPACE = "dss-e2e-kill"
@@ -43,7 +44,7 @@ def points() -> tuple[int, ...]:
 
 @pytest.fixture
 def kubeconfig(kubectl: Kubectl, operator: Operator, tmp_path: Path) -> Path:
-    """A KUBECONFIG with the operator's own token: its rights, no more."""
+    """Write a kubeconfig that authenticates as the operator's service account."""
     token = kubectl("-n", SYSTEM, "create", "token", DEPLOYMENT, "--duration=1h").strip()
     config = yaml.safe_load(kubectl("config", "view", "--raw", "--minify", "--flatten"))
     config["users"][0]["user"] = {"token": token}
@@ -54,7 +55,7 @@ def kubeconfig(kubectl: Kubectl, operator: Operator, tmp_path: Path) -> Path:
 
 @pytest.fixture
 def namespaces(kubectl: Kubectl, operator: Operator) -> Iterator[list[str]]:
-    """One for each point, and one (the last) for the cluster that nobody disturbs."""
+    """Create a namespace for each kill point and, last, one for the reference cluster."""
     names = [f"{NAMESPACE}-{point}" for point in (*points(), 0)]
     kubectl("delete", "namespace", "-l", "dss.io/test-kill", "--ignore-not-found", timeout_s=300)
     labels = {"dss.io/test": "e2e", "dss.io/test-kill": "true"}
@@ -67,7 +68,7 @@ def namespaces(kubectl: Kubectl, operator: Operator) -> Iterator[list[str]]:
 
 
 def run_until_killed(kubectl: Kubectl, kubeconfig: Path, namespace: str, point: int) -> bool:
-    """Make the cluster with an operator that ends at `point`; whether it came that far."""
+    """Reconcile a new cluster with an operator that exits at `point`. Return True if it did."""
     Cluster(kubectl, "k", namespace).apply(small(**NOWHERE))
     environment = {
         "PATH": os.environ["PATH"],
@@ -97,7 +98,7 @@ def run_until_killed(kubectl: Kubectl, kubeconfig: Path, namespace: str, point: 
 
 
 def outcome(cluster: Cluster) -> str:
-    """What an observer can tell of a cluster, names and secrets aside, as text to compare."""
+    """Return the cluster's objects as comparable text, without namespace and secret values."""
     found = {}
     for (kind, name), obj in cluster.owned(KINDS).items():
         about = essence(obj)
@@ -109,7 +110,7 @@ def outcome(cluster: Cluster) -> str:
 
 
 def secrets_fit(cluster: Cluster) -> bool:
-    """The tokens that nodes accept are those that the operator and people have."""
+    """Return True if the Secrets agree: the nodes accept the tokens that clients are given."""
     data: Object = {}
     for name in ("tokens", "auth", "redis"):
         data |= cluster.secret(name)
@@ -119,7 +120,7 @@ def secrets_fit(cluster: Cluster) -> bool:
 
 
 def complete(cluster: Cluster, wanted: str) -> str:
-    """Empty when it is; else what is missing."""
+    """Describe how the cluster differs from the reference, or return "" if it is complete."""
     resource = cluster.resource()
     if (resource.get("status") or {}).get("observedGeneration") != 1:
         return "no status"
@@ -128,7 +129,7 @@ def complete(cluster: Cluster, wanted: str) -> str:
     return "" if secrets_fit(cluster) else "the Secrets do not fit each other"
 
 
-def test_operator_killed_at_each_api_call__the_next_run_completes_what_it_left(
+def test_operator_killed_at_each_api_call__the_next_run_completes_the_cluster(
     kubectl: Kubectl, operator: Operator, kubeconfig: Path, namespaces: list[str]
 ) -> None:
     operator.scale(0)

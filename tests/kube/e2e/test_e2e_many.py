@@ -1,4 +1,4 @@
-"""Many DSSClusters at once: what they cost the API server and the operator."""
+"""The load that many DSSClusters put on the API server and the operator."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def namespace(kubectl: Kubectl) -> Iterator[str]:
 
 
 def seen(kubectl: Kubectl) -> int:
-    """How many the operator has made objects for and reported on."""
+    """Count the clusters for which the operator has written a status."""
     return sum((item.get("status") or {}).get("observedGeneration") == 1
                for item in kubectl.items("-n", NAMESPACE, "dss"))  # fmt: skip
 
@@ -37,7 +37,7 @@ def spent(before: Metrics, after: Metrics, name: str) -> float:
     return after.sum(name) - before.sum(name)
 
 
-def test_many_clusters_at_once__all_are_made_and_cost_little_when_quiet(
+def test_many_clusters_at_once__all_are_created_and_cost_little_when_idle(
     kubectl: Kubectl, operator: Operator, namespace: str
 ) -> None:
     before = operator.metrics()
@@ -54,12 +54,12 @@ def test_many_clusters_at_once__all_are_made_and_cost_little_when_quiet(
     made = operator.metrics()
     calls = spent(before, made, "dss_operator_api_calls_total")
     say(f"{COUNT} clusters made in {took:.0f} s with {calls:.0f} API calls")
-    time.sleep(TICK_S)  # what their making has woken comes to rest
+    time.sleep(TICK_S)  # let the reconciles that the creation triggered finish
     start = operator.metrics()
     began = time.monotonic()
 
     def looked() -> Metrics | None:
-        """Once at each."""
+        """Return the metrics once there have been as many reconciles as there are clusters."""
         now = operator.metrics()
         return now if spent(start, now, "dss_operator_reconcile_seconds_count") >= COUNT else None
 

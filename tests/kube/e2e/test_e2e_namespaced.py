@@ -1,4 +1,4 @@
-"""The namespaced install: one setting, and no right beyond that one namespace."""
+"""The namespaced installation manages one namespace and has no permissions outside it."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def namespaced(
     kubectl: Kubectl, operator: Operator, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Operator]:
     operator.uninstall()
-    kubectl.namespace(SYSTEM)  # the namespaced install makes no namespace: it may not
+    kubectl.namespace(SYSTEM)  # the namespaced installation does not create its namespace
     found = Operator(kubectl, tmp_path_factory.mktemp("kustomize"), "manifests/namespaced")
     found.install()
     yield found
@@ -27,7 +27,7 @@ def namespaced(
 
 
 @full
-def test_namespaced__serves_its_own_namespace_and_has_no_rights_elsewhere(
+def test_namespaced__serves_its_own_namespace_and_has_no_permissions_elsewhere(
     namespaced: Operator, kubectl: Kubectl
 ) -> None:
     inside, outside = Cluster(kubectl, "inside", SYSTEM), "dss-e2e-outside"

@@ -1,4 +1,4 @@
-"""A node drained, a node lost: quorum holds, nothing acknowledged is lost, all heals by itself."""
+"""When a Kubernetes node is drained or lost, quorum and data survive and the cluster heals."""
 
 from __future__ import annotations
 
@@ -16,13 +16,16 @@ from waiting import wait_until
 pytestmark = pytest.mark.kube
 
 GAP_S = 60.0
-"""Without an acknowledged write after a node's loss. It is seconds, and those are said: how many
-depends on how soon Kubernetes sends no more requests there."""
+"""The longest tolerated write outage after a node is lost.
+
+The actual outage takes seconds and is logged. It depends on how soon Kubernetes stops routing
+requests to the node.
+"""
 
 
 @pytest.fixture(autouse=True)
 def _schedulable(kubectl: Kubectl) -> Iterator[None]:
-    """Whatever happens, no node stays cordoned."""
+    """Uncordon all nodes after each test, even if it fails."""
     yield
     for node in kubectl.items("nodes"):
         if node["spec"].get("unschedulable"):
@@ -41,7 +44,7 @@ def node_of(cluster: Cluster, pod: str) -> str:
     return str(found["nodeName"])
 
 
-def test_node_drained_and_pods_changed_meanwhile__the_rest_is_guarded_and_nothing_is_lost(
+def test_node_drained_during_a_rollout__quorum_is_protected_and_nothing_is_lost(
     demo: Cluster, kubectl: Kubectl, operator: Operator
 ) -> None:
     ledger = Ledger(demo, "e2e-drain")
@@ -57,9 +60,10 @@ def test_node_drained_and_pods_changed_meanwhile__the_rest_is_guarded_and_nothin
         assert_quorum(demo)
         say(f"drained; {traffic.line}")
         ready = _ready(demo, "lock")
-        if len(ready) == 2:  # the third waits for its volume's node: no other may go
+        # The third pod waits for its volume's node, so no other pod may be evicted.
+        if len(ready) == 2:
             assert "disruption budget" in evict(kubectl, demo.namespace, ready[0])
-        # Volumes that belong to a node keep their pods waiting for it, and a rollout with them.
+        # A pod with a node-local volume waits for the drained node, and so must the rollout.
         waits = [role for role in ROLES[:2] if len(_ready(demo, role)) == 2]
         operator.wait()
         change_all_pods(demo, "maintenance")
@@ -74,7 +78,7 @@ def test_node_drained_and_pods_changed_meanwhile__the_rest_is_guarded_and_nothin
     ledger.check()
 
 
-def test_node_lost__quorum_holds_status_says_so_and_all_heals(
+def test_node_lost__quorum_holds_status_is_degraded_and_the_cluster_heals(
     demo: Cluster, kubectl: Kubectl, operator: Operator, faults: Faults
 ) -> None:
     ledger = Ledger(demo, "e2e-lost")
@@ -86,7 +90,7 @@ def test_node_lost__quorum_holds_status_says_so_and_all_heals(
         faults("kill-node", number)
         try:
             wait_until("Kubernetes has noticed", lambda: not _node_ready(kubectl, node))
-            # The operator itself may have been on the lost node, and has to move first.
+            # If the operator ran on the lost node, it has to be rescheduled first.
             wait_until("the operator says so", lambda: demo.condition("Degraded") == "True")
             assert demo.condition("Ready") == "True" or _redis_lost(demo, node)
             say(f"node is lost; {traffic.line}")
@@ -102,7 +106,8 @@ def test_node_lost__quorum_holds_status_says_so_and_all_heals(
         def back() -> bool:
             if _node_ready(kubectl, node):
                 return True
-            if not faults.runs(f"kubelet-{number}"):  # it ends where containerd does not answer yet
+            # the kubelet exits if containerd is not up yet
+            if not faults.runs(f"kubelet-{number}"):
                 faults.start(f"kubelet-{number}")
             return False
 
@@ -115,7 +120,7 @@ def test_node_lost__quorum_holds_status_says_so_and_all_heals(
 
 
 def evict(kubectl: Kubectl, namespace: str, pod: str) -> str:
-    """What the API server says to an eviction."""
+    """Try to evict a pod, and return the API server's response."""
     metadata = {"name": pod, "namespace": namespace}
     body = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": metadata}
     path = f"/api/v1/namespaces/{namespace}/pods/{pod}/eviction"
@@ -128,7 +133,7 @@ def _ready(cluster: Cluster, role: str) -> list[str]:
 
 
 def assert_quorum(cluster: Cluster) -> None:
-    """Reads that need a quorum answer from nodes that are left."""
+    """Assert that the lock and queue services still have a quorum and serve reads."""
     for role, path in (("lock", "/v1/locks"), ("queue", "/v1/queues")):
         until_answer(f"{role} answers", lambda p=path, r=role: cluster.api("GET", p, role=r))  # type: ignore[misc]
     for role in ROLES[:2]:
@@ -140,5 +145,5 @@ def _node_ready(kubectl: Kubectl, node: str) -> bool:
 
 
 def _redis_lost(cluster: Cluster, node: str) -> bool:
-    """Redis is one pod: while its node is lost, the cache refuses, and Ready says so."""
+    """Return True if Redis runs on `node`. Losing its only pod makes the cluster unready."""
     return any("redis" in name for name in by_node(cluster).get(node, []))

@@ -1,4 +1,4 @@
-"""The API server and etcd gone for a minute: clusters serve on, the operator finds back."""
+"""While the API server and etcd are down, clusters keep serving. The operator then recovers."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ pytestmark = pytest.mark.kube
 OUTAGE_S = 60.0
 
 
-def test_api_server_and_etcd_stopped_for_a_minute__clients_notice_nothing(
+def test_api_server_and_etcd_stopped_for_a_minute__clients_are_still_served(
     demo: Cluster, operator: Operator, kubectl: Kubectl, faults: Faults
 ) -> None:
     need("E2E_INGRESS", "clients are watched during the outage, and port-forwards end with it")

@@ -1,6 +1,6 @@
-"""What is no longer wanted goes: features switched off, and strays that carry the cluster's name.
+"""The operator prunes the objects of disabled features, and stray objects that a cluster owns.
 
-The cluster here exists on paper: no node takes its pods, so it costs nothing.
+The pods of this cluster cannot be scheduled, so it uses no resources.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ NAMESPACE = "dss-e2e-paper"
 MONITORING = {"prometheus": {"enabled": True}, "grafana": {"enabled": True}}
 EMPTY_PEERS = {"policyTypes": ["Ingress"], "podSelector": {"matchLabels": {"stray": "true"}}}
 SELECTOR = {"matchLabels": {"stray": "true"}}
-STRAYS: dict[str, Object] = {  # of the kinds that a change of a spec can make superfluous
+STRAYS: dict[str, Object] = {  # one of each kind that a spec change can make obsolete
     "v1/ConfigMap": {"data": {"a": "b"}},
     "v1/Service": {"spec": {"ports": [{"port": 1}], "clusterIP": "None"}},
     "networking.k8s.io/v1/NetworkPolicy": {"spec": EMPTY_PEERS},
@@ -108,7 +108,7 @@ def test_strays_with_the_clusters_label_and_owner__are_pruned_and_others_stay(
     say(f"strays of {len(STRAYS)} kinds pruned, the same without an owner left alone")
 
 
-def test_service_monitor__made_where_the_type_is_known_and_pruned(
+def test_service_monitor__created_once_its_crd_exists_and_pruned_when_disabled(
     paper: Cluster, kubectl: Kubectl, operator: Operator
 ) -> None:
     name = SERVICE_MONITORS["metadata"]["name"]  # type: ignore[index]
@@ -119,7 +119,8 @@ def test_service_monitor__made_where_the_type_is_known_and_pruned(
               == "ServiceMonitorMissing")  # fmt: skip
         kubectl.apply(SERVICE_MONITORS)
         kubectl("wait", "--for=condition=Established", f"crd/{name}", "--timeout=30s")
-        operator.scale(0)  # it looks for missing types anew every few minutes, and when it starts
+        # Restart the operator, which otherwise checks for missing CRDs only every few minutes.
+        operator.scale(0)
         operator.scale(1)
     try:
         wait_until("it is made", lambda: names(paper, "servicemonitors"))

@@ -1,6 +1,6 @@
-"""The operator's rights are the least: each one given was used by this suite, none was missing.
+"""The operator has least privilege: the suite uses all its permissions, and none is missing.
 
-Runs late: it looks back at all that the suite has made the operator do.
+These tests run late, because they examine the API calls that the earlier tests have caused.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ def calls(suite_audit: AuditLog | None) -> list[Call]:
 
 
 def granted(kubectl: Kubectl) -> set[tuple[str, str, str]]:
-    """(group, resource, verb) of all roles bound to the operator."""
+    """Return every (group, resource, verb) that the operator's roles grant."""
     found: set[tuple[str, str, str]] = set()
     bindings = kubectl.items("clusterrolebindings") + kubectl.items("-n", SYSTEM, "rolebindings")
     for binding in bindings:
@@ -42,9 +42,9 @@ def granted(kubectl: Kubectl) -> set[tuple[str, str, str]]:
     return found
 
 
-def test_each_right_left_out__was_not_needed(calls: list[Call], operator: Operator) -> None:
-    # What is refused whatever the rights is no lack of one: anything new in a namespace that is
-    # being deleted, and what an API server gets that has just started and read no roles yet.
+def test_operator_calls__no_permission_was_missing(calls: list[Call], operator: Operator) -> None:
+    # Two kinds of 403 do not indicate a missing permission: creating an object in a terminating
+    # namespace, and calling an API server that has just started and has not loaded the roles yet.
     given = {call.place for call in calls if call.code < 300}
     refused = sorted({call.line for call in calls if call.code == 403 and call.resource[:1] != "/"
                       and call.place not in given
@@ -54,15 +54,15 @@ def test_each_right_left_out__was_not_needed(calls: list[Call], operator: Operat
     say(f"{len(calls)} API calls of the operator in the suite, none refused for lack of a right")
 
 
-def test_each_right_given__was_used(
+def test_each_granted_permission__was_used(
     calls: list[Call], kubectl: Kubectl, operator: Operator, suite_audit: AuditLog
 ) -> None:
-    # What outlives every uninstallation was made before the suite, by the operator's first start.
+    # Objects that survive an uninstall may have been created before this suite started.
     calls = calls + [call for call in suite_audit.whole().since(USER) if call.code == 201]
     used = {call.kind for call in calls if call.code < 400 or call.code in (404, 409, 429)}
-    # A server-side apply that makes an object is asked for as a patch, and allowed as both.
+    # A server-side apply that creates an object is logged as a patch, but also needs `create`.
     used |= {(c.group, c.resource, "create") for c in calls if (c.verb, c.code) == ("patch", 201)}
-    # For the claims of clusters that release 0.1.0 has made: this suite has none.
+    # This is needed for the PVCs of clusters created by release 0.1.0, which this suite lacks.
     used.add(("", "persistentvolumeclaims", "patch"))
     unused = sorted(right for right in granted(kubectl) if right not in used)
     assert unused == [], "given, and never used by the whole suite"

@@ -1,4 +1,4 @@
-"""What the operator does about change, and that it does nothing about none."""
+"""The operator repairs drift, and makes no API writes when there is none."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ from waiting import wait_until
 pytestmark = pytest.mark.kube
 
 BACK_S = 180.0
-"""It takes a tick, and what the API server takes: how long, is said."""
+"""The timeout for repairing drift. The actual time, about one reconcile interval, is logged."""
 GAP_S = 60.0
-"""Without an acknowledged write while a leader and others are made anew; it is seconds."""
+"""The longest tolerated write outage while a leader and other members are being replaced."""
 
 
 def edited(obj: Object) -> Object:
-    """A merge patch of something that the operator set."""
+    """Return a merge patch that changes fields that the operator manages."""
     kind, name = obj["kind"], obj["metadata"]["name"]
     label = {"metadata": {"labels": {"app.kubernetes.io/component": "edited"}}}
     changes: dict[str, Any] = {
@@ -44,7 +44,7 @@ def edited(obj: Object) -> Object:
         return label | {"data": {next(iter(obj["data"])): "edited", "added": "by hand"}}
     if kind == "Secret":
         wrong = base64.b64encode(b"edited").decode()
-        # The tokens file follows from another Secret; what is in the others is the user's.
+        # tokens.json is derived from another Secret. The other Secrets' values belong to the user.
         derived = {"tokens.json": wrong} if name.endswith("-auth") else {}
         return label | {"data": derived | {"added": wrong}}
     changed: Object = label | changes[kind]
@@ -52,7 +52,7 @@ def edited(obj: Object) -> Object:
 
 
 def wait_back(cluster: Cluster, wanted: dict[tuple[str, str], Object], what: str) -> None:
-    """All objects are as they were; says which was the last."""
+    """Wait until the operator has restored all `expected` objects, and log how long that took."""
     began, missing = time.monotonic(), dict(wanted)
     while missing:
         now = cluster.owned(KINDS)
@@ -82,7 +82,7 @@ def test_unchanged_cluster__two_ticks_write_nothing_and_repeat_no_event(
     def told() -> list[tuple[str, int | None]]:
         return [(event["reason"], event.get("count")) for event in demo.events()]
 
-    for attempt in range(1, 6):  # a node that answers late on a busy machine is a change, too
+    for attempt in range(1, 6):  # on a busy machine, a slow node can change the status
         demo.wait_settled()
         audit = audit.settle()
         before = versions(demo), told()
@@ -99,7 +99,7 @@ def test_unchanged_cluster__two_ticks_write_nothing_and_repeat_no_event(
     say(f"two quiet ticks: {len(calls)} API calls, no write")
 
 
-def test_each_object_edited__comes_back(demo: Cluster) -> None:
+def test_each_object_edited__is_restored(demo: Cluster) -> None:
     wanted = demo.owned(KINDS)
     for (kind, name), obj in wanted.items():
         demo.kubectl.patch(NAMESPACE, kind.lower(), name, edited(obj))
@@ -107,20 +107,20 @@ def test_each_object_edited__comes_back(demo: Cluster) -> None:
     demo.wait_settled()
 
 
-def test_each_object_deleted__comes_back(demo: Cluster) -> None:
+def test_each_object_deleted__is_recreated(demo: Cluster) -> None:
     wanted = demo.owned(KINDS)
     pods = {name: pod["metadata"]["uid"] for name, pod in demo.pods().items()}
     ordinary = [f"{kind.lower()}/{name}" for kind, name in wanted if kind != "StatefulSet"]
     sets = [f"statefulset/{name}" for kind, name in wanted if kind == "StatefulSet"]
     demo.kubectl("-n", NAMESPACE, "delete", "--wait=false", *ordinary)
-    # Orphaned pods are adopted by the StatefulSet that comes back: nothing restarts.
+    # The recreated StatefulSet adopts the orphaned pods, so none of them restarts.
     demo.kubectl("-n", NAMESPACE, "delete", "--cascade=orphan", *sets)
     wait_back(demo, wanted, "deleted")
     demo.wait_settled()
     assert {name: pod["metadata"]["uid"] for name, pod in demo.pods().items()} == pods
 
 
-def test_statefulset_deleted_with_its_pods__locks_come_back_from_their_volumes(
+def test_statefulset_deleted_with_its_pods__locks_are_recovered_from_the_volumes(
     demo: Cluster,
 ) -> None:
     ledger = Ledger(demo, "e2e-sets")
@@ -140,7 +140,7 @@ def test_statefulset_deleted_with_its_pods__locks_come_back_from_their_volumes(
     ledger.check()
 
 
-def test_pods_and_disks_lost__leader_and_others_at_once__let_in_again_and_nothing_is_lost(
+def test_leader_and_others_lose_pods_and_disks__members_are_replaced_and_nothing_is_lost(
     demo: Cluster,
 ) -> None:
     ledger = Ledger(demo, "e2e-pods")
@@ -155,7 +155,7 @@ def test_pods_and_disks_lost__leader_and_others_at_once__let_in_again_and_nothin
         demo.wait_settled()
         say(f"all members are back after {time.monotonic() - began:.0f} s; {traffic.line}")
     told = " ".join(e["message"] for e in demo.events() if e["reason"] == "Readmission")
-    for pod, groups in ((leader, 2), (queue, 32)):  # all that their roles have
+    for pod, groups in ((leader, 2), (queue, 32)):  # the number of Raft groups of each role
         wait_until(f"{pod} votes in all", lambda p=pod, n=groups: _votes(demo, p) == n)  # type: ignore[misc]
         assert pod.removeprefix("demo-") in told
     ledger.check()
@@ -172,7 +172,7 @@ def test_paused__drift_stays_until_it_is_resumed(demo: Cluster) -> None:
         "the operator has seen it", lambda: demo.condition("Progressing", "reason") == "Paused"
     )
     demo.kubectl("-n", NAMESPACE, "delete", "pdb", "demo-cache")
-    demo.annotate(**{"dss.io/test-poke": "1"})  # the budget's end alone wakes nobody
+    demo.annotate(**{"dss.io/test-poke": "1"})  # deleting the budget triggers no reconcile
     holds("the budget stays away", lambda: budget() is None, 8)
     demo.annotate(**{"dss.io/test-poke": None})
     demo.patch({"paused": False})
@@ -180,7 +180,9 @@ def test_paused__drift_stays_until_it_is_resumed(demo: Cluster) -> None:
     demo.wait_settled()
 
 
-def test_ingress_switched_off__is_pruned_and_comes_back(demo: Cluster, kubectl: Kubectl) -> None:
+def test_ingress_disabled_and_enabled__is_pruned_and_recreated(
+    demo: Cluster, kubectl: Kubectl
+) -> None:
     demo.patch({"ingress": {"enabled": False}})
     wait_until(
         "the Ingress is gone", lambda: kubectl.find("-n", NAMESPACE, "ingress", "demo") is None
@@ -194,7 +196,7 @@ def _ready(cluster: Cluster, role: str) -> set[str]:
 
 
 def _votes(cluster: Cluster, pod: str) -> int:
-    """In how many Raft groups a node is a voter."""
+    """Count the Raft groups in which the pod's node is a voter."""
 
     def ask() -> Answer:
         token = cluster.token("admin")

@@ -1,10 +1,13 @@
-"""Real split votes on the cluster, and the operator that ends them; or, with reason, does not.
+"""The operator detects real split votes, and ends them when it is allowed and safe to do so.
 
-Three clusters whose lock nodes run in a test mode from their birth: without pre-vote and with equal
-election timeouts, so that all members campaign at the same moment, for ever. `split` is ended by
-`POST /v1/raft/backoff`; `stubborn` answers that and does nothing, so one pod has to be evicted;
-`wedged` likewise, and its pod is not ready, so its budget would forbid that; of `away` one member
-cannot be reached.
+The lock nodes start in a test mode without pre-vote and with equal election timeouts, so all
+members campaign at the same moment, indefinitely. There are four clusters:
+
+* `split` recovers after `POST /v1/raft/backoff`.
+* `stubborn` accepts that request but ignores it, so a pod has to be evicted.
+* `wedged` also ignores it, and its candidate is not ready, so the disruption budget would block an
+  eviction.
+* `unreachable` has a member that cannot be reached.
 """
 
 from __future__ import annotations
@@ -25,15 +28,15 @@ pytestmark = pytest.mark.kube
 
 NAMESPACE = "dss-e2e-split"
 PERIOD_MS = 1_500
-"""Between two elections. A member that is later than a quarter of it may end the split."""
+"""The time between elections. A member delayed by over a quarter of it may end the split vote."""
 WINDOW_S = 15
-"""The least that is allowed for it."""
+"""The shortest detection window that the CRD allows for PERIOD_MS."""
 ACTED_S = 600.0
-"""For all rungs of the operator's ladder. It takes a few windows: how long, is said."""
+"""The timeout for all escalation steps of a remediation, which take a few detection windows."""
 LOCK = {"replicas": 3, "electionTimeoutMs": {"min": 750, "max": PERIOD_MS}}
 BIRTHS = 5
-"""Tries until a split vote lasts: the machine may be busy with starting so much at once."""
-BORN = {  # name -> test mode, remediation mode at birth
+"""The attempts to start a cluster in a lasting split vote. On a busy machine, a member may win."""
+BORN = {  # name -> (test mode, initial remediation mode)
     "split": ("split-vote", "DryRun"),
     "stubborn": ("split-vote-no-backoff", "Off"),
     "wedged": ("split-vote-no-backoff", "Off"),
@@ -43,7 +46,7 @@ BORN = {  # name -> test mode, remediation mode at birth
 
 def spec(mode: str) -> Object:
     remediation = {"mode": mode, "windowSeconds": WINDOW_S, "cooldownSeconds": 10, "maxPerHour": 6}
-    # Volumes go with a cluster: one that is born again is founded again.
+    # The volumes are deleted with the cluster, so a recreated cluster bootstraps again.
     return small(lock=LOCK, remediation=remediation, reclaim="Delete")
 
 
@@ -110,7 +113,7 @@ def identities(cluster: Cluster) -> dict[str, str]:
 
 
 def terms(cluster: Cluster) -> dict[int, int]:
-    """The highest term of each group that any reachable member knows."""
+    """Return the highest term of each Raft group among the members that are ready."""
     found: dict[int, int] = {}
     for name, pod in cluster.pods("lock").items():
         if pod_ready(pod):
@@ -135,7 +138,7 @@ def closed(cluster: Cluster) -> bool:
 
 
 def still_split(cluster: Cluster) -> Cluster:
-    """Born again, should somebody have won an election since: on a busy machine that happens."""
+    """Return the cluster, after recreating it if a member has won an election in the meantime."""
     if not split_lasts(cluster):
         say(f"{cluster.name}: somebody has won an election meanwhile")
         bear([cluster])
@@ -143,7 +146,7 @@ def still_split(cluster: Cluster) -> Cluster:
 
 
 def bear(unborn: list[Cluster]) -> None:
-    """Until all of these are in a split vote that lasts."""
+    """Recreate the clusters until each of them is in a lasting split vote."""
     for attempt in range(1, BIRTHS + 1):
         unborn = without_split(unborn)
         if not unborn:
@@ -154,7 +157,7 @@ def bear(unborn: list[Cluster]) -> None:
 
 
 def without_split(clusters: list[Cluster]) -> list[Cluster]:
-    """Make these anew; those of them that found a leader."""
+    """Recreate the clusters, and return those that did not stay in a split vote."""
     for cluster in clusters:
         cluster.delete()
     for cluster in clusters:
@@ -167,12 +170,12 @@ def without_split(clusters: list[Cluster]) -> list[Cluster]:
 
 
 def split_lasts(cluster: Cluster) -> bool:
-    """Both groups have held five elections, and nobody won one."""
+    """Return True if both Raft groups reach term 5 without electing a leader."""
     end = time.monotonic() + 60
     while time.monotonic() < end:
         try:
             groups = [g for p in cluster.pods("lock") for g in cluster.forwards.raft(p)["groups"]]
-        except OSError:  # a port-forward has ended: the next one is a new one
+        except OSError:  # a port-forward has exited; the next call opens a new one
             groups = []
         if any(group["leader"] for group in groups):
             return False
@@ -195,7 +198,7 @@ def stuck(cluster: Cluster) -> bool:
     return cluster.condition("ElectionStuck") == "True"
 
 
-def test_test_mode_without_leave__ignored_with_a_warning_and_a_condition(demo: Cluster) -> None:
+def test_test_mode_not_allowed__ignored_with_a_warning_and_a_condition(demo: Cluster) -> None:
     before = identities(demo)
     demo.annotate(**{"dss.io/test-mode": "split-vote"})
     try:
@@ -216,7 +219,7 @@ def test_test_mode_without_leave__ignored_with_a_warning_and_a_condition(demo: C
     assert identities(demo) == before
 
 
-def test_split_vote_in_dry_run__is_seen_said_and_left_alone(split: Cluster) -> None:
+def test_split_vote_in_dry_run__is_reported_and_left_alone(split: Cluster) -> None:
     pods, killed, first = identities(split), restarts(split), terms(split)
     wait_until("the operator sees it", lambda: stuck(split))
     assert split.condition("Ready") != "True"
@@ -238,7 +241,7 @@ def test_split_vote_in_dry_run__is_seen_said_and_left_alone(split: Cluster) -> N
 
 
 @pytest.mark.smoke
-def test_split_vote_in_enforce__ended_by_backoffs_and_nobody_restarted(split: Cluster) -> None:
+def test_split_vote_in_enforce__ended_by_backoffs_without_a_restart(split: Cluster) -> None:
     pods, killed = identities(split), restarts(split)
     began = time.monotonic()
     split.patch({"remediation": {"mode": "Enforce"}})
@@ -252,7 +255,7 @@ def test_split_vote_in_enforce__ended_by_backoffs_and_nobody_restarted(split: Cl
     assert (identities(split), restarts(split)) == (pods, killed)
 
     def agreed() -> bool:
-        """On one leader of each group."""
+        """Return True if all members name the same leader for each group."""
         groups = [split.forwards.raft(pod)["groups"] for pod in pods]
         leaders = [{seen[at]["leader"] for seen in groups} for at in (0, 1)]
         return all(len(names) == 1 and None not in names for names in leaders)
@@ -274,7 +277,8 @@ def test_member_unreachable__uncertain_and_no_action(away: Cluster, kubectl: Kub
     finally:
         kubectl("uncordon", *nodes)
     say("lock-3 was away: Uncertain, nothing was done")
-    away.wait(timeout_s=ACTED_S)  # by itself or by the operator, now that all are seen
+    # With all members reachable, the cluster recovers by itself or through the operator.
+    away.wait(timeout_s=ACTED_S)
 
 
 def test_split_vote_with_remediation_off__left_alone(stubborn: Cluster) -> None:
@@ -285,7 +289,7 @@ def test_split_vote_with_remediation_off__left_alone(stubborn: Cluster) -> None:
     assert stubborn.condition("ElectionStuck", "reason") == "Off"
 
 
-def test_backoff_without_effect__one_candidate_is_evicted_and_an_operator_restart_forgets_nothing(
+def test_backoff_has_no_effect__candidate_is_evicted_and_history_survives_an_operator_restart(
     stubborn: Cluster, operator: Operator, kubectl: Kubectl
 ) -> None:
     pods = identities(stubborn)
@@ -317,13 +321,13 @@ def test_backoff_without_effect__one_candidate_is_evicted_and_an_operator_restar
     say(f"history: {[(row['groupId'], row['action'], row['member']) for row in history]}")
 
 
-def test_candidate_not_ready__deleted_for_its_budget_would_protect_it_from_its_cure(
+def test_candidate_not_ready__is_deleted_because_its_budget_would_block_an_eviction(
     wedged: Cluster,
 ) -> None:
     pods, over = identities(wedged), threading.Event()
 
     def keep_unready() -> None:
-        """The candidate is the last of equals. Its kubelet corrects this every ten seconds."""
+        """Keep lock-3, the candidate chosen on a tie, unready. Its kubelet resets this often."""
         reason = {"type": "Ready", "status": "False", "reason": "Test"}
         body = json.dumps({"status": {"conditions": [reason]}})
         while not over.wait(0.2):
@@ -345,7 +349,7 @@ def test_candidate_not_ready__deleted_for_its_budget_would_protect_it_from_its_c
     assert changed == {"wedged-lock-3"}
 
 
-def test_remediation__counted_in_the_operators_metrics_and_told_in_events(
+def test_remediation__reported_in_metrics_and_events(
     clusters: dict[str, Cluster], operator: Operator
 ) -> None:
     metrics = operator.metrics()

@@ -1,4 +1,4 @@
-"""Changes reach the pods one member at a time, and what no pod has used yet can be corrected."""
+"""A rollout restarts one member at a time, and a spec whose pods never ran can be corrected."""
 
 from __future__ import annotations
 
@@ -17,14 +17,17 @@ pytestmark = pytest.mark.kube
 
 NAMESPACE = "dss-e2e-typos"
 GAP_S = 15.0
-"""Locks and queues without an acknowledged write. It is tenths of a second, and is said; but a
-request that an ingress sends to a pod just gone waits for the ingress' own time limits."""
+"""The longest tolerated write outage of locks and queues.
+
+It usually takes under a second, but a request that the ingress routes to a pod that has just
+stopped waits for the ingress's timeout.
+"""
 CACHE_GAP_S = 60.0
-"""Redis is one pod, and the cache waits for it: how long, is said, not promised."""
+"""The longest tolerated cache outage. The cache has to wait for the only Redis pod to restart."""
 
 
 def away(cluster: Cluster) -> dict[str, list[str]]:
-    """Role -> its pods that are not ready, or not there."""
+    """Return the missing or unready pods of each role."""
     found = {}
     pods = cluster.pods()
     for role, count in zip(ROLES, (3, 3, 2), strict=True):
@@ -34,7 +37,7 @@ def away(cluster: Cluster) -> dict[str, list[str]]:
 
 
 @pytest.mark.smoke
-def test_two_changes_at_any_distance__one_member_at_a_time_and_service_all_along(
+def test_two_changes_at_a_random_interval__one_member_at_a_time_and_service_continues(
     demo: Cluster,
 ) -> None:
     ledger = Ledger(demo, "e2e-rollout")
@@ -77,7 +80,7 @@ def test_labels_changed__no_pod_is_restarted(demo: Cluster) -> None:
     assert _labels(demo, "tier") == {None}
     demo.wait_settled()
     assert {name: pod["metadata"]["uid"] for name, pod in demo.pods().items()} == before
-    # Whoever is made anew comes from the newest template.
+    # A recreated pod uses the latest template.
     demo.kubectl("-n", demo.namespace, "delete", "pod", f"{demo.name}-cache-2")
     demo.wait_settled()
     assert _labels(demo, "team") == {"b"}
@@ -95,7 +98,7 @@ def namespace(kubectl: Kubectl, operator: Operator) -> Iterator[str]:
     kubectl.delete_namespace(NAMESPACE, wait_s=0)
 
 
-def test_mistyped_image_and_missing_storage_class__said_and_corrected_in_place(
+def test_mistyped_image_and_missing_storage_class__reported_and_corrected_in_place(
     kubectl: Kubectl, namespace: str
 ) -> None:
     cluster = Cluster(kubectl, "typos", namespace)

@@ -1,4 +1,4 @@
-"""What `kubectl get`, `describe` and `wait` show of a healthy cluster."""
+"""The status of a healthy cluster, as `kubectl get`, `describe` and `wait` show it."""
 
 from __future__ import annotations
 
@@ -53,13 +53,13 @@ def test_members__every_node_with_role_and_health(demo: Cluster) -> None:
     assert status["leader"] == leader
 
 
-def test_leader_in_status__is_the_one_that_the_nodes_name(demo: Cluster) -> None:
+def test_leader_in_status__matches_what_the_nodes_report(demo: Cluster) -> None:
     for pod in demo.pods("lock"):
         groups = {group["group_id"]: group for group in demo.forwards.raft(pod)["groups"]}
         assert groups[1]["leader"] == demo.status()["leader"]
 
 
-def test_events__tell_the_way_to_ready_once(demo: Cluster) -> None:
+def test_events__report_ready_without_duplicates(demo: Cluster) -> None:
     events = demo.events()
     assert any(event["message"].startswith("Ready is True") for event in events)
     told = Counter((event["reason"], event["message"]) for event in events)

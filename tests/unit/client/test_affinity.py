@@ -1,4 +1,4 @@
-"""A client in the places where programs keep it: other event loops, other processes, nobody's."""
+"""A client that is used from another event loop, used after a fork, or never closed."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ USES: dict[str, Use] = {
 
 
 def elsewhere(use: Use, client: Client) -> BaseException | None:
-    """What it raises under an asyncio.run of another thread."""
+    """Run `use(client)` on another thread's event loop, and return the exception that it raises."""
     caught: list[BaseException | None] = []
 
     async def main() -> None:
@@ -58,7 +58,9 @@ def elsewhere(use: Use, client: Client) -> BaseException | None:
 
 
 @pytest.mark.parametrize("use", USES)
-def test_use_in_another_loop__names_the_clients_own_where_it_goes_on(use: str) -> None:
+def test_use_in_another_loop__error_names_the_clients_loop_and_the_client_still_works(
+    use: str,
+) -> None:
     async def scenario(fake: FakeCluster, client: Client) -> None:
         for _ in ("not used yet", "used before"):
             error = await asyncio.to_thread(elsewhere, USES[use], client)
@@ -71,7 +73,7 @@ def test_use_in_another_loop__names_the_clients_own_where_it_goes_on(use: str) -
     run_with_fake_cluster(scenario)
 
 
-def test_lock_given_back_in_another_loop__is_still_held_at_home() -> None:
+def test_lock_released_from_another_loop__is_still_held() -> None:
     async def scenario(fake: FakeCluster, client: Client) -> None:
         handle = client.lock("a")
         held = await handle.acquire()
@@ -85,7 +87,7 @@ def test_lock_given_back_in_another_loop__is_still_held_at_home() -> None:
 
 
 def program(text: str, *endpoints: str) -> tuple[str, str]:
-    """What it prints, and what it says on standard error."""
+    """Run Python code in a new process, and return its standard output and standard error."""
     begin = "import asyncio, os, sys\nfrom dss.client import *\nfrom dss.client import sync\n"
     done = subprocess.run(
         [sys.executable, "-c", begin + textwrap.dedent(text)],
@@ -96,7 +98,7 @@ def program(text: str, *endpoints: str) -> tuple[str, str]:
     return done.stdout, done.stderr
 
 
-def test_second_asyncio_run__is_told_that_the_clients_loop_has_ended() -> None:
+def test_second_asyncio_run__error_says_that_the_clients_loop_has_ended() -> None:
     said, complaints = program("""
         async def connected(): return await connect(name="worker-7")
         async def use():
@@ -111,7 +113,7 @@ def test_second_asyncio_run__is_told_that_the_clients_loop_has_ended() -> None:
     assert complaints == ""
 
 
-def test_client_never_closed__is_named_at_the_end() -> None:
+def test_client_never_closed__is_reported_at_exit() -> None:
     _, complaints = program("""
         async def main():
             global client
@@ -124,9 +126,10 @@ def test_client_never_closed__is_named_at_the_end() -> None:
     assert "the client of <string>:8 was never closed" in complaints
 
 
-def test_without_asyncio__the_need_for_it_is_named() -> None:
+def test_without_asyncio__error_says_that_asyncio_is_required() -> None:
     entering = connect().__aenter__()
-    with pytest.raises(Invalid, match=r"needs one.*trio"):  # trio's own loop drives it like this
+    # trio would drive the coroutine like this
+    with pytest.raises(Invalid, match=r"needs one.*trio"):
         entering.send(None)
 
 
@@ -144,7 +147,7 @@ def in_child(what):  # as a prefork server or multiprocessing does it
 
 
 def forking(text: str) -> list[str]:
-    """The lines that a program prints, with a cluster of its own and `in_child(function)`."""
+    """Run code that may call `in_child(function)` on a fake cluster. Return its output lines."""
     said: list[str] = []
 
     async def scenario(fake: FakeCluster, client: Client) -> None:
@@ -156,7 +159,7 @@ def forking(text: str) -> list[str]:
     return said
 
 
-def test_blocking_client_after_a_fork__is_one_in_each_process() -> None:
+def test_blocking_client_after_a_fork__works_in_both_processes() -> None:
     said = forking("""
         client = sync.connect(name="web")
         lock, queue, leaders = client.lock("a"), client.queue("q"), client.election("e")
@@ -179,7 +182,7 @@ def test_blocking_client_after_a_fork__is_one_in_each_process() -> None:
     assert said[-1].startswith("Closed")
 
 
-def test_lock_held_across_a_fork__is_the_parents() -> None:
+def test_lock_held_across_a_fork__belongs_to_the_parent() -> None:
     said = forking("""
         client = sync.connect()
         lock = client.lock("a", wait=0.1)

@@ -1,4 +1,4 @@
-"""What a caller gets wrong is said in his own words, before anything is sent."""
+"""Invalid arguments are refused before anything is sent, with an error that names them."""
 
 from __future__ import annotations
 
@@ -43,11 +43,11 @@ WRONG: list[tuple[Callable[[Any], Any], str]] = [
 
 
 @pytest.mark.parametrize(("wrong", "said"), WRONG)
-def test_wrong_argument__is_invalid_where_it_is_given(
+def test_wrong_argument__raises_invalid_at_the_call(
     wrong: Callable[[Client], Any], said: str
 ) -> None:
     async def scenario() -> None:
-        async with connect("http://127.0.0.1:9") as client:  # nobody there: nothing is sent
+        async with connect("http://127.0.0.1:9") as client:  # nothing is sent
             with pytest.raises(Invalid, match=said):
                 wrong(client)
 
@@ -56,12 +56,12 @@ def test_wrong_argument__is_invalid_where_it_is_given(
 
 def test_numbers_of_other_kinds__are_sent_as_ints() -> None:
     class Number(float):
-        """As numpy's: msgpack does not know it."""
+        """A number type that msgpack cannot encode, like NumPy's scalars."""
 
     sent = (check_priority(Number(3)), *check_permits(Number(1), Number(2)))  # type: ignore[arg-type]
     assert sent == (3, 1, 2)
     assert {type(number) for number in sent} == {int}
 
 
-def test_wait_without_end__is_infinite() -> None:
+def test_wait_none__is_infinite() -> None:
     assert check_wait(None) == math.inf

@@ -14,7 +14,7 @@ from dss.base.errors import Conflict, DssError, Unavailable
 from dss.client import Client, LockTimeout, connect
 
 
-def test_lock__gives_tokens_that_grow_and_is_free_afterwards() -> None:
+def test_lock__tokens_increase_and_it_is_free_afterwards() -> None:
     async def scenario(fake: FakeCluster, client: Client) -> None:
         async with client.lock("orders/42") as first:
             assert fake.machine.held == 1
@@ -27,7 +27,7 @@ def test_lock__gives_tokens_that_grow_and_is_free_afterwards() -> None:
     run_with_fake_cluster(scenario)
 
 
-def test_two_tasks_of_one_client__exclude_each_other_in_turn() -> None:
+def test_tasks_of_one_client__exclude_each_other() -> None:
     async def scenario(fake: FakeCluster, client: Client) -> None:
         inside = most = 0
 
@@ -61,7 +61,7 @@ def test_busy_lock__is_a_conflict_after_the_wait() -> None:
     run_with_fake_cluster(scenario)
 
 
-def test_cancelled_wait__gives_a_late_grant_back() -> None:
+def test_cancelled_wait__releases_a_late_grant() -> None:
     async def scenario(fake: FakeCluster, client: Client) -> None:
         async def wait_for_it() -> None:
             async with client.lock("one", wait=5):
@@ -96,7 +96,7 @@ def test_no_quorum_for_a_while__is_waited_out() -> None:
     run_with_fake_cluster(scenario)
 
 
-def test_acquire_of_unknown_outcome__is_asked_for_again_and_granted_once() -> None:
+def test_acquire_of_unknown_outcome__is_retried_and_granted_once() -> None:
     async def scenario(fake: FakeCluster, client: Client) -> None:
         async with client.lock("other") as other:
             fake.hang_up_on = "acquire"
@@ -110,7 +110,7 @@ def test_acquire_of_unknown_outcome__is_asked_for_again_and_granted_once() -> No
     run_with_fake_cluster(scenario)
 
 
-def test_release_of_unknown_outcome__is_repeated_and_counts_as_done() -> None:
+def test_release_of_unknown_outcome__is_retried_and_succeeds() -> None:
     async def scenario(fake: FakeCluster, client: Client) -> None:
         async with client.lock("one"):
             fake.hang_up_on = "release"
@@ -193,7 +193,7 @@ def test_queue__sends_receives_and_acknowledges() -> None:
 
 
 @pytest.mark.parametrize("value", [{"a": [1, None]}, "text é", b"\x00\x01", 7, None])
-def test_cached_value__comes_back_as_it_was_put(value: Any) -> None:
+def test_cached_value__round_trips(value: Any) -> None:
     async def scenario(fake: FakeCluster, client: Client) -> None:
         assert await client.cache.get("a/b", "none") == "none"
         assert await client.cache.put("a/b", value, ttl=5) == '"7"'
@@ -205,7 +205,7 @@ def test_cached_value__comes_back_as_it_was_put(value: Any) -> None:
     run_with_fake_cluster(scenario)
 
 
-def test_unavailable_for_a_while__is_repeated() -> None:
+def test_unavailable_for_a_while__is_retried() -> None:
     async def scenario(fake: FakeCluster, client: Client) -> None:
         fake.unready_puts = 3
         await client.cache.put("k", 1)
@@ -214,7 +214,7 @@ def test_unavailable_for_a_while__is_repeated() -> None:
     run_with_fake_cluster(scenario)
 
 
-def test_nobody_there__is_unavailable_within_the_wait() -> None:
+def test_no_node_reachable__raises_unavailable_within_the_wait() -> None:
     async def scenario() -> None:
         async with connect("http://127.0.0.1:9") as client:
             with pytest.raises(Unavailable, match="no lock node answers"):

@@ -1,4 +1,4 @@
-"""What becomes of a value on its way into a message or the cache."""
+"""JSON encoding of message bodies and cached values."""
 
 from __future__ import annotations
 
@@ -44,14 +44,14 @@ def test_value__as_json(value: Any, text: bytes) -> None:
         ({"a": {b"k": 1}}, TypeError, r"value\['a'\] has the key b'k'"),
     ],
 )
-def test_what_json_would_change__refused_with_its_place(
+def test_value_that_json_would_change__refused_with_its_path(
     value: Any, error: type[Exception], place: str
 ) -> None:
     with pytest.raises(error, match=place):
         json_text(value, "value")
 
 
-def test_value_inside_itself__refused() -> None:
+def test_value_contains_itself__refused() -> None:
     value: list[Any] = []
     value.append(value)
     with pytest.raises(ValueError, match="contains itself"):

@@ -1,4 +1,4 @@
-"""Lazy annotations, with a real Python 3.14."""
+"""Task signatures with lazy annotations, on a real Python 3.14."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import dss
 
 PYTHON = shutil.which("python3.14")
 
-# That interpreter need not have the SDK's dependencies, which defining a task does not call.
+# The SDK's dependencies are stubbed, because that interpreter may not have them.
 PROGRAM = """
 import sys
 from typing import TYPE_CHECKING

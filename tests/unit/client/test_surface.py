@@ -1,4 +1,4 @@
-"""What is public: documented, with an example that runs; the blocking client is the async one's."""
+"""The public API is documented with runnable examples, and both clients have the same members."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from dss.base.errors import DssError
 
 CONSTANTS = {"TOKEN_HEADER"}
 SHOWN_BY_DSS_ERROR = {kind.__name__ for kind in DssError.__subclasses__()} - {"Closed"}
-"""The errors of base/errors.py: one example is enough for them."""
+"""The errors of base/errors.py, which share the example in DssError's docstring."""
 ASYNC_ONLY = {
     "Client": {"aclose"},  # sync: close
     "Held": {
@@ -33,10 +33,10 @@ ASYNC_ONLY = {
         "lost_before",
         "unwatch",
         "until_lost",
-    },  # guard(on_lost=…); the SDK's own
+    },  # internal, except until_lost (sync: guard(on_lost=…))
     "LockHandle": {"acquire_as", "release_as"},
     "Session": {"do", "end", "follow", "hurry", "lose", "skip"},
-    "Worker": {"main"},  # sync: run is the whole program
+    "Worker": {"main"},  # sync: run
 }
 SYNC_ONLY = {"Client": {"close", "run"}}
 PUBLIC = [
@@ -127,7 +127,7 @@ def test_blocking_class__has_the_async_ones_members_and_arguments(name: str) -> 
         wanted = list(inspect.signature(value).parameters.values())
         got = list(inspect.signature(inspect.getattr_static(ours, member)).parameters.values())
         if (name, member) == ("Held", "guard"):
-            continue  # a thread cannot be cancelled: it has on_lost
+            continue  # a thread cannot be cancelled, so the blocking guard takes on_lost
         assert [(p.name, p.kind, p.default) for p in got] == [
             (p.name, p.kind, p.default) for p in wanted
         ], f"{name}.{member}"

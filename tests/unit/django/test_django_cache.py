@@ -1,4 +1,4 @@
-"""`dss.django`, beyond what Django's own tests say (tests/processes/test_django_suite.py)."""
+"""Tests of `dss.django` that add to Django's own suite (tests/processes/test_django_suite.py)."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ if not settings.configured:
 
 
 def run_with_backend(folder: Path, scenario: Callable[[DssCache, sync.Cache], None]) -> None:
-    """With a backend, and with what else writes to its cluster."""
+    """Run `scenario` with a Django cache backend and a plain SDK cache of the same cluster."""
 
     def with_backend(client: sync.Client) -> None:
         url = client.run(_any_url)
@@ -55,7 +55,7 @@ async def _any_url(client: Any) -> str:
     return str(client.cache._requests.channel.stream.endpoint)
 
 
-def test_near__read_in_the_process_and_never_old(tmp_path: Path) -> None:
+def test_near_cache__reads_in_process_and_is_never_stale(tmp_path: Path) -> None:
     def blocking(client: sync.Client) -> None:
         url = client.run(_any_url)
         cache = DssCache(url, {"OPTIONS": {"near": "1 MB"}})
@@ -80,7 +80,7 @@ def test_near__read_in_the_process_and_never_old(tmp_path: Path) -> None:
     run_blocking(tmp_path, blocking)
 
 
-def test_whole_numbers__are_counted_where_they_are(tmp_path: Path) -> None:
+def test_integers__are_incremented_on_the_node(tmp_path: Path) -> None:
     def scenario(cache: DssCache, others: sync.Cache) -> None:
         cache.set("n", 5)
         assert others.incr(cache._key("n", None)) == 6
@@ -124,7 +124,7 @@ def test_clear__forgets_its_own_prefix_and_nothing_else(tmp_path: Path, prefix: 
 
 
 class Harmful:
-    """Its pickle calls `harm` when it is read."""
+    """An object that calls `harm` when it is unpickled."""
 
     harmed = 0
 
@@ -146,7 +146,7 @@ def test_pickle_that_this_project_has_not_signed__is_not_read(tmp_path: Path) ->
             assert cache.get_many(["k"]) == {}
         assert cache.get_or_set("k", lambda: "mine") == "mine"
         assert cache.get("k") == "mine"
-        # What was signed for one key is not good for another one.
+        # A signature for one key is not valid for another key.
         cache.set("a", "of a")
         others.put(cache._key("b", None), others.get(cache._key("a", None)))
         assert cache.get("b") is None
@@ -155,7 +155,7 @@ def test_pickle_that_this_project_has_not_signed__is_not_read(tmp_path: Path) ->
     run_with_backend(tmp_path, scenario)
 
 
-def test_what_nobody_has_signed__is_missing_unless_it_is_a_number(tmp_path: Path) -> None:
+def test_unsigned_value__is_a_miss_unless_it_is_an_integer(tmp_path: Path) -> None:
     def scenario(cache: DssCache, others: sync.Cache) -> None:
         made_up = ({"_auth_user_id": "1"}, [1], "text", "9" * 5_000, "\u0663", 2**70, 0.5, True)
         for value in made_up:
@@ -169,7 +169,7 @@ def test_what_nobody_has_signed__is_missing_unless_it_is_a_number(tmp_path: Path
     run_with_backend(tmp_path, scenario)
 
 
-def test_secret_key_changes__the_fallbacks_are_still_good(tmp_path: Path) -> None:
+def test_secret_key_changes__fallback_keys_are_still_accepted(tmp_path: Path) -> None:
     def scenario(cache: DssCache, others: sync.Cache) -> None:
         cache.set("k", "v")
         with override_settings(SECRET_KEY="second", SECRET_KEY_FALLBACKS=[settings.SECRET_KEY]):
@@ -180,7 +180,7 @@ def test_secret_key_changes__the_fallbacks_are_still_good(tmp_path: Path) -> Non
     run_with_backend(tmp_path, scenario)
 
 
-def test_value_is_too_large__the_old_one_goes(tmp_path: Path) -> None:
+def test_value_is_too_large__the_old_value_is_deleted(tmp_path: Path) -> None:
     def scenario(cache: DssCache, others: sync.Cache) -> None:
         cache.set("k", "old")
         assert cache.set_many({"k": "x" * 2_000_000, "l": 1}) == ["k"]
@@ -189,7 +189,7 @@ def test_value_is_too_large__the_old_one_goes(tmp_path: Path) -> None:
     run_with_backend(tmp_path, scenario)
 
 
-def test_asynchronous_calls__do_the_same(tmp_path: Path) -> None:
+def test_async_methods__behave_like_the_blocking_ones(tmp_path: Path) -> None:
     def scenario(cache: DssCache, others: sync.Cache) -> None:
         async def main() -> None:
             assert await cache.aset_many({"n": 1, "t": "a"}) == []
@@ -205,7 +205,7 @@ def test_asynchronous_calls__do_the_same(tmp_path: Path) -> None:
     run_with_backend(tmp_path, scenario)
 
 
-def test_cache_is_away__reads_are_misses_and_a_page_goes_on() -> None:
+def test_cache_unavailable__reads_are_misses_and_only_critical_writes_raise() -> None:
     url = f"http://127.0.0.1:{free_port()}"
     options = {"wait": 0.2, "on_error": "miss"}
     try:
@@ -226,7 +226,7 @@ def test_cache_is_away__reads_are_misses_and_a_page_goes_on() -> None:
         dss_django._clients.clear()
 
 
-def test_values__hang_on_nothing_but_their_key(tmp_path: Path) -> None:
+def test_values__are_stored_without_tags(tmp_path: Path) -> None:
     def scenario(cache: DssCache, others: sync.Cache) -> None:
         cache.set("a", 1)
         cache.add("b", 2)
@@ -237,13 +237,13 @@ def test_values__hang_on_nothing_but_their_key(tmp_path: Path) -> None:
     run_with_backend(tmp_path, scenario)
 
 
-def test_key_prefix_is_too_long__is_said() -> None:
+def test_key_prefix_is_too_long__is_refused() -> None:
     with pytest.raises(ImproperlyConfigured, match=r"KEY_PREFIX is too long.*may have 120"):
         DssCache("", {"KEY_PREFIX": "x" * 121})
     assert DssCache("", {"KEY_PREFIX": "x" * 120}).key_prefix
 
 
-def test_option_that_it_does_not_have__is_named() -> None:
+def test_unknown_option__is_named_in_the_error() -> None:
     with pytest.raises(ImproperlyConfigured, match="no option 'time'; it has: token"):
         DssCache("", {"OPTIONS": {"time": 5, "MAX_ENTRIES": 30}})
 
@@ -276,7 +276,7 @@ def test_incr__is_atomic_and_keeps_the_expiry(tmp_path: Path, delta: Any) -> Non
 
 @pytest.mark.usefixtures("either_release")
 @pytest.mark.parametrize("delta", [1, 0.5])
-def test_incr_without_a_pause__the_counter_expires_and_stays_gone(
+def test_continuous_incr__the_counter_expires_and_is_not_recreated(
     tmp_path: Path, delta: Any
 ) -> None:
     def scenario(cache: DssCache, others: sync.Cache) -> None:
@@ -334,7 +334,7 @@ def test_aget_or_set__loads_once_and_stores_no_invalidated_value(tmp_path: Path)
 
 @pytest.fixture
 def outage(monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, Any]]:
-    """Yield the settings of an impatient cache that no node serves."""
+    """Yield the settings of a cache with a short timeout and no reachable node."""
     monkeypatch.setattr(requests, "RETRY_S", 0.1)
     yield {
         "BACKEND": "dss.django.DssCache",
@@ -375,7 +375,7 @@ def test_outage__the_session_engine_raises_and_keeps_the_session(
 
 
 @pytest.mark.parametrize("engine", ["dss.django", "django.contrib.sessions.backends.cache"])
-def test_djangos_session_engine_with_wait__is_warned_of(
+def test_djangos_session_engine_with_wait__logs_a_warning(
     outage: dict[str, Any], engine: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     with override_settings(CACHES={"default": outage}, SESSION_ENGINE=engine):

@@ -1,4 +1,4 @@
-"""Many cached values in one call, and what a node says to it."""
+"""`get_many` when a node refuses the whole batch or some of its keys."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def found(keys: str) -> tuple[int, Any]:
     return 200, {"results": [{"ok": True, "key": key, **VALUE} for key in keys]}
 
 
-def test_more_than_one_answer_holds__each_half_is_asked_for_in_turn() -> None:
+def test_response_too_large__the_batch_is_split_in_half() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
         node.answers = [TOO_LARGE, found("ab"), TOO_LARGE, found("c"), found("de")]
         assert list(await Cache(channel).get_many([*"abcde"])) == [*"abcde"]
@@ -28,7 +28,7 @@ def test_more_than_one_answer_holds__each_half_is_asked_for_in_turn() -> None:
     run_with_fake_node(scenario, "cache")
 
 
-def test_many_are_refused__no_more_are_read_at_once_than_a_client_may_leave_unread() -> None:
+def test_many_keys_refused__single_reads_have_bounded_concurrency() -> None:
     keys = [f"k/{n}" for n in range(SINGLE_READS_MAX + 2)]
 
     async def scenario(node: FakeNode, channel: Channel) -> None:

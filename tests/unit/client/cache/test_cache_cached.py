@@ -1,4 +1,4 @@
-"""`cached`: functions whose results are in the cache."""
+"""The `cached` decorator, which stores a function's results in the cache."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ class Kind(Enum):
 
 
 def cached(function: Callable[..., Any], key: str, **more: Any) -> Cached[..., Any]:
-    """Without a cache."""
+    """Wrap `function` in a `Cached` that builds keys but stores nothing."""
     spec = CacheSpec.of(key, more.pop("tags", ()), more.pop("ignore", ()), **more)
     return Cached(function, spec, lambda key, load, **_: load(), lambda key: key)
 
@@ -79,7 +79,7 @@ def test_function__is_called_once_for_each_key_and_forgotten(tmp_path: Path) -> 
     run_with_cache_clients(tmp_path, scenario)
 
 
-def test_method__has_the_key_of_its_arguments_and_of_what_is_named_of_its_object(
+def test_method__key_uses_its_arguments_and_the_named_attributes_of_self(
     tmp_path: Path,
 ) -> None:
     def scenario(client: sync.Client) -> None:
@@ -103,7 +103,7 @@ def test_method__has_the_key_of_its_arguments_and_of_what_is_named_of_its_object
     run_blocking(tmp_path, scenario)
 
 
-def test_key__is_readable_and_no_value_reaches_into_another_one() -> None:
+def test_key__is_readable_and_escapes_separators() -> None:
     def look_up(a: Any, b: Any = None) -> None: ...
 
     key = cached(look_up, "{{x}}/{a}/{b}").key
@@ -121,7 +121,7 @@ def test_key__is_readable_and_no_value_reaches_into_another_one() -> None:
     assert long[0] != long[1]
 
 
-def test_argument_that_no_key_is_made_of__is_named() -> None:
+def test_argument_of_an_unsupported_type__is_named_in_the_error() -> None:
     def show(user: User, page: int = 1) -> None: ...
 
     with pytest.raises(Invalid, match=r"'user' is of type User.*\{user.id\}.*ignore=\['user'\]"):
@@ -155,7 +155,9 @@ def test_key_that_two_different_calls_would_share__is_refused_at_once() -> None:
         ("{item[0]}", {}, "a field must be"),
     ],
 )
-def test_template__what_is_wrong_with_it_is_said(key: str, more: dict[str, Any], why: str) -> None:
+def test_invalid_template__error_states_the_problem(
+    key: str, more: dict[str, Any], why: str
+) -> None:
     def look_up(item: Any) -> None: ...
 
     with pytest.raises(Invalid, match=why):
@@ -171,14 +173,14 @@ def test_template__what_is_wrong_with_it_is_said(key: str, more: dict[str, Any],
         ({"ttl": 60, "load_time": 0}, "load_time is 0.1 to 600"),
     ],
 )
-def test_times__what_is_wrong_with_them_is_said_before_any_call(
+def test_invalid_durations__are_refused_before_any_call(
     client: Any, more: dict[str, Any], why: str
 ) -> None:
     with pytest.raises(Invalid, match=why):
         client.cached(None, "k", **more)
 
 
-def test_return_annotation_that_json_cannot_carry__is_refused_at_once() -> None:
+def test_return_annotation_not_json_compatible__is_refused_at_once() -> None:
     def look_up() -> Path:
         return Path()
 
@@ -271,9 +273,7 @@ def test_self_or_cls_is_not_in_the_key__warns_at_the_decorator(tmp_path: Path) -
 
 
 @pytest.mark.parametrize("value", [Kind.A, "ann@example.org", None, datetime(2026, 1, 2, 3)])
-def test_tag__is_forgotten_as_a_key_spells_it_and_as_an_f_string_does(
-    tmp_path: Path, value: Any
-) -> None:
+def test_tag__can_be_forgotten_in_escaped_and_in_plain_form(tmp_path: Path, value: Any) -> None:
     def scenario(client: sync.Client) -> None:
         @client.cache.cached("plan/{plan}", tags=["plan/{plan}"])
         def price(plan: Any) -> int:
@@ -288,7 +288,7 @@ def test_tag__is_forgotten_as_a_key_spells_it_and_as_an_f_string_does(
     run_blocking(tmp_path, scenario)
 
 
-def test_tags_that_cannot_be_spelled_as_in_a_key__still_work_and_are_logged_once(
+def test_tags_that_cannot_be_escaped__still_work_and_are_logged_once(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     def scenario(client: sync.Client) -> None:

@@ -1,4 +1,4 @@
-"""What a cache that is away costs its callers."""
+"""Timeouts, retries and the circuit breaker of the cache client during an outage."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def asked(node: FakeNode) -> list[str]:
     return [args["key"] for _, args in node.asked]
 
 
-def test_home_is_away__the_first_waits_and_later_ones_are_told_at_once(
+def test_home_unavailable__first_call_retries_and_later_calls_fail_fast(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(requests, "RETRY_S", 2.0)
@@ -44,7 +44,7 @@ def test_home_is_away__the_first_waits_and_later_ones_are_told_at_once(
     run_with_fake_node(scenario, "cache")
 
 
-def test_nobody_was_refused_for_a_while__who_comes_then_waits_again(
+def test_circuit_closes_after_a_quiet_period__calls_retry_again(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(requests, "RETRY_S", 2.0)
@@ -62,7 +62,7 @@ def test_nobody_was_refused_for_a_while__who_comes_then_waits_again(
     run_with_fake_node(scenario, "cache")
 
 
-def test_connection_breaks_under_a_write__what_may_be_repeated_is() -> None:
+def test_connection_breaks__only_idempotent_requests_are_retried() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
         cache = Cache(channel)
         node.answers = [(), (), (), (), None, *[FOUND] * 4]
@@ -75,7 +75,7 @@ def test_connection_breaks_under_a_write__what_may_be_repeated_is() -> None:
     run_with_fake_node(scenario, "cache")
 
 
-def test_write_is_lost__nobody_has_waited_in_vain_yet() -> None:
+def test_write_with_unknown_outcome__does_not_open_the_circuit() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
         cache = Cache(channel)
         node.answers = [None, OUTAGE_ERRORS, OUTAGE_ERRORS, FOUND]
@@ -86,7 +86,7 @@ def test_write_is_lost__nobody_has_waited_in_vain_yet() -> None:
     run_with_fake_node(scenario, "cache")
 
 
-def test_cache_is_away_and_a_connection_breaks__its_reads_are_repeated(
+def test_connection_breaks_while_the_circuit_is_open__read_is_retried(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
@@ -102,7 +102,7 @@ def test_cache_is_away_and_a_connection_breaks__its_reads_are_repeated(
     run_with_fake_node(scenario, "cache")
 
 
-def test_errors_are_misses__for_reads_alone() -> None:
+def test_on_error_miss__applies_only_to_reads() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
         cache = Cache(channel, CacheLimits.of(0.1, "miss"))
         node.answers = [OUTAGE_ERRORS] * 500
@@ -115,7 +115,7 @@ def test_errors_are_misses__for_reads_alone() -> None:
     run_with_fake_node(scenario, "cache")
 
 
-def test_node_says_nothing__the_limit_holds_and_a_write_may_have_happened() -> None:
+def test_node_does_not_respond__calls_time_out_and_a_write_is_indeterminate() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
         cache = Cache(channel, CacheLimits.of(0.1, "raise"))
         node.answers = [(), (), (), FOUND]
@@ -129,7 +129,7 @@ def test_node_says_nothing__the_limit_holds_and_a_write_may_have_happened() -> N
     run_with_fake_node(scenario, "cache")
 
 
-def test_call_by_prefix__takes_the_time_that_it_needs(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_delete_prefix__is_exempt_from_cache_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(requests, "RETRY_S", 30.0)
 
     async def scenario(node: FakeNode, channel: Channel) -> None:
@@ -140,12 +140,12 @@ def test_call_by_prefix__takes_the_time_that_it_needs(monkeypatch: pytest.Monkey
 
 
 @pytest.mark.parametrize(("wait", "on_error"), [(0, "raise"), (-1, "miss"), (None, "ignore")])
-def test_limits__what_they_may_be_is_said(wait: Any, on_error: str) -> None:
+def test_invalid_limits__are_refused(wait: Any, on_error: str) -> None:
     with pytest.raises(Invalid, match="cache_"):
         CacheLimits.of(wait, on_error)
 
 
-def test_ttl_of_zero__gone_at_once() -> None:
+def test_ttl_of_zero__deletes_the_key() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
         node.answers = [(204, None), (200, {"version": 3})]
         assert await Cache(channel).put("a", 1, ttl=0) == ""
@@ -157,7 +157,7 @@ def test_ttl_of_zero__gone_at_once() -> None:
 
 
 @pytest.mark.parametrize("ttl", [0.05, -1, 10**9, float("nan"), "5", True])
-def test_ttl__what_it_may_be_is_said_in_seconds(ttl: Any) -> None:
+def test_invalid_ttl__error_states_the_range_in_seconds(ttl: Any) -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
         with pytest.raises(Invalid, match=r"^ttl is .*seconds"):
             await Cache(channel).put("a", 1, ttl=ttl)

@@ -38,7 +38,7 @@ async def listed(keys: AsyncIterator[str]) -> list[str]:
 
 
 @both_ways
-def test_key__any_text_and_its_value_comes_back(tmp_path: Path, over_http: bool) -> None:
+def test_key__can_be_any_text(tmp_path: Path, over_http: bool) -> None:
     async def scenario(one: Client, two: Client) -> None:
         for number, key in enumerate(KEYS):
             await one.cache.put(key, {"n": number}, ttl=60)
@@ -50,7 +50,7 @@ def test_key__any_text_and_its_value_comes_back(tmp_path: Path, over_http: bool)
 
 
 @both_ways
-def test_value__comes_back_as_the_type_that_is_named(tmp_path: Path, over_http: bool) -> None:
+def test_value__is_decoded_to_the_requested_type(tmp_path: Path, over_http: bool) -> None:
     async def scenario(one: Client, two: Client) -> None:
         price = Price(7, datetime(2026, 1, 2, tzinfo=UTC))
         await one.cache.put("price", price)
@@ -67,7 +67,7 @@ def test_value__comes_back_as_the_type_that_is_named(tmp_path: Path, over_http: 
 
 
 @both_ways
-def test_version__a_put_names_the_one_that_it_replaces(tmp_path: Path, over_http: bool) -> None:
+def test_put_with_if_version__is_a_compare_and_swap(tmp_path: Path, over_http: bool) -> None:
     async def scenario(one: Client, two: Client) -> None:
         version = await one.cache.put("cart", ["tea"], ttl=60)
         entry = await two.cache.entry("cart")
@@ -94,7 +94,7 @@ def test_version__a_put_names_the_one_that_it_replaces(tmp_path: Path, over_http
 
 
 @both_ways
-def test_add__only_the_first_one(tmp_path: Path, over_http: bool) -> None:
+def test_add__stores_only_if_the_key_is_missing(tmp_path: Path, over_http: bool) -> None:
     async def scenario(one: Client, two: Client) -> None:
         assert await one.cache.add("k", 1, ttl=60)
         assert not await two.cache.add("k", 2)
@@ -104,7 +104,7 @@ def test_add__only_the_first_one(tmp_path: Path, over_http: bool) -> None:
 
 
 @both_ways
-def test_ends__touch_gives_another_one_and_a_window_keeps_its_own(
+def test_ttl__touch_replaces_it_and_incr_from_created_keeps_it(
     tmp_path: Path, over_http: bool
 ) -> None:
     async def ttl(client: Client, key: str) -> float | None:
@@ -133,7 +133,7 @@ def test_ends__touch_gives_another_one_and_a_window_keeps_its_own(
 
 
 @both_ways
-def test_many__in_one_call(tmp_path: Path, over_http: bool) -> None:
+def test_multi_key_calls__put_get_and_delete(tmp_path: Path, over_http: bool) -> None:
     async def scenario(one: Client, two: Client) -> None:
         values: dict[str, Any] = {f"k/{n}": [n] for n in range(30)} | {"b": b"\xff", "t": "text"}
         versions = await one.cache.put_many(values, ttl=60)
@@ -149,7 +149,7 @@ def test_many__in_one_call(tmp_path: Path, over_http: bool) -> None:
     run_with_cache_clients(tmp_path, scenario, over_http=over_http)
 
 
-def test_many_large_values__more_than_one_answer_holds(tmp_path: Path) -> None:
+def test_values_exceed_one_response__get_many_returns_all(tmp_path: Path) -> None:
     async def scenario(one: Client, two: Client) -> None:
         values = {f"k/{n}": bytes([n]) * 1_000_000 for n in range(6)}
         await one.cache.put_many(values)
@@ -158,7 +158,7 @@ def test_many_large_values__more_than_one_answer_holds(tmp_path: Path) -> None:
     run_with_cache_clients(tmp_path, scenario)
 
 
-def test_many_of_which_one_cannot_be_stored__the_others_are_and_it_is_named(tmp_path: Path) -> None:
+def test_put_many_with_an_invalid_key__names_it_and_stores_the_others(tmp_path: Path) -> None:
     async def scenario(one: Client, two: Client) -> None:
         with pytest.raises(Invalid) as refused:
             await one.cache.put_many({"a": 1, "": 2, "c": 3})
@@ -185,7 +185,7 @@ def test_prefix__its_keys_are_listed_and_deleted_and_no_others(
 
 
 @both_ways
-def test_tag__forgets_what_has_it(tmp_path: Path, over_http: bool) -> None:
+def test_forget__invalidates_the_keys_with_that_tag(tmp_path: Path, over_http: bool) -> None:
     async def scenario(one: Client, two: Client) -> None:
         await one.cache.put("a", 1, ttl=60, tags=["shop/1", "red & blue"])
         await two.cache.put_many({"b": 2, "c": 3}, tags=["shop/2"])
@@ -200,7 +200,7 @@ def test_tag__forgets_what_has_it(tmp_path: Path, over_http: bool) -> None:
     run_with_cache_clients(tmp_path, scenario, over_http=over_http)
 
 
-def test_blocking_client__has_all_of_it(tmp_path: Path) -> None:
+def test_blocking_client__supports_all_operations(tmp_path: Path) -> None:
     def scenario(client: sync.Client) -> None:
         cache = client.cache
         cache.put_many({"a": 1, "b": 2}, ttl=60)

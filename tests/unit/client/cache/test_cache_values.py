@@ -1,4 +1,4 @@
-"""client/cache/values.py: what a cached value comes back as."""
+"""Encoding and decoding of cached values (client/cache/values.py)."""
 
 from __future__ import annotations
 
@@ -40,23 +40,23 @@ class Item:
         (5, Any),
     ],
 )
-def test_value__comes_back_equal_where_its_type_is_named(value: Any, kind: Any) -> None:
+def test_value_with_its_type__round_trips(value: Any, kind: Any) -> None:
     assert value_of(*stored(value), kind) == value
 
 
-def test_text__is_a_number_where_one_is_wanted_and_its_own_bytes() -> None:
+def test_text__can_be_read_as_a_number_or_as_bytes() -> None:
     assert value_of(*stored("5"), int) == 5
     assert value_of(*stored("YQ=="), bytes) == b"YQ=="
 
 
 @pytest.mark.parametrize(("value", "kind"), [({"a": 1}, Item), ("a", int), (b"a", str), (1, bytes)])
-def test_value_of_another_type__is_a_misfit(value: Any, kind: Any) -> None:
+def test_value_of_another_type__raises_type_mismatch(value: Any, kind: Any) -> None:
     with pytest.raises(TypeMismatch):
         value_of(*stored(value), kind)
 
 
 @pytest.mark.parametrize("version", ["17", 'W/"17"', None, True, 1.5, ""])
-def test_version__what_it_may_be_is_said(version: Any) -> None:
+def test_invalid_version__is_refused_with_advice(version: Any) -> None:
     assert version_number('"17"') == version_number(17) == 17
     with pytest.raises(Invalid, match="use add"):
         version_number(version)

@@ -1,4 +1,4 @@
-"""put_many and delete_many: few requests, and each key's own answer."""
+"""`put_many` and `delete_many` batch their keys and handle each key's result separately."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def done(version: int) -> dict[str, Any]:
     return {"ok": True, "version": version}
 
 
-def test_many_keys__as_few_requests_as_it_takes() -> None:
+def test_many_keys__are_sent_in_full_batches() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
         keys = [f"k{n}" for n in range(2_500)]
         counts = (1_000, 1_000, 500)
@@ -37,7 +37,7 @@ def test_many_keys__as_few_requests_as_it_takes() -> None:
     run_with_fake_node(scenario, "cache")
 
 
-def test_large_values__so_many_as_fit() -> None:
+def test_large_values__batches_are_limited_by_size() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
         node.answers = [(200, {"results": [done(9)] * 2})] * 2 + [(200, {"version": 9})]
         values = {f"k{n}": b"x" * 200_000 for n in range(5)}
@@ -47,7 +47,7 @@ def test_large_values__so_many_as_fit() -> None:
     run_with_fake_node(scenario, "cache")
 
 
-def test_put__what_was_not_done_is_asked_for_alone_and_what_may_have_been_is_not() -> None:
+def test_put_many__refused_keys_are_retried_and_indeterminate_ones_are_not() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
         node.answers = [
             (200, {"results": [done(1), AWAY, LOST, BUSY]}), (200, {"version": 2}), NOT_NOW,
@@ -60,7 +60,7 @@ def test_put__what_was_not_done_is_asked_for_alone_and_what_may_have_been_is_not
     run_with_fake_node(scenario, "cache")
 
 
-def test_delete__what_may_have_been_done_is_repeated_and_never_told_as_not_done() -> None:
+def test_delete_many__indeterminate_key_is_retried_and_never_reported_as_not_applied() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
         batch = (200, {"results": [done(1), MISSING, LOST]})
         node.answers = [batch, (204, None)]
@@ -73,7 +73,7 @@ def test_delete__what_may_have_been_done_is_repeated_and_never_told_as_not_done(
     run_with_fake_node(scenario, "cache")
 
 
-def test_nobody_can_do_it__all_fail_with_one_request() -> None:
+def test_whole_batch_unavailable__all_keys_fail_with_one_request() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
         node.answers = [NOT_NOW]
         with pytest.raises(Unavailable) as away:
@@ -83,7 +83,7 @@ def test_nobody_can_do_it__all_fail_with_one_request() -> None:
     run_with_fake_node(scenario, "cache")
 
 
-def test_node_of_a_release_without_it__asked_key_by_key() -> None:
+def test_older_node_without_delete_many__one_request_per_key() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
         unknown = (422, {"code": "invalid", "message": "unknown op 'delete_many'; known: get"})
         node.answers = [unknown, (204, None), (404, MISSING)]
@@ -92,7 +92,7 @@ def test_node_of_a_release_without_it__asked_key_by_key() -> None:
     run_with_fake_node(scenario, "cache")
 
 
-def test_each_call_has_its_time__each_key_has_a_request() -> None:
+def test_cache_wait_is_set__one_request_per_key() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
         node.answers = [(200, {"version": 1}), ()]
         with pytest.raises(Indeterminate) as late:

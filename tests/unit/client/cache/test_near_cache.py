@@ -1,4 +1,4 @@
-"""`connect(near_cache=…)` against two real nodes: reads in the client's own memory, never old."""
+"""The near cache, against two real nodes: reads are served in-process and are never stale."""
 
 from __future__ import annotations
 
@@ -24,15 +24,14 @@ from dss.client import Client, connect, sync
 async def nodes(folder: Path) -> AsyncIterator[tuple[Cluster, str, str]]:
     async with cluster(folder) as made, http(made) as (_, one, two):
         for node in made.nodes.values():
-            node.service.core.near._lease_ms = 300  # not a third of the tests' short lease
+            node.service.core.near._lease_ms = 300  # longer than the default in these tests
         yield made, str(one("")), str(two(""))
 
 
 def run_with_near_cache(
     folder: Path, scenario: Callable[[Cluster, Client, Client], Awaitable[None]]
 ) -> None:
-    """`scenario(cluster, near, other)`: a client with a near cache at the first node, and one
-    without at the second."""
+    """Run `scenario` with a near-cache client on the first node and a plain one on the second."""
 
     async def main() -> None:
         async with (
@@ -46,7 +45,7 @@ def run_with_near_cache(
 
 
 async def is_near(client: Client, key: str) -> None:
-    """Read until the value is in the client's own memory."""
+    """Read `key` until its value is in the client's near cache."""
     near = client.cache.near
     assert near is not None
     for _ in range(1_000):
@@ -77,7 +76,7 @@ def test_value_read_often__read_without_a_request(tmp_path: Path) -> None:
     run_with_near_cache(tmp_path, scenario)
 
 
-def test_write_elsewhere__no_read_after_it_is_older(tmp_path: Path) -> None:
+def test_concurrent_writes__no_later_read_is_stale(tmp_path: Path) -> None:
     async def scenario(made: Cluster, near: Client, other: Client) -> None:
         for node in made.nodes.values():
             node.service.core.near.quiet_ms = 0
@@ -108,7 +107,7 @@ def test_write_elsewhere__no_read_after_it_is_older(tmp_path: Path) -> None:
     run_with_near_cache(tmp_path, scenario)
 
 
-def test_nobody_reads__the_lease_ends_and_nothing_is_asked(
+def test_idle_client__its_lease_expires_and_is_not_renewed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("dss.client.cache.near_cache.IDLE_S", 0.3)
@@ -123,12 +122,12 @@ def test_nobody_reads__the_lease_ends_and_nothing_is_asked(
     run_with_near_cache(tmp_path, scenario)
 
 
-def test_loop_that_stands_still_beyond_the_lease__reads_no_old_value(tmp_path: Path) -> None:
+def test_event_loop_blocked_beyond_the_lease__reads_no_stale_value(tmp_path: Path) -> None:
     async def main() -> None:
         async with nodes(tmp_path) as (_, one, two), connect(two) as other:
 
             def blocking() -> None:
-                """In a thread with a loop of its own, which it holds up until the write is done."""
+                """Read in a separate event loop, and block it until the write has finished."""
 
                 async def reader() -> None:
                     async with connect(one, near_cache="1 MB") as near:
@@ -144,7 +143,7 @@ def test_loop_that_stands_still_beyond_the_lease__reads_no_old_value(tmp_path: P
             reading = asyncio.create_task(asyncio.to_thread(blocking))
             await asyncio.to_thread(held_up.wait)
             try:
-                await other.cache.put("k", "new")  # it waits for the lease, not for the client
+                await other.cache.put("k", "new")  # completes when the lease expires
             finally:
                 written.set()
             await reading
@@ -152,7 +151,7 @@ def test_loop_that_stands_still_beyond_the_lease__reads_no_old_value(tmp_path: P
     asyncio.run(main())
 
 
-def test_node_without_near_caches__all_works_as_without(
+def test_node_without_near_cache_support__reads_go_to_the_node(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(NearCacheOps, "ops", lambda self: {})
@@ -167,7 +166,7 @@ def test_node_without_near_caches__all_works_as_without(
     run_with_near_cache(tmp_path, scenario)
 
 
-def test_older_cache_node_in_the_cluster__nothing_is_kept(tmp_path: Path) -> None:
+def test_older_cache_node_in_the_cluster__nothing_is_cached_locally(tmp_path: Path) -> None:
     async def scenario(made: Cluster, near: Client, other: Client) -> None:
         made.nodes["cache-1"].service._older_nodes["cache-2"] = None
         await other.cache.put("k", "v")
@@ -192,7 +191,9 @@ def test_closed_client__no_write_waits_for_it(tmp_path: Path) -> None:
     run_with_near_cache(tmp_path, scenario)
 
 
-def test_blocking_client_and_its_fork__each_reads_what_is_new(tmp_path: Path) -> None:
+def test_blocking_client__reads_new_values_and_its_fork_has_no_cached_entries(
+    tmp_path: Path,
+) -> None:
     def blocking(url: str) -> None:
         with sync.connect(url, near_cache="1 MB") as client:
             client.cache.put("k", {"a": 1})

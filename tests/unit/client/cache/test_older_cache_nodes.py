@@ -1,4 +1,4 @@
-"""The cache at nodes of a release that does not know a request yet."""
+"""The cache client against nodes of an older release that lack some operations."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ UNKNOWN_OP = (422, {"code": "invalid", "message": "unknown op 'x'; known: get"})
 MISSING = (404, {"code": "not_found", "message": "no such key"})
 
 
-def test_load__happens_and_is_not_stored() -> None:
+def test_get_or_load__loads_but_does_not_store() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
         node.answers = [MISSING, UNKNOWN_OP]
         assert await Cache(channel).get_or_load("k", lambda: 5) == 5
@@ -27,7 +27,7 @@ def test_load__happens_and_is_not_stored() -> None:
     run_with_fake_node(scenario, "cache")
 
 
-def test_load_fails__its_claim_is_released_without_the_unknown_field() -> None:
+def test_load_fails__its_lease_is_released_without_the_unknown_field() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
         unknown = {"code": "invalid", "message": "unknown field `failed`", "field": "failed"}
         node.answers = [MISSING, (200, {"claim": "7", "version": 0}), (422, unknown), (204, None)]
@@ -38,7 +38,7 @@ def test_load_fails__its_claim_is_released_without_the_unknown_field() -> None:
     run_with_fake_node(scenario, "cache")
 
 
-def test_tags_while_some_nodes_are_older__the_value_is_loaded_all_the_same() -> None:
+def test_tags_while_some_nodes_are_older__the_value_is_still_loaded() -> None:
     refused = (409, {"code": "feature_level", "message": "upgrade all nodes first"})
 
     async def scenario(node: FakeNode, channel: Channel) -> None:
@@ -52,7 +52,7 @@ def test_tags_while_some_nodes_are_older__the_value_is_loaded_all_the_same() -> 
     run_with_fake_node(scenario, "cache")
 
 
-def test_request_that_it_does_not_know__says_what_to_do() -> None:
+def test_unsupported_request__error_advises_an_upgrade() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
         cache = Cache(channel)
         field = {"code": "invalid", "message": "unknown field `tags`", "field": "tags"}
@@ -65,7 +65,7 @@ def test_request_that_it_does_not_know__says_what_to_do() -> None:
 
 
 class OlderNode:
-    """Behind a proxy that lets no WebSocket through. It ignores parameters it does not know."""
+    """An older node behind a proxy that blocks WebSockets. It ignores unknown parameters."""
 
     def __init__(self) -> None:
         self.values = {"k": b"1"}
@@ -92,7 +92,7 @@ def _missing(why: str) -> web.Response:
     return web.json_response({"code": "not_found", "detail": why}, status=404)
 
 
-def test_over_http__what_it_would_carry_out_in_part_is_not_done() -> None:
+def test_over_http__requests_that_would_be_partly_ignored_are_refused() -> None:
     async def main() -> None:
         node = OlderNode()
         app = web.Application()

@@ -1,4 +1,4 @@
-"""`get_or_load`: one load in the whole cluster, and no old value after a write."""
+"""`get_or_load` loads once per cluster, and never stores a stale value after a write."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class Price:
 
 
 class Source:
-    """Where values are loaded from; `go` lets loads end."""
+    """A data source that counts its loads. With `waits`, a load blocks until `go` is set."""
 
     def __init__(self, value: Any = "loaded", *, waits: bool = False) -> None:
         self.value = value
@@ -48,7 +48,7 @@ class Source:
         return had
 
 
-def test_many_miss_together__one_of_them_loads(tmp_path: Path) -> None:
+def test_concurrent_misses__one_caller_loads(tmp_path: Path) -> None:
     async def scenario(one: Client, two: Client) -> None:
         source = Source(waits=True)
         callers = [
@@ -64,7 +64,7 @@ def test_many_miss_together__one_of_them_loads(tmp_path: Path) -> None:
     run_with_cache_clients(tmp_path, scenario)
 
 
-def test_more_callers_than_a_stream_takes__the_value_gets_through(
+def test_more_callers_than_the_in_flight_limit__all_get_the_value(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(stream, "STREAM_IN_FLIGHT_MAX", 10)
@@ -92,7 +92,7 @@ def claim_requests(monkeypatch: pytest.MonkeyPatch) -> Mock:
     return spy
 
 
-def test_load_takes_longer_than_a_node_holds_a_request_back__others_wait_on(
+def test_load_outlasts_the_long_poll__waiters_keep_waiting(
     tmp_path: Path, claim_requests: Mock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(single_flight, "WAIT_MS_MAX", 100)
@@ -110,7 +110,7 @@ def test_load_takes_longer_than_a_node_holds_a_request_back__others_wait_on(
 
 
 @pytest.mark.parametrize("change", ["delete", "put", "forget", "delete_prefix", "clear"])
-def test_key_changes_during_the_load__what_was_loaded_is_not_stored(
+def test_key_changes_during_the_load__loaded_value_is_not_stored(
     tmp_path: Path, change: str
 ) -> None:
     async def scenario(one: Client, two: Client) -> None:
@@ -176,7 +176,7 @@ def test_loader_is_lost__exactly_one_waiter_takes_over_and_stores(
         elif fate == "invalidated":
             await two.cache.delete("k")
             lost.go.set()
-        await source.began.wait()  # a killed loader just stays silent
+        await source.began.wait()  # a killed loader never releases its lease
         await asyncio.sleep(0.2)
         source.go.set()
         assert set(await waiters) == {"new"}
@@ -201,7 +201,7 @@ def test_load_raises__waiters_in_all_clients_load_concurrently(
         waiters = start_waiters([one, two], source.load, load_time=600)
         await until(lambda: claim_requests.call_count == 3)
         for client in (one, two):
-            await client.cache.get("k")  # the waiters' own reads have been answered by now
+            await client.cache.get("k")  # after this, the waiters' earlier reads have completed
         failing.go.set()
         with pytest.raises(ZeroDivisionError):
             await first
@@ -231,7 +231,7 @@ def test_key_is_invalidated_during_every_load__callers_are_not_served_one_by_one
     run_with_cache_clients(tmp_path, scenario)
 
 
-def test_load_asks_for_its_own_key__the_inner_call_bypasses_the_cache(tmp_path: Path) -> None:
+def test_load_reads_its_own_key__the_inner_call_bypasses_the_cache(tmp_path: Path) -> None:
     async def scenario(one: Client, two: Client) -> None:
         options: dict[str, Any] = {"ttl": 0.1, "stale": 3_600, "load_time": 600}
         finished = asyncio.Event()
@@ -269,7 +269,9 @@ def test_load_hangs__its_key_is_loaded_and_stored_by_the_next_one(tmp_path: Path
     run_with_cache_clients(tmp_path, scenario)
 
 
-def test_load_ends_late__who_loads_by_then_is_still_waited_for(tmp_path: Path) -> None:
+def test_expired_load_finishes_late__callers_keep_waiting_for_the_current_load(
+    tmp_path: Path,
+) -> None:
     async def scenario(one: Client, two: Client) -> None:
         hung, source = Source(None, waits=True), Source(waits=True)
         late = asyncio.create_task(one.cache.get_or_load("k", hung.load, load_time=0.1))
@@ -288,9 +290,7 @@ def test_load_ends_late__who_loads_by_then_is_still_waited_for(tmp_path: Path) -
     run_with_cache_clients(tmp_path, scenario)
 
 
-def test_nothing_is_found__callers_do_not_stand_in_line_for_it(
-    tmp_path: Path, claim_requests: Mock
-) -> None:
+def test_load_returns_none__waiters_load_concurrently(tmp_path: Path, claim_requests: Mock) -> None:
     async def scenario(one: Client, two: Client) -> None:
         source = Source(None, waits=True)
         first = asyncio.create_task(one.cache.get_or_load("none", source.load))
@@ -298,7 +298,7 @@ def test_nothing_is_found__callers_do_not_stand_in_line_for_it(
         together = asyncio.Barrier(3)
 
         async def load() -> None:
-            await together.wait()  # ends only if all three load side by side
+            await together.wait()  # ends only if all three load concurrently
 
         later = [two.cache.get_or_load("none", load) for _ in range(3)]
         waiting = asyncio.gather(*later)
@@ -310,7 +310,9 @@ def test_nothing_is_found__callers_do_not_stand_in_line_for_it(
     run_with_cache_clients(tmp_path, scenario)
 
 
-def test_value_is_stale__one_loads_and_the_others_get_the_old_one(tmp_path: Path) -> None:
+def test_value_is_stale__one_caller_reloads_and_the_others_get_the_stale_value(
+    tmp_path: Path,
+) -> None:
     async def scenario(one: Client, two: Client) -> None:
         spec: dict[str, Any] = {"ttl": 0.1, "stale": 3_600}
         assert await one.cache.get_or_load("k", lambda: "old", **spec) == "old"
@@ -327,14 +329,14 @@ def test_value_is_stale__one_loads_and_the_others_get_the_old_one(tmp_path: Path
     run_with_cache_clients(tmp_path, scenario)
 
 
-def test_value_of_another_type__is_loaded_anew_and_all_get_that_type(tmp_path: Path) -> None:
+def test_value_of_another_type__is_reloaded_and_all_get_the_requested_type(tmp_path: Path) -> None:
     async def scenario(one: Client, two: Client) -> None:
         await one.cache.put("k", {"usd": 5})
         for _ in range(2):
             found = await two.cache.get_or_load("k", lambda: Price(7), type=Price)
             assert found == Price(7)
         assert await one.cache.get("k") == {"eur": 7}
-        # Without a type, whoever loads it gets what the others will get.
+        # Without a type, the loader gets the same decoded value as later readers.
         assert await one.cache.get_or_load("l", lambda: (Price(7),)) == [{"eur": 7}]
         with pytest.raises(TypeError, match="cannot be read back as"):
             await one.cache.get_or_load("m", lambda: "seven", type=Price, load_time=600)
@@ -353,7 +355,7 @@ def test_value_is_too_large__is_loaded_each_time(tmp_path: Path) -> None:
     run_with_cache_clients(tmp_path, scenario)
 
 
-def test_cache_is_away__an_error_or_a_load() -> None:
+def test_cache_unavailable__raises_or_loads_as_configured() -> None:
     async def main() -> None:
         url = f"http://127.0.0.1:{free_port()}"
         source = Source()
@@ -368,7 +370,7 @@ def test_cache_is_away__an_error_or_a_load() -> None:
 
 
 @pytest.mark.parametrize("over_http", [False, True])
-def test_claim_by_hand__only_its_owner_stores_and_only_if_nobody_wrote(
+def test_explicit_load_lease__only_its_owner_stores_and_a_write_revokes_it(
     tmp_path: Path, over_http: bool
 ) -> None:
     async def scenario(one: Client, two: Client) -> None:
@@ -397,7 +399,7 @@ def test_claim_by_hand__only_its_owner_stores_and_only_if_nobody_wrote(
     run_with_cache_clients(tmp_path, scenario, over_http=over_http)
 
 
-def test_blocking_load_asks_for_its_own_key__does_not_wait_for_itself(tmp_path: Path) -> None:
+def test_blocking_load_reads_its_own_key__does_not_wait_for_itself(tmp_path: Path) -> None:
     def scenario(client: sync.Client) -> None:
         def outer() -> int:
             return 1 + client.cache.get_or_load("k", lambda: 1)
@@ -407,7 +409,7 @@ def test_blocking_load_asks_for_its_own_key__does_not_wait_for_itself(tmp_path: 
     run_blocking(tmp_path, scenario)
 
 
-def test_blocking_load_is_interrupted__its_claim_passes_to_a_waiter(
+def test_blocking_load_is_interrupted__its_lease_passes_to_a_waiter(
     tmp_path: Path, claim_requests: Mock
 ) -> None:
     def scenario(client: sync.Client) -> None:
@@ -426,7 +428,7 @@ def test_blocking_load_is_interrupted__its_claim_passes_to_a_waiter(
     run_blocking(tmp_path, scenario)
 
 
-def test_failed_load_over_http__its_waiter_is_released_without_a_claim(
+def test_failed_load_over_http__its_waiter_is_released_without_a_lease(
     tmp_path: Path, claim_requests: Mock
 ) -> None:
     async def scenario(one: Client, two: Client) -> None:
@@ -466,7 +468,7 @@ def test_blocking_load__runs_in_its_callers_thread(tmp_path: Path) -> None:
         ({"ttl": "5"}, "ttl is a number"),
     ],
 )
-def test_arguments__what_they_may_be_is_said(
+def test_invalid_arguments__error_states_what_is_allowed(
     spec: dict[str, Any], why: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def main() -> None:

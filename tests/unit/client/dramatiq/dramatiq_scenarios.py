@@ -14,7 +14,7 @@ from dss.dramatiq import DssBroker
 
 
 def with_broker(scenario: Callable[[DssBroker], None], **options: Any) -> None:
-    """`scenario(broker)` in a thread, as Dramatiq's programs block."""
+    """Run `scenario` with a new broker. It runs in a thread, because Dramatiq's API blocks."""
 
     def work(urls: list[str]) -> None:
         broker = DssBroker(sync.connect(urls), **options)
@@ -41,7 +41,7 @@ def letters(broker: DssBroker) -> list[DeadLetter]:
 
 
 class Working:
-    """Inside it a worker runs. Its end waits until all is done."""
+    """Runs a Dramatiq worker during a `with` block. On exit, it waits for the queue to drain."""
 
     def __init__(self, broker: DssBroker, threads: int = 8) -> None:
         self.broker = broker

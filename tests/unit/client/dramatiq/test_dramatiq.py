@@ -49,7 +49,7 @@ def test_actors__get_all_messages_and_keep_their_arguments() -> None:
     with_broker(scenario)
 
 
-def test_actor_that_fails__retried_after_its_back_off_and_then_a_dead_letter(
+def test_actor_that_fails__retried_with_backoff_and_then_dead_lettered(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     def scenario(broker: DssBroker) -> None:
@@ -71,7 +71,7 @@ def test_actor_that_fails__retried_after_its_back_off_and_then_a_dead_letter(
         with_broker(scenario)
 
 
-def test_unknown_actor__a_dead_letter_that_says_so(caplog: pytest.LogCaptureFixture) -> None:
+def test_unknown_actor__dead_lettered_with_the_reason(caplog: pytest.LogCaptureFixture) -> None:
     def scenario(broker: DssBroker) -> None:
         broker.declare_queue("default")
         unknown = dramatiq.Message("default", "nobody", (), {}, {})
@@ -84,7 +84,7 @@ def test_unknown_actor__a_dead_letter_that_says_so(caplog: pytest.LogCaptureFixt
         with_broker(scenario)
 
 
-def test_message_that_is_not_dramatiqs__a_dead_letter_and_the_worker_goes_on() -> None:
+def test_foreign_message__dead_lettered_and_the_worker_continues() -> None:
     def scenario(broker: DssBroker) -> None:
         got: list[int] = []
 
@@ -105,7 +105,7 @@ def test_message_that_is_not_dramatiqs__a_dead_letter_and_the_worker_goes_on() -
     with_broker(scenario)
 
 
-def test_delays__kept_by_the_nodes_each_for_itself_and_as_long_as_back_offs_get() -> None:
+def test_delays__are_per_message_and_may_last_a_week() -> None:
     def scenario(broker: DssBroker) -> None:
         got: list[str] = []
 
@@ -130,7 +130,7 @@ def test_delays__kept_by_the_nodes_each_for_itself_and_as_long_as_back_offs_get(
     with_broker(scenario)
 
 
-def test_worker_stops__what_no_actor_has_begun_is_handed_back_untried() -> None:
+def test_worker_stops__unstarted_messages_are_released_without_using_an_attempt() -> None:
     def scenario(broker: DssBroker) -> None:
         began, go_on = threading.Event(), threading.Event()
 
@@ -214,7 +214,7 @@ def test_connections_lost__a_message_is_settled_when_the_nodes_are_back(
 
 
 async def unplug(runner: web.AppRunner) -> Site:
-    """Cut a node's connections and refuse new ones, until the result is started."""
+    """Drop a node's connections and stop listening. Start the returned site to resume."""
     again = Site(runner, *runner.addresses[0], KEEP_ALIVE_S)
     for site in runner.sites:
         await site.stop()
@@ -261,7 +261,7 @@ def test_worker_killed__another_one_gets_its_messages() -> None:
     run_with_queue_servers(lambda setting: asyncio.to_thread(scenario, setting.urls))
 
 
-def test_consume__of_a_queue_that_nobody_declared__refused() -> None:
+def test_consume_an_undeclared_queue__refused() -> None:
     def scenario(broker: DssBroker) -> None:
         with pytest.raises(QueueNotFound):
             broker.consume("nobody's")
@@ -269,7 +269,7 @@ def test_consume__of_a_queue_that_nobody_declared__refused() -> None:
     with_broker(scenario)
 
 
-def test_no_node_answers__told_as_dramatiq_expects(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_node_responds__raises_connection_closed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("dss.client.transport.retries.RETRY_S", 0.1)
     with sync.connect(f"http://127.0.0.1:{free_port()}") as client:
         broker = DssBroker(client)
@@ -278,7 +278,7 @@ def test_no_node_answers__told_as_dramatiq_expects(monkeypatch: pytest.MonkeyPat
             broker.enqueue(dramatiq.Message("default", "work", (), {}, {}))
 
 
-def test_dramatiq_is_not_installed__said_when_the_broker_is_used(
+def test_dramatiq_is_not_installed__import_error_when_the_broker_is_used(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.delitem(sys.modules, "dss.client.dramatiq.broker")

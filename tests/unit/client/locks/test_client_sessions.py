@@ -16,10 +16,10 @@ from dss.client.locks.sessions import Session
 
 
 class Share(float):
-    """A number that msgpack does not know, as numpy's are."""
+    """A number type that msgpack cannot encode, like NumPy's scalars."""
 
 
-def test_command_that_cannot_be_encoded__its_number_is_done_with() -> None:
+def test_command_that_cannot_be_encoded__its_sequence_number_is_acknowledged() -> None:
     async def scenario(fake: FakeCluster, client: Client) -> None:
         async with client.session() as session:
             for wrong in ("\ud800", Share(3), 2**64):
@@ -53,7 +53,7 @@ def test_acquire_that_cannot_be_sent__holds_nothing_and_its_owner_is_free(
     run_with_fake_cluster(scenario)
 
 
-def test_acquire_that_fails_unforeseen__its_session_ends_with_what_it_may_hold(
+def test_acquire_fails_unexpectedly__its_session_is_ended_to_release_the_lock(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def scenario(fake: FakeCluster, client: Client) -> None:
@@ -63,7 +63,7 @@ def test_acquire_that_fails_unforeseen__its_session_ends_with_what_it_may_hold(
             )
             with pytest.raises(KeyError):
                 await client.lock("a").acquire()
-        # Granted, and nobody has its token. A new session's turn comes when the old one has ended.
+        # The lock was granted, but its token was lost. It is free once the old session has ended.
         async with client.lock("a", wait=2):
             assert client._locks._uses
         assert not client._locks._uses
@@ -73,7 +73,7 @@ def test_acquire_that_fails_unforeseen__its_session_ends_with_what_it_may_hold(
 
 
 class Channel:
-    """Of LockCalls what a session needs. `broken` are the tokens that are not held any more."""
+    """A fake LockChannel for a session. `broken` holds the tokens that are no longer valid."""
 
     def __init__(self) -> None:
         self.connection: object | None = object()
@@ -89,7 +89,7 @@ class Channel:
         return {"valid": args["token"] not in self.broken}
 
     def forget_session(self, session: str) -> None:
-        """Nothing is kept of it."""
+        """Do nothing: this fake keeps no state per session."""
 
 
 class Holder:
@@ -103,7 +103,7 @@ class Holder:
 
 
 def look(monkeypatch: pytest.MonkeyPatch, holds: int) -> tuple[Session, Channel, dict[int, Holder]]:
-    """A session whose holds are looked at in pages of three."""
+    """Return a session with `holds` locks that it verifies in batches of three, and its fakes."""
     monkeypatch.setattr(sessions_module, "VERIFY_BATCH_MAX", 3)
     calls = Channel()
     session = Session(cast(LockChannel, calls), "5" * 32, 60_000, 0.0)
@@ -112,13 +112,13 @@ def look(monkeypatch: pytest.MonkeyPatch, holds: int) -> tuple[Session, Channel,
     return session, calls, holders
 
 
-def test_another_connection__all_holds_are_looked_at_page_by_page(
+def test_reconnect__all_holds_are_verified_in_batches(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def scenario() -> None:
         session, calls, holders = look(monkeypatch, 8)
         await session._verify_holds()
-        assert calls.verified == []  # the connection it began with tells of its losses
+        assert calls.verified == []  # losses are pushed on the original connection
         calls.connection, calls.broken = object(), {7}
         await session._verify_holds()
         assert calls.verified == list(range(8))
@@ -130,7 +130,9 @@ def test_another_connection__all_holds_are_looked_at_page_by_page(
     asyncio.run(scenario())
 
 
-def test_look_that_fails_midway__goes_on_where_it_stood(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_verification_fails_midway__resumes_where_it_stopped(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     async def scenario() -> None:
         session, calls, holders = look(monkeypatch, 8)
         calls.connection, calls.broken, calls.fails_after = object(), {7}, 3
@@ -140,7 +142,8 @@ def test_look_that_fails_midway__goes_on_where_it_stood(monkeypatch: pytest.Monk
         await session._verify_holds()
         assert calls.verified == list(range(8))
         assert holders[7].lost
-        calls.connection, calls.verified = object(), []  # once more another one: all of them again
+        # after another reconnect, all are verified again
+        calls.connection, calls.verified = object(), []
         await session._verify_holds()
         assert calls.verified == list(range(7))
         session.lose("the test is over")
@@ -148,7 +151,7 @@ def test_look_that_fails_midway__goes_on_where_it_stood(monkeypatch: pytest.Monk
     asyncio.run(scenario())
 
 
-def test_over_http__a_page_at_each_keepalive_and_all_in_turn(
+def test_over_http__one_batch_is_verified_per_keepalive_round_robin(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def scenario() -> None:

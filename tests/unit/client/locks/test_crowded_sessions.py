@@ -1,4 +1,4 @@
-"""Many locks and long waits of one session at once, over the real lock machine."""
+"""One session with many concurrent locks and long waits, against the real lock state machine."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from dss.client.locks import wait_slots as slots_module
 from dss.client.locks.wait_slots import SESSION_WAITS
 
 
-def test_stand_by_of_an_election__other_locks_of_its_session_go_on() -> None:
+def test_election_standby__does_not_block_other_locks_of_its_session() -> None:
     async def scenario(fake: FakeCluster, client: Client) -> None:
         async with connect(fake.urls[0], name="leader") as leader:
             election = leader.election("job")
@@ -32,7 +32,7 @@ def test_stand_by_of_an_election__other_locks_of_its_session_go_on() -> None:
     run_with_fake_cluster(scenario)
 
 
-def test_thousands_at_once__all_are_granted_and_given_back() -> None:
+def test_thousands_at_once__all_are_granted_and_released() -> None:
     async def scenario(fake: FakeCluster, client: Client) -> None:
         handles = [client.lock(f"many/{n}", wait=0) for n in range(2 * SEQUENCE_WINDOW)]
         await asyncio.gather(*(each.acquire() for each in handles))
@@ -45,7 +45,7 @@ def test_thousands_at_once__all_are_granted_and_given_back() -> None:
     run_with_fake_cluster(scenario)
 
 
-def test_more_waits_than_places__short_locks_go_on_and_all_are_granted() -> None:
+def test_more_waits_than_slots__short_locks_proceed_and_all_are_granted() -> None:
     async def scenario(fake: FakeCluster, client: Client) -> None:
         async with connect(fake.urls[0], name="holder") as holder, client.session() as session:
             names = [f"busy/{n}" for n in range(2 * SESSION_WAITS)]
@@ -58,7 +58,7 @@ def test_more_waits_than_places__short_locks_go_on_and_all_are_granted() -> None
                 async with client.lock(f"short/{n}", session=session):
                     pass
             assert fake.machine.waiting == SESSION_WAITS
-            # Those without a place find theirs free by themselves, and the others by their place.
+            # Waits without a slot get their lock by polling, and the others through the wait queue.
             await asyncio.gather(*(each.release() for each in reversed(theirs)))
             await asyncio.gather(*waiting)
             assert fake.machine.held == len(names)
@@ -70,30 +70,30 @@ def test_more_waits_than_places__short_locks_go_on_and_all_are_granted() -> None
 
 @pytest.fixture
 def few_places(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Three waits of a session, five of those that cannot wait with another one."""
+    """Allow a session three waits that could move to another session, and five waits in total."""
     monkeypatch.setattr(slots_module, "MOVABLE_WAITS", 3)
     monkeypatch.setattr(slots_module, "SESSION_WAITS", 5)
 
 
-def test_no_place_for_another_wait__it_waits_with_another_session(few_places: None) -> None:
+def test_no_free_wait_slot__the_wait_uses_another_session(few_places: None) -> None:
     async def scenario(fake: FakeCluster, client: Client) -> None:
         async with connect(fake.urls[0], name="other") as other:
             async with other.lock("a"):
                 waiting = [asyncio.create_task(client.lock("a").acquire()) for _ in range(10)]
                 await until(lambda: fake.machine.waiting == 10)
                 assert fake.machine.sessions == 1 + 4
-                async with client.lock("b"):  # a free lock needs no place
+                async with client.lock("b"):  # a free lock needs no wait slot
                     assert fake.machine.sessions == 1 + 4
             for granted in asyncio.as_completed(waiting):
                 held = await granted
                 await held._locks.release(held)
-            await until(lambda: fake.machine.sessions == 1 + 1)  # the others are not needed
+            await until(lambda: fake.machine.sessions == 1 + 1)  # the extra sessions are ended
 
     run_with_fake_cluster(scenario)
 
 
-def test_no_place_for_another_wait__deadlocks_are_seen_all_the_same(few_places: None) -> None:
-    """What a task holds and what it waits for are of one session."""
+def test_no_free_wait_slot__deadlocks_are_still_detected(few_places: None) -> None:
+    """A task waits in the session that holds its locks, so the nodes can see the cycle."""
 
     async def scenario(fake: FakeCluster, client: Client) -> None:
         async with connect(fake.urls[0], name="other") as other, other.lock("busy"):
@@ -117,7 +117,9 @@ def test_no_place_for_another_wait__deadlocks_are_seen_all_the_same(few_places: 
     run_with_fake_cluster(scenario)
 
 
-def test_no_place_in_a_session_of_ones_own__tries_again_until_it_is_free(few_places: None) -> None:
+def test_no_free_wait_slot_in_an_explicit_session__polls_until_the_lock_is_free(
+    few_places: None,
+) -> None:
     async def scenario(fake: FakeCluster, client: Client) -> None:
         async with connect(fake.urls[0], name="other") as other, client.session() as session:
             async with other.lock("busy"):

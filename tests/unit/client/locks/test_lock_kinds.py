@@ -1,4 +1,4 @@
-"""The SDK's kinds of locks, guards and repeats, over the real lock machine."""
+"""The SDK's lock types, guards and retries, against the real lock state machine."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def holders(fake: FakeCluster, name: str) -> int:
     return len(fake.machine.describe(name, 0)["holders"])
 
 
-def test_several_locks__all_with_their_tokens_then_none() -> None:
+def test_several_locks__acquired_and_released_together() -> None:
     async def scenario(fake: FakeCluster, client: Client) -> None:
         async with client.locks(["b", "a"]) as held:
             assert list(held.tokens) == ["b", "a"]
@@ -38,7 +38,7 @@ def test_several_locks__all_with_their_tokens_then_none() -> None:
     run_with_fake_cluster(scenario)
 
 
-def test_readers__share_and_one_becomes_the_writer_and_back() -> None:
+def test_readers__share_the_lock_and_one_upgrades_and_downgrades() -> None:
     async def scenario(fake: FakeCluster, client: Client) -> None:
         lock = client.rwlock("rw")
         async with lock.read() as first:
@@ -97,7 +97,7 @@ def test_election__one_leads_until_it_resigns_and_observers_see_both() -> None:
     run_with_fake_cluster(scenario)
 
 
-def test_confirmed_lock__counts_after_its_confirmation() -> None:
+def test_confirmed_lock__is_held_beyond_the_confirmation_deadline() -> None:
     async def scenario(fake: FakeCluster, client: Client) -> None:
         async with client.lock("c", confirm=0.2):
             await asyncio.sleep(0.4)
@@ -107,7 +107,7 @@ def test_confirmed_lock__counts_after_its_confirmation() -> None:
     run_with_fake_cluster(scenario)
 
 
-def test_priority__goes_first_among_those_that_wait() -> None:
+def test_higher_priority__is_granted_first() -> None:
     async def scenario(fake: FakeCluster, client: Client) -> None:
         order: list[int] = []
 
@@ -139,7 +139,7 @@ def test_same_owner_of_one_session__holds_it_twice() -> None:
     run_with_fake_cluster(scenario)
 
 
-def test_deadlock__names_the_cycle_and_the_handle_keeps_its_place() -> None:
+def test_deadlock__names_the_cycle_and_the_handle_stays_usable() -> None:
     async def scenario(fake: FakeCluster, client: Client) -> None:
         async with client.session() as one, client.session() as two:
             first, second = (
@@ -163,7 +163,7 @@ def test_deadlock__names_the_cycle_and_the_handle_keeps_its_place() -> None:
     run_with_fake_cluster(scenario)
 
 
-def test_deadlock_with_oneself__shows_the_handle_of_the_session_and_not_its_id() -> None:
+def test_self_deadlock__error_shows_only_a_prefix_of_the_session_id() -> None:
     async def scenario(fake: FakeCluster, client: Client) -> None:
         async with client.lock("a") as held:
             with pytest.raises(DeadlockError) as caught:
@@ -251,7 +251,7 @@ def test_pushed_loss__is_known_at_once() -> None:
 
 
 @pytest.mark.parametrize("op", ["acquire", "acquire_many", "upgrade", "downgrade", "release"])
-def test_lost_answer__is_asked_for_again_and_nothing_happens_twice(op: str) -> None:
+def test_lost_response__request_is_retried_and_applied_once(op: str) -> None:
     async def scenario(fake: FakeCluster, client: Client) -> None:
         fake.hang_up_on = op
         if op == "acquire_many":
@@ -269,7 +269,7 @@ def test_lost_answer__is_asked_for_again_and_nothing_happens_twice(op: str) -> N
     run_with_fake_cluster(scenario)
 
 
-def test_outcome_that_stays_unknown__is_undone_when_somebody_can_say(
+def test_outcome_stays_unknown__is_undone_when_the_nodes_recover(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("dss.client.locks.sessions.RESOLVE_S", 0.3)
@@ -284,7 +284,7 @@ def test_outcome_that_stays_unknown__is_undone_when_somebody_can_say(
                     await client.lock("one", session=session, wait=0).acquire()
                 assert holders(fake, "one") == 1
                 fake.refuse = []
-                for name in ("b", "c"):  # the answers of these move the floor on
+                for name in ("b", "c"):  # these responses advance the acknowledged sequence number
                     async with client.lock(name, session=session):
                         pass
                 async with client.lock("one", session=session, wait=3):
@@ -311,7 +311,7 @@ def test_cancelled_upgrade__leaves_a_reader() -> None:
     run_with_fake_cluster(scenario)
 
 
-def test_blocking_client__the_same_surface() -> None:
+def test_blocking_client__has_the_same_api() -> None:
     fake = FakeCluster()
 
     def scenario(client: sync.Client) -> None:

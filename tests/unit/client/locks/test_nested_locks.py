@@ -1,4 +1,4 @@
-"""Entering a read lock or semaphore again: DeadlockError exactly where the wait would never end."""
+"""Re-entering a read lock or semaphore raises DeadlockError only if the wait could never end."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What is given back: it goes on when its caller has gone, and tells what was lost before."""
+"""A release completes even if its caller is cancelled, and reports a lock that was lost."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from dss.client import Client, LockLost, connect, sync
 NO_QUORUM = (503, {"code": "no_quorum", "message": "electing", "retry_after_ms": 20})
 
 
-def test_time_out_while_a_lock_is_left__its_task_has_it_again_at_once() -> None:
+def test_timeout_during_release__the_task_can_reacquire_at_once() -> None:
     async def scenario(fake: FakeCluster, client: Client) -> None:
         for _ in range(20):
             with pytest.raises(TimeoutError):
                 async with asyncio.timeout(None) as limit, client.lock("a"):
-                    limit.reschedule(0)  # over at the next await: the release
+                    limit.reschedule(0)  # expires at the next await, which is the release
             async with client.lock("a", wait=5):
                 pass
         assert fake.machine.held == 0
@@ -31,12 +31,12 @@ def test_time_out_while_a_lock_is_left__its_task_has_it_again_at_once() -> None:
     run_with_fake_cluster(scenario)
 
 
-def test_lock_that_its_task_is_still_giving_back__no_deadlock_is_seen_over_it() -> None:
+def test_release_still_in_flight__causes_no_false_deadlock() -> None:
     async def scenario(fake: FakeCluster, client: Client) -> None:
         async def other() -> None:
             async with client.lock("b"):
                 entered.set()
-                async with client.lock("a"):  # until the first task has given it back
+                async with client.lock("a"):  # waits for the first task's release
                     pass
 
         async def work() -> None:
@@ -61,7 +61,7 @@ def test_lock_that_its_task_is_still_giving_back__no_deadlock_is_seen_over_it() 
     run_with_fake_cluster(scenario)
 
 
-def test_cancelled_while_it_leaves__free_although_its_session_goes_on() -> None:
+def test_cancelled_during_release__locks_are_freed_and_the_session_continues() -> None:
     async def scenario(fake: FakeCluster, client: Client) -> None:
         async with connect(fake.urls[0], name="other") as other, client.lock("stays"):
 
@@ -80,7 +80,7 @@ def test_cancelled_while_it_leaves__free_although_its_session_goes_on() -> None:
     run_with_fake_cluster(scenario)
 
 
-def test_no_quorum_for_longer_than_one_waits__free_as_soon_as_there_is_one(
+def test_release_times_out_without_quorum__completes_when_quorum_returns(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("dss.client.locks.manager.RELEASE_S", 0.1)
@@ -99,7 +99,7 @@ def test_no_quorum_for_longer_than_one_waits__free_as_soon_as_there_is_one(
     run_with_fake_cluster(scenario)
 
 
-def test_one_of_several_was_lost__the_others_are_given_back_all_the_same() -> None:
+def test_one_of_several_locks_was_lost__the_others_are_still_released() -> None:
     async def scenario(fake: FakeCluster, client: Client) -> None:
         async def work() -> None:
             async with client.locks(["a", "b", "c"]):
@@ -113,7 +113,7 @@ def test_one_of_several_was_lost__the_others_are_given_back_all_the_same() -> No
     run_with_fake_cluster(scenario)
 
 
-# --- the end of a block whose lock was lost -------------------------------------------------------
+# --- leaving a block whose lock was lost ---
 
 
 def lose(fake: FakeCluster, how: str, held: Any) -> None:
@@ -125,7 +125,7 @@ def lose(fake: FakeCluster, how: str, held: Any) -> None:
 
 
 @pytest.mark.parametrize("how", ["not_holder", "session_expired"])
-def test_block_ends_well_and_its_lock_was_lost__told_with_the_code_of_the_refusal(how: str) -> None:
+def test_lock_lost_and_block_ends_normally__raises_lock_lost_with_the_nodes_code(how: str) -> None:
     fake = FakeCluster()
 
     async def scenario(fake: FakeCluster, client: Client) -> None:
@@ -151,7 +151,7 @@ def test_block_ends_well_and_its_lock_was_lost__told_with_the_code_of_the_refusa
     in_thread(fake, blocking)
 
 
-def test_no_node_confirmed_it_in_time__its_block_ends_with_that(
+def test_lease_not_confirmed_in_time__the_block_raises_lock_lost(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("dss.client.locks.manager.RELEASE_S", 0.1)
@@ -170,7 +170,7 @@ def test_no_node_confirmed_it_in_time__its_block_ends_with_that(
     run_with_fake_cluster(scenario)
 
 
-def test_callback_for_a_loss_that_fails__is_logged(caplog: pytest.LogCaptureFixture) -> None:
+def test_on_lost_callback_fails__is_logged(caplog: pytest.LogCaptureFixture) -> None:
     fake = FakeCluster()
     called = threading.Event()
 

@@ -1,4 +1,4 @@
-"""One lock object that many tasks or threads enter, and who leaves what they have entered."""
+"""A lock handle that is shared by many tasks or threads, and which hold each exit releases."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def test_handle_entered_by_many_tasks__they_wait_for_each_other() -> None:
     run_with_fake_cluster(scenario)
 
 
-def test_one_task_enters_its_handle_twice__it_would_wait_for_itself() -> None:
+def test_one_task_enters_its_handle_twice__raises_deadlock_error() -> None:
     async def scenario(fake: FakeCluster, client: Client) -> None:
         lock = client.lock("module", wait=None)
         async with lock:
@@ -53,13 +53,13 @@ def test_one_task_enters_its_handle_twice__it_would_wait_for_itself() -> None:
     run_with_fake_cluster(scenario)
 
 
-def test_acquire_and_release_of_one_handle__as_of_a_lock_of_the_program() -> None:
+def test_acquire_and_release_of_one_handle__behave_like_a_local_lock() -> None:
     async def scenario(fake: FakeCluster, client: Client) -> None:
         lock = client.lock("module", wait=5)
         first = await lock.acquire()
         waiting = asyncio.create_task(lock.acquire())
         await until(lambda: fake.machine.waiting)
-        await lock.release()  # whoever calls it
+        await lock.release()  # any task may release it
         assert (await waiting).token > first.token
         await lock.release()
         with pytest.raises(Conflict, match="released before") as free:
@@ -70,7 +70,7 @@ def test_acquire_and_release_of_one_handle__as_of_a_lock_of_the_program() -> Non
     run_with_fake_cluster(scenario)
 
 
-def test_semaphore_of_a_module__each_task_gives_its_own_permit_back() -> None:
+def test_shared_semaphore_handle__each_task_releases_its_own_permit() -> None:
     async def scenario(fake: FakeCluster, client: Client) -> None:
         slots = client.semaphore("slots", limit=3)
 
@@ -87,7 +87,7 @@ def test_semaphore_of_a_module__each_task_gives_its_own_permit_back() -> None:
     run_with_fake_cluster(scenario)
 
 
-def test_handle_of_a_given_owner__none_of_its_tasks_ends_the_wait_of_another() -> None:
+def test_handle_with_an_explicit_owner__no_task_cancels_the_wait_of_another() -> None:
     async def scenario(fake: FakeCluster, client: Client) -> None:
         async with connect(fake.urls[0], name="other") as other, client.session() as session:
             lock = client.lock("module", session=session, owner="me")
@@ -128,7 +128,7 @@ def test_handle_entered_by_many_threads__they_wait_for_each_other() -> None:
     assert fake.machine.held == 0
 
 
-def test_thread_asks_for_what_it_entered__another_thread_may_leave_it() -> None:
+def test_thread_requests_a_lock_it_entered__waits_because_another_thread_may_exit_it() -> None:
     fake = FakeCluster()
 
     def scenario(client: sync.Client) -> None:
@@ -147,9 +147,11 @@ def test_thread_asks_for_what_it_entered__another_thread_may_leave_it() -> None:
     assert fake.machine.held == 0
 
 
-def test_threads_of_a_pool_that_lends_them_to_requests__no_deadlock_is_seen_between_them() -> None:
-    """Each request enters its lock in one call, and leaves it in another, wherever a thread is free
-    (FastAPI's `yield` dependencies). Two threads may ask for what the other one has entered."""
+def test_pool_threads_shared_between_requests__no_false_deadlock() -> None:
+    """A request may enter and exit a lock on different threads, as FastAPI's dependencies do.
+
+    So two threads may each request the lock that the other one entered, without a deadlock.
+    """
     fake = FakeCluster()
 
     def scenario(client: sync.Client) -> None:
@@ -179,7 +181,7 @@ def test_threads_of_a_pool_that_lends_them_to_requests__no_deadlock_is_seen_betw
     assert fake.machine.held == 0
 
 
-def test_threads_in_opposite_order__one_is_told_of_the_deadlock() -> None:
+def test_threads_in_opposite_order__one_raises_deadlock_error() -> None:
     fake = FakeCluster()
 
     def scenario(client: sync.Client) -> None:
@@ -200,10 +202,10 @@ def test_threads_in_opposite_order__one_is_told_of_the_deadlock() -> None:
     assert fake.machine.held == 0
 
 
-# --- owners of the user's, and what is given back early -------------------------------------------
+# --- explicit owners and early release ---
 
 
-def test_owner_named_like_one_of_the_sdk__is_another_holder() -> None:
+def test_owner_named_like_a_generated_one__is_another_holder() -> None:
     async def scenario(fake: FakeCluster, client: Client) -> None:
         async with client.lock("a"):
             for number in range(4):
@@ -213,7 +215,7 @@ def test_owner_named_like_one_of_the_sdk__is_another_holder() -> None:
     run_with_fake_cluster(scenario)
 
 
-def test_handle_with_an_owner__its_tasks_are_inside_one_by_one() -> None:
+def test_handle_with_an_owner__its_tasks_enter_one_at_a_time() -> None:
     async def scenario(fake: FakeCluster, client: Client) -> None:
         lock = client.lock("module", owner="worker-7", wait=20)
         inside: list[int] = []
@@ -231,7 +233,7 @@ def test_handle_with_an_owner__its_tasks_are_inside_one_by_one() -> None:
                 await lock.__aenter__()
             assert used.value.code == "in_use"
             waiting = client.lock("module", owner="worker-7", wait=0)
-            async with waiting:  # the same owner, by another handle
+            async with waiting:  # the same owner, through another handle
                 pass
             with pytest.raises(LockTimeout, match="this handle was in use"):
                 await asyncio.create_task(_entered_within(lock, 0.05))
@@ -246,7 +248,7 @@ async def _entered_within(lock: object, limit_s: float) -> None:
         raise AssertionError("not reached")
 
 
-def test_given_back_inside_the_block__its_end_takes_nobody_elses() -> None:
+def test_released_inside_the_block__exit_does_not_release_another_tasks_hold() -> None:
     async def scenario(fake: FakeCluster, client: Client) -> None:
         lock = client.lock("module")
         entered, leave = asyncio.Event(), asyncio.Event()
@@ -272,7 +274,7 @@ def test_given_back_inside_the_block__its_end_takes_nobody_elses() -> None:
     run_with_fake_cluster(scenario)
 
 
-def test_given_back_by_somebody_else__who_works_with_it_is_told() -> None:
+def test_released_through_the_handle__check_raises_lock_lost() -> None:
     async def scenario(fake: FakeCluster, client: Client) -> None:
         lock = client.lock("module")
         held = await lock.acquire()

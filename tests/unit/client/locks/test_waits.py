@@ -1,4 +1,4 @@
-"""Waits of any length, and deadlocks over what tasks hold, over the real lock machine."""
+"""Long waits and deadlock detection, against the real lock state machine."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ SHORT = (503, {"code": "stopping", "message": "this node stops", "retry_after_ms
 
 @pytest.fixture
 def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As if servers waited at most 0.4 s."""
+    """Limit each wait at the server to 0.4 s, so that longer waits must be renewed."""
     monkeypatch.setattr("dss.client.locks.wait.WAIT_MS_MAX", 400)
     monkeypatch.setattr("dss.client.locks.wait.RENEW_AFTER_S", 0.2)
 
 
-def test_wait_beyond_what_servers_wait__keeps_its_place(short_waits: None) -> None:
+def test_wait_beyond_the_server_limit__keeps_its_position(short_waits: None) -> None:
     async def scenario(fake: FakeCluster, client: Client) -> None:
         order: list[int] = []
 
@@ -34,7 +34,7 @@ def test_wait_beyond_what_servers_wait__keeps_its_place(short_waits: None) -> No
         tasks = []
         for number in range(3):
             tasks.append(asyncio.create_task(take(number)))
-            await asyncio.sleep(0.15)  # less than a wait, so that their repeats interleave
+            await asyncio.sleep(0.15)  # shorter than one wait, so that the renewals interleave
         await asyncio.sleep(1.0)
         assert fake.ops.count("acquire") > 10
         assert fake.machine.waiting == 3
@@ -46,7 +46,7 @@ def test_wait_beyond_what_servers_wait__keeps_its_place(short_waits: None) -> No
     run_with_fake_cluster(scenario)
 
 
-def test_long_wait__ends_in_time_and_leaves_nobody_in_line(short_waits: None) -> None:
+def test_long_wait__times_out_and_leaves_the_wait_queue(short_waits: None) -> None:
     async def scenario(fake: FakeCluster, client: Client) -> None:
         holder = client.lock("a")
         await holder.acquire()
@@ -61,17 +61,17 @@ def test_long_wait__ends_in_time_and_leaves_nobody_in_line(short_waits: None) ->
     run_with_fake_cluster(scenario)
 
 
-def test_asked_again_just_as_it_is_granted__counts_once(short_waits: None) -> None:
+def test_wait_renewed_just_as_it_is_granted__counts_once(short_waits: None) -> None:
     async def scenario(fake: FakeCluster, client: Client) -> None:
         holder = await client.lock("a").acquire()
         waiting = asyncio.create_task(client.lock("a", wait=5).acquire())
         await asyncio.sleep(0.1)
-        fake.swallow_answers = True  # the grant's answer is late
+        fake.swallow_answers = True  # the grant's response is late
         release = {"session": holder.session.id, "name": "a", "token": holder.token,
                    "owner": holder.owner}  # fmt: skip
         fake.apply([fake.command("release", release)])
         await fake.wake()
-        await asyncio.sleep(0.3)  # it has asked again, and holds it twice for a moment
+        await asyncio.sleep(0.3)  # the renewed wait briefly holds the lock a second time
         await fake.give_swallowed()
         held = await waiting
         assert [hold["token"] for hold in fake.machine.describe("a", 0)["holders"]] == [held.token]
@@ -83,7 +83,7 @@ def test_asked_again_just_as_it_is_granted__counts_once(short_waits: None) -> No
     run_with_fake_cluster(scenario)
 
 
-def test_long_upgrade__keeps_its_place_too(short_waits: None) -> None:
+def test_long_upgrade__keeps_its_position(short_waits: None) -> None:
     async def scenario(fake: FakeCluster, client: Client) -> None:
         reader = client.rwlock("a").read()
         await reader.acquire()
@@ -116,7 +116,7 @@ def test_cancelled_long_wait__is_undone(short_waits: None) -> None:
     run_with_fake_cluster(scenario)
 
 
-def test_node_that_stops__its_waiters_ask_again_and_are_granted() -> None:
+def test_node_shuts_down__its_waiters_retry_and_are_granted() -> None:
     async def scenario(fake: FakeCluster, client: Client) -> None:
         holder = client.lock("a")
         await holder.acquire()
@@ -130,7 +130,7 @@ def test_node_that_stops__its_waiters_ask_again_and_are_granted() -> None:
     run_with_fake_cluster(scenario)
 
 
-def test_wait_over_while_nodes_stop__stands_in_no_line_afterwards() -> None:
+def test_wait_times_out_without_quorum__leaves_no_waiter_behind() -> None:
     async def scenario(fake: FakeCluster, client: Client) -> None:
         holder = client.lock("a")
         await holder.acquire()
@@ -148,7 +148,7 @@ def test_wait_over_while_nodes_stop__stands_in_no_line_afterwards() -> None:
 # --- deadlocks ------------------------------------------------------------------------------------
 
 
-def test_two_tasks_in_opposite_order__one_is_told_of_the_deadlock() -> None:
+def test_two_tasks_in_opposite_order__one_raises_deadlock_error() -> None:
     async def scenario(fake: FakeCluster, client: Client) -> None:
         async with connect(fake.urls[0], name="other") as other:
             done: list[str] = []
@@ -160,7 +160,7 @@ def test_two_tasks_in_opposite_order__one_is_told_of_the_deadlock() -> None:
                     async with who.lock(second, wait=10):
                         done.append(first)
 
-            for another in (client, other):  # of one program, and of two
+            for another in (client, other):  # within one client, then between two
                 done.clear()
                 results = await asyncio.gather(
                     work(client, "a", "b"), work(another, "b", "a"), return_exceptions=True
@@ -174,7 +174,7 @@ def test_two_tasks_in_opposite_order__one_is_told_of_the_deadlock() -> None:
     run_with_fake_cluster(scenario)
 
 
-def test_victim__enters_the_same_handle_again_after_it_has_given_way() -> None:
+def test_deadlock_victim__succeeds_after_releasing_and_retrying() -> None:
     async def scenario(fake: FakeCluster, client: Client) -> None:
         done: list[str] = []
 
@@ -196,7 +196,7 @@ def test_victim__enters_the_same_handle_again_after_it_has_given_way() -> None:
     run_with_fake_cluster(scenario)
 
 
-def test_task_that_would_wait_for_itself__is_told_at_once() -> None:
+def test_task_that_would_wait_for_itself__raises_at_once() -> None:
     async def scenario(fake: FakeCluster, client: Client) -> None:
         async with client.lock("a"):
             with pytest.raises(DeadlockError, match="this task holds it already") as caught:
@@ -219,7 +219,7 @@ def test_task_that_would_wait_for_itself__is_told_at_once() -> None:
 
 
 def test_permits_taken_by_one_task_for_others__are_counted_each() -> None:
-    """The loop that starts workers: what it takes, they give back."""
+    """A dispatcher acquires the permits, and the workers that it starts release them."""
 
     async def scenario(fake: FakeCluster, client: Client) -> None:
         running = most = 0

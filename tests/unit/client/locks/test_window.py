@@ -1,4 +1,4 @@
-"""The sequence number window against the nodes' rule, and the limit on concurrent waits."""
+"""The client's window of sequence numbers, and its limit on concurrent waits."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from dss.client.locks.window import Window
 
 
 class Server:
-    """Takes numbers as the lock machine does, and answers in the order of the log."""
+    """Checks sequence numbers as the lock state machine does, and responds in log order."""
 
     def __init__(self) -> None:
         self.window = Window()
@@ -42,7 +42,7 @@ class Server:
         self.send(seq or await self.window.wait_for_number(is_release, None, 0.0))
 
     async def acquire(self, busy: bool = True) -> None:
-        """Nobody gives the lock back; if it is free, it is granted at once."""
+        """Request a lock. If it is `busy`, the request waits indefinitely; else it is granted."""
 
         def again() -> None:
             self.asked_again += 1
@@ -91,13 +91,13 @@ def test_long_waits_and_short_commands__no_number_is_refused_and_none_is_stuck(w
         for task in tasks:
             task.result()
         assert server.window.newest > 10 * SEQUENCE_WINDOW
-        # A wait costs a number per half a window, no more.
+        # Each wait is renewed at most once per half window.
         assert server.asked_again <= waits * server.window.newest / (SEQUENCE_WINDOW // 2)
 
     asyncio.run(scenario())
 
 
-def test_burst_of_answers_under_way__nothing_is_asked_again() -> None:
+def test_burst_of_pending_responses__nothing_is_renewed() -> None:
     async def scenario() -> None:
         server = Server()
         asked = [asyncio.create_task(server.acquire(busy=False)) for _ in range(1_500)]
@@ -115,7 +115,7 @@ def fill(window: Window) -> None:
     assert not window.take(False, None)
 
 
-def test_no_room__what_gives_back_goes_first() -> None:
+def test_window_full__releases_go_first() -> None:
     async def scenario() -> None:
         window = Window()
         fill(window)
@@ -138,7 +138,7 @@ def test_no_room__what_gives_back_goes_first() -> None:
     asyncio.run(scenario())
 
 
-def test_cancelled_in_line__its_number_is_done_with() -> None:
+def test_cancelled_while_queued__its_sequence_number_is_acknowledged() -> None:
     async def scenario() -> None:
         window = Window()
         fill(window)
@@ -147,7 +147,7 @@ def test_cancelled_in_line__its_number_is_done_with() -> None:
         )
         await asyncio.sleep(0)
         window.done(1)
-        first.cancel()  # its number has come, and nobody is there for it
+        first.cancel()  # it has just been assigned a number, which now stays unused
         with pytest.raises(asyncio.CancelledError):
             await first
         window.done(2)
@@ -159,7 +159,9 @@ def test_cancelled_in_line__its_number_is_done_with() -> None:
     asyncio.run(scenario())
 
 
-def test_no_answer_to_anything__says_so_after_its_time(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_responses__raises_unavailable_after_the_timeout(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(window_module, "STALLED_S", 0.05)
 
     async def scenario() -> None:
@@ -169,7 +171,7 @@ def test_no_answer_to_anything__says_so_after_its_time(monkeypatch: pytest.Monke
             await window.wait_for_number(False, None, 0.0)
         waiting = asyncio.create_task(window.wait_for_number(False, None, 0.0))
         await asyncio.sleep(0.01)
-        window.close()  # the session has ended: it may ask, and is told so
+        window.close()  # the session has ended, so waiters proceed and get that error from the node
         assert await waiting
 
     asyncio.run(scenario())
@@ -178,7 +180,7 @@ def test_no_answer_to_anything__says_so_after_its_time(monkeypatch: pytest.Monke
 # --- slots ---------------------------------------------------------------------------------------
 
 
-def test_places__so_many_of_a_session_and_of_a_client() -> None:
+def test_wait_slots__are_limited_per_session_and_per_client() -> None:
     client_slots = ClientSlots()
     sessions = [SessionSlots(client_slots) for _ in range(20)]
     taken = [sum(each.take(1) for _ in range(SESSION_WAITS + 1)) for each in sessions]
@@ -189,12 +191,12 @@ def test_places__so_many_of_a_session_and_of_a_client() -> None:
     assert not sessions[0].take(1)
 
 
-def test_wait_for_a_hundred_locks__takes_the_place_of_many() -> None:
+def test_wait_for_a_hundred_locks__takes_many_slots() -> None:
     assert size_of(["a"]) == 1
     assert 20 < size_of([str(n) for n in range(100)]) < 40
 
 
-def test_place_that_comes_free__is_for_who_stood_in_line(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_freed_slot__goes_to_the_first_waiter(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(slots_module, "SESSION_WAITS", 1)
 
     async def scenario() -> None:
@@ -204,12 +206,12 @@ def test_place_that_comes_free__is_for_who_stood_in_line(monkeypatch: pytest.Mon
         await asyncio.sleep(0)
         slots.leave(1)
         assert not slots.take(1)
-        cancelled.cancel()  # it was its turn: the next one's now
+        cancelled.cancel()  # its slot passes to the next waiter
         with pytest.raises(asyncio.CancelledError):
             await cancelled
         assert not slots.take(1)
         assert await first
-        assert not await slots.wait_for_slots(1, 0.01)  # time to try without a place
+        assert not await slots.wait_for_slots(1, 0.01)  # times out, so the caller polls instead
         slots.leave(1)
         assert slots.take(1)
 

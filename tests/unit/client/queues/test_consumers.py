@@ -1,4 +1,4 @@
-"""`queue.consume()` at three real queue nodes: what becomes of a message, however its loop ends."""
+"""`queue.consume()` against three real queue nodes: messages are settled however the loop ends."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from dss.client import Client, Queue, connect, sync
 from dss.client.queues import consumer, leases
 
 NEVER_S = 60.0
-"""Longer than a test takes."""
+"""A duration that no test reaches."""
 
 
 def with_client(scenario: Callable[[Client, Queue], Awaitable[None]], **settings: Any) -> None:
-    """`scenario(client, queue)`, with a queue that has these settings."""
+    """Run `scenario` with a client and a new queue that has `settings`."""
 
     async def whole(setting: Setting) -> None:
         async with connect(setting.urls) as client:
@@ -34,14 +34,14 @@ def with_client(scenario: Callable[[Client, Queue], Awaitable[None]], **settings
 
 
 async def tries(queue: Queue, count: int) -> dict[Any, int]:
-    """Of the next messages, by body, this one included."""
+    """Receive `count` messages and return their attempt numbers, by body."""
     found: dict[Any, int] = {}
     while len(found) < count:
         found.update({one.body: one.tries for one in await queue.receive(count, wait=NEVER_S)})
     return found
 
 
-def test_next_one_asked_for__the_one_before_is_acknowledged() -> None:
+def test_next_message_requested__the_previous_one_is_acknowledged() -> None:
     async def scenario(client: Client, queue: Queue) -> None:
         await queue.send_many([1, 2, 3])
         seen = []
@@ -54,7 +54,7 @@ def test_next_one_asked_for__the_one_before_is_acknowledged() -> None:
     with_client(scenario)
 
 
-def test_many_quick_ones__all_are_done_once() -> None:
+def test_many_short_messages__each_is_processed_once() -> None:
     async def scenario(client: Client, queue: Queue) -> None:
         await queue.send_many(range(200))
         seen = [message.body async for message in queue.consume(idle=0.1)]
@@ -65,7 +65,9 @@ def test_many_quick_ones__all_are_done_once() -> None:
 
 
 @pytest.mark.parametrize("prefetch", [1, 32])
-def test_ordered_and_no_patience__ends_only_after_the_last_of_a_key(prefetch: int) -> None:
+def test_ordered_queue_with_idle_zero__ends_only_after_the_last_message_of_a_key(
+    prefetch: int,
+) -> None:
     async def scenario(client: Client, queue: Queue) -> None:
         for number in range(5):
             await queue.send(number, key="ann")
@@ -74,7 +76,7 @@ def test_ordered_and_no_patience__ends_only_after_the_last_of_a_key(prefetch: in
     with_client(scenario, ordered=True)
 
 
-def test_delivered_before__what_is_done_has_left_when_it_begins(monkeypatch) -> None:
+def test_redelivered_message__earlier_acks_are_sent_before_it_is_yielded(monkeypatch) -> None:
     monkeypatch.setattr(consumer, "ACK_LINGER_S", NEVER_S)
 
     async def scenario(client: Client, queue: Queue) -> None:
@@ -90,14 +92,14 @@ def test_delivered_before__what_is_done_has_left_when_it_begins(monkeypatch) -> 
     with_client(scenario)
 
 
-def test_body_raises__a_try_with_its_reason_and_the_others_go_back_untried() -> None:
+def test_body_raises__message_is_nacked_with_the_reason_and_the_others_are_released() -> None:
     async def scenario(client: Client, queue: Queue) -> None:
         await queue.send_many([1, 2, 3])
 
         async def work() -> None:
             async with queue.consume() as messages:
                 async for message in messages:
-                    await queue.create(max_deliveries=1)  # before, none would have waited here
+                    await queue.create(max_deliveries=1)  # set earlier, this would disable prefetch
                     raise ValueError(f"cannot do {message.body}")
 
         with pytest.raises(ValueError, match="cannot do 1"):
@@ -112,7 +114,7 @@ def test_body_raises__a_try_with_its_reason_and_the_others_go_back_untried() -> 
 
 
 @pytest.mark.parametrize("max_deliveries", [1, 2, 3, 6])
-def test_message_that_kills_its_process__takes_no_other_to_the_dead_letters(
+def test_poison_message__does_not_dead_letter_other_messages(
     max_deliveries: int,
 ) -> None:
     async def scenario(client: Client, queue: Queue) -> None:
@@ -123,7 +125,7 @@ def test_message_that_kills_its_process__takes_no_other_to_the_dead_letters(
             while (message := await anext(messages, None)) and message.body != 2:
                 done[message.body] = message.tries
             await counts(queue, acked=len(done))
-            # As when the process dies: all its leases end.
+            # Simulate a crash by letting all of the consumer's leases expire.
             await queue.extend(*messages._state._leases._held.values(), visibility=0.001)
             await counts(queue, leased=0)
         assert [letter.body async for letter in queue.dead_letters()] == [2]
@@ -133,7 +135,7 @@ def test_message_that_kills_its_process__takes_no_other_to_the_dead_letters(
     with_client(scenario, max_deliveries=max_deliveries)
 
 
-def test_after_a_message_that_came_alone__others_wait_here_again() -> None:
+def test_after_an_isolated_message__prefetching_resumes() -> None:
     async def scenario(client: Client, queue: Queue) -> None:
         await queue.send_many(range(10))
         await queue.nack(*await queue.receive())
@@ -145,7 +147,7 @@ def test_after_a_message_that_came_alone__others_wait_here_again() -> None:
     with_client(scenario, max_deliveries=2)
 
 
-def test_last_try_among_others__those_before_it_stay_and_it_comes_alone() -> None:
+def test_last_attempt_within_a_batch__earlier_messages_are_kept_and_it_is_isolated() -> None:
     async def scenario(client: Client, queue: Queue) -> None:
         await queue.send_many(range(10))
         *before, sixth = await queue.receive(6)
@@ -157,7 +159,7 @@ def test_last_try_among_others__those_before_it_stay_and_it_comes_alone() -> Non
     with_client(scenario, max_deliveries=2)
 
 
-def test_cancelled_while_others_go_back__nothing_stays_leased(monkeypatch) -> None:
+def test_cancelled_while_releasing_others__nothing_stays_leased(monkeypatch) -> None:
     release = Queue.release
 
     async def slowly(queue: Queue, *messages: Any, **more: Any) -> Any:
@@ -181,7 +183,7 @@ def test_cancelled_while_others_go_back__nothing_stays_leased(monkeypatch) -> No
     with_client(scenario, max_deliveries=2)
 
 
-def test_loop_left_and_its_consumer_kept__what_it_had_goes_back() -> None:
+def test_loop_left_while_the_consumer_is_referenced__its_messages_are_requeued() -> None:
     async def scenario(client: Client, queue: Queue) -> None:
         await queue.send_many([1, 2, 3])
         messages = queue.consume()
@@ -222,7 +224,7 @@ def test_bare_loop_left_and_the_client_closed__nothing_stays_leased(how: str) ->
     run_with_queue_servers(scenario)
 
 
-def test_cancelled_while_an_exception_leaves_it__nothing_stays_leased(
+def test_cancelled_while_nacking_after_an_exception__nothing_stays_leased(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     nack = Queue.nack
@@ -255,7 +257,7 @@ def test_cancelled_while_an_exception_leaves_it__nothing_stays_leased(
     run_with_queue_servers(scenario)
 
 
-def test_loop_entered_again_after_an_exception__what_failed_is_not_acknowledged() -> None:
+def test_loop_entered_again_after_an_exception__failed_message_is_not_acknowledged() -> None:
     async def scenario(client: Client, queue: Queue) -> None:
         await queue.send_many([1, 2])
         messages = queue.consume(idle=0.1)
@@ -274,7 +276,7 @@ def test_loop_entered_again_after_an_exception__what_failed_is_not_acknowledged(
     with_client(scenario)
 
 
-def test_two_loops_of_one_consumer__the_second_is_refused_and_the_first_goes_on() -> None:
+def test_two_loops_of_one_consumer__the_second_is_refused_and_the_first_continues() -> None:
     async def scenario(client: Client, queue: Queue) -> None:
         await queue.send_many([1, 2])
         messages = queue.consume(idle=0)
@@ -293,7 +295,7 @@ def test_two_loops_of_one_consumer__the_second_is_refused_and_the_first_goes_on(
     with_client(scenario)
 
 
-def test_two_tasks_ask_one_consumer__the_second_is_refused() -> None:
+def test_two_tasks_iterate_one_consumer__the_second_is_refused() -> None:
     async def scenario(client: Client, queue: Queue) -> None:
         await queue.send_many([1, 2])
         messages = queue.consume(idle=0)
@@ -307,7 +309,9 @@ def test_two_tasks_ask_one_consumer__the_second_is_refused() -> None:
     with_client(scenario)
 
 
-def test_loop_left_during_an_outage__its_failed_try_counts(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_loop_left_during_an_outage__its_failed_attempt_counts(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(consumer, "END_S", 0.1)
 
     async def work(setting: Setting, queue: Queue) -> None:
@@ -328,7 +332,9 @@ def test_loop_left_during_an_outage__its_failed_try_counts(monkeypatch: pytest.M
     run_with_queue_servers(scenario)
 
 
-def test_settled_by_the_body__left_alone_without_a_word(caplog: pytest.LogCaptureFixture) -> None:
+def test_settled_by_the_loop_body__not_settled_again_and_nothing_is_logged(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     async def scenario(client: Client, queue: Queue) -> None:
         await queue.send_many(["ack", "nack", "reject", "release", "done"])
         seen: set[str] = set()
@@ -346,7 +352,9 @@ def test_settled_by_the_body__left_alone_without_a_word(caplog: pytest.LogCaptur
     assert [one for one in caplog.records if one.name.startswith("dss.client")] == []
 
 
-def test_work_longer_than_a_lease__nobody_else_gets_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_work_outlasts_the_lease__message_is_not_redelivered(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(leases, "LEASE_S", 1.5)
 
     async def scenario(client: Client, queue: Queue) -> None:
@@ -358,7 +366,7 @@ def test_work_longer_than_a_lease__nobody_else_gets_it(monkeypatch: pytest.Monke
     with_client(scenario)
 
 
-def test_event_loop_stood_still__what_others_have_is_not_begun(
+def test_event_loop_blocked__messages_with_expired_leases_are_not_yielded(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(leases, "LEASE_S", 0.5)
@@ -392,7 +400,7 @@ def test_event_loop_stood_still__what_others_have_is_not_begun(
     assert any("may be redelivered" in message for message in caplog.messages)
 
 
-def test_queue_deleted_under_what_waits_here__the_loop_ends_with_that(
+def test_queue_deleted_with_prefetched_messages__the_loop_raises_not_found(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(leases, "LEASE_S", 0.3)
@@ -409,7 +417,7 @@ def test_queue_deleted_under_what_waits_here__the_loop_ends_with_that(
     assert any("leases of queue 'jobs' not extended" in message for message in caplog.messages)
 
 
-def test_queue_that_is_missing_or_deleted__the_loop_says_so() -> None:
+def test_queue_missing__the_loop_raises_not_found() -> None:
     async def scenario(client: Client, queue: Queue) -> None:
         async for _ in client.queue("none").consume():
             pass
@@ -427,7 +435,7 @@ def test_impossible_argument__refused_at_once(wrong: dict[str, int]) -> None:
     with_client(scenario)
 
 
-def test_blocking_loop__the_same_without_an_event_loop() -> None:
+def test_blocking_consumer__behaves_like_the_async_one() -> None:
     def work(urls: list[str]) -> None:
         with sync.connect(urls) as client:
             queue = client.queue("jobs")

@@ -1,4 +1,4 @@
-"""client/queues/queue.py at nodes of a release that does not know an operation yet."""
+"""The queue client against nodes of an older release that lack some operations."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ UNKNOWN = (422, {"code": "invalid", "message": "unknown op 'x'; known: send"})
 OLD = {"name": "q", "visibility_ms": 5, "max_deliveries": 20, "max_length": 6, "version": 3}
 
 
-def test_create__reads_changes_and_writes() -> None:
+def test_create__falls_back_to_read_modify_write() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
         node.answers = [UNKNOWN, (200, OLD), (200, {})]
         await Queue(channel, "q").create(max_deliveries=7)
@@ -35,7 +35,7 @@ def test_create_without_a_change__writes_nothing() -> None:
     run_with_fake_node(scenario)
 
 
-def test_create_of_a_new_queue__made_with_what_is_named() -> None:
+def test_create_of_a_new_queue__sends_only_the_given_settings() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
         missing = (404, {"code": "unknown_queue", "message": "no"})
         node.answers = [UNKNOWN, missing, (201, {})]
@@ -77,7 +77,7 @@ def test_release_over_http__is_a_nack_where_there_is_no_such_route() -> None:
     run_with_fake_node(scenario)
 
 
-def test_mere_bodies__are_sent_as_messages() -> None:
+def test_record_batch__falls_back_to_plain_messages() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
         unknown = {"code": "invalid", "message": "unknown field", "field": "bodies_json"}
         node.answers = [(422, unknown), (200, {"results": [{"ok": True, "id": "1-1"}]})]
@@ -87,7 +87,7 @@ def test_mere_bodies__are_sent_as_messages() -> None:
     run_with_fake_node(scenario)
 
 
-def test_mere_bodies_whose_repeat_meets_an_older_node__are_sent_as_messages() -> None:
+def test_record_batch_retried_on_an_older_node__falls_back_to_plain_messages() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
         away = {"ok": False, "status": 503, "code": "unavailable", "message": "an election"}
         unknown = {"code": "invalid", "message": "unknown field", "field": "bodies_json"}
@@ -99,7 +99,7 @@ def test_mere_bodies_whose_repeat_meets_an_older_node__are_sent_as_messages() ->
 
 
 @pytest.mark.parametrize(("max_deliveries", "tries", "wanted"), [(1, [1], 1), (2, [2, 2], 32)])
-def test_loop_with_last_tries__releases_none_for_that_would_bury_them(
+def test_consumer_with_last_attempts__releases_none_since_a_nack_would_dead_letter_them(
     max_deliveries: int, tries: list[int], wanted: int
 ) -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:

@@ -1,4 +1,4 @@
-"""Queue requests whose answers are lost, for one message and for some of many."""
+"""Retries of queue requests whose outcome is unknown, for single messages and for batches."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def sent(number: int) -> dict[str, object]:
     return {"ok": True, "id": f"1-{number}"}
 
 
-def test_send_with_a_dedup_id__is_repeated_when_its_answer_is_lost() -> None:
+def test_send_with_a_dedup_id__is_retried_when_its_response_is_lost() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
         node.answers = [None, (201, {"id": "1-1"})]
         assert await Queue(channel, "q").send("a", dedup_id="x") == "1-1"
@@ -41,12 +41,12 @@ def test_send_with_a_dedup_id__is_repeated_when_its_answer_is_lost() -> None:
     run_with_fake_node(scenario)
 
 
-def test_dramatiqs_message__sent_once_when_its_answer_is_lost() -> None:
+def test_dramatiq_message__sent_once_when_its_response_is_lost() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
         loop = asyncio.get_running_loop()
 
         class Blocking:
-            """As `sync.Client.run`, on this node."""
+            """A minimal `sync.Client` that uses the fake node."""
 
             def queue(self, name: str) -> Queue:
                 return Queue(channel, name)
@@ -65,7 +65,7 @@ def test_dramatiqs_message__sent_once_when_its_answer_is_lost() -> None:
     run_with_fake_node(scenario)
 
 
-def test_delete_whose_answer_is_lost__the_queue_that_is_gone_was_deleted() -> None:
+def test_delete_whose_response_is_lost__a_missing_queue_counts_as_deleted() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
         gone = (404, {"code": "unknown_queue", "message": "no queue q"})
         node.answers = [None, gone, gone]
@@ -76,7 +76,7 @@ def test_delete_whose_answer_is_lost__the_queue_that_is_gone_was_deleted() -> No
 
 
 @pytest.mark.parametrize("how", [Queue.purge, Queue.redrive, Queue.drop_dead])
-def test_count_whose_answer_is_lost__unknown_and_not_what_a_repeat_would_find(how: Any) -> None:
+def test_counting_call_whose_response_is_lost__is_indeterminate_and_not_retried(how: Any) -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
         node.answers = [None, (200, {"count": 0})]
         with pytest.raises(Indeterminate):
@@ -85,7 +85,7 @@ def test_count_whose_answer_is_lost__unknown_and_not_what_a_repeat_would_find(ho
     run_with_fake_node(scenario)
 
 
-def test_batch__repeats_what_was_not_done_and_what_may_be_done_twice() -> None:
+def test_batch__retries_refused_and_idempotent_messages() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
         node.answers = [
             results(sent(1), UNKNOWN, UNKNOWN, OUTAGE_ERRORS),
@@ -101,7 +101,7 @@ def test_batch__repeats_what_was_not_done_and_what_may_be_done_twice() -> None:
     run_with_fake_node(scenario)
 
 
-def test_repeat_that_fails_as_a_whole__what_was_sent_before_stays_sent() -> None:
+def test_retry_fails_as_a_whole__earlier_results_are_kept() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
         forbidden = (403, {"code": "forbidden", "message": "the token was revoked"})
         node.answers = [results(sent(1), OUTAGE_ERRORS, UNKNOWN), forbidden]
@@ -116,7 +116,7 @@ def test_repeat_that_fails_as_a_whole__what_was_sent_before_stays_sent() -> None
 def test_unknown_outcome_and_then_a_refusal__stays_unknown(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(batches, "RETRY_S", 0.015)  # one repeat
+    monkeypatch.setattr(batches, "RETRY_S", 0.015)  # allows one retry
 
     async def scenario(node: FakeNode, channel: Channel) -> None:
         node.answers = [results(UNKNOWN), results(OUTAGE_ERRORS)]
@@ -126,7 +126,7 @@ def test_unknown_outcome_and_then_a_refusal__stays_unknown(
     run_with_fake_node(scenario)
 
 
-def test_ack_that_was_done_before_its_answer_came__is_no_error() -> None:
+def test_retried_ack_finds_a_stale_receipt__is_no_error() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
         node.answers = [results(UNKNOWN, {"ok": True}), results(STALE)]
         got = await Queue(channel, "q").ack("1-1-1", "1-2-1")
@@ -135,7 +135,7 @@ def test_ack_that_was_done_before_its_answer_came__is_no_error() -> None:
     run_with_fake_node(scenario)
 
 
-def test_later_part_that_fails__the_rest_is_not_begun() -> None:
+def test_later_batch_fails__the_rest_is_not_sent() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
         refused = (403, {"code": "forbidden", "message": "not yours"})
         node.answers = [results(*[sent(n) for n in range(1_000)]), refused]
@@ -159,7 +159,7 @@ def test_later_part_that_fails__the_rest_is_not_begun() -> None:
         ("ack", ["1-1-1"], "name several as"),
     ],
 )
-def test_one_for_many_or_many_for_one__refused_before_anything_leaves(method, argument, advice):
+def test_single_and_multiple_arguments_mixed_up__refused_before_sending(method, argument, advice):
     async def scenario(node: FakeNode, channel: Channel) -> None:
         with pytest.raises(TypeError, match=advice):
             await getattr(Queue(channel, "q"), method)(argument)
@@ -168,7 +168,7 @@ def test_one_for_many_or_many_for_one__refused_before_anything_leaves(method, ar
     run_with_fake_node(scenario)
 
 
-def test_uuid_as_a_key_among_many__goes_as_text() -> None:
+def test_uuid_key_in_send_many__is_sent_as_text() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
         node.answers = [results(sent(1))]
         await Queue(channel, "q").send_many([NewMessage(1, key=UUID(int=7))])

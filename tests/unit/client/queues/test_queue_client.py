@@ -1,4 +1,4 @@
-"""`client.queue(…)` at three real queue nodes."""
+"""`client.queue(…)` against three real queue nodes."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ LONG_S = LONG_MS / 1_000
 
 
 def with_queue(scenario: Callable[[Queue], Awaitable[None]], **settings: Any) -> None:
-    """`scenario(queue)`, with a queue that has these settings."""
+    """Run `scenario` with a new queue that has `settings`."""
 
     async def whole(setting: Setting) -> None:
         async with connect(setting.urls) as client:
@@ -37,7 +37,7 @@ async def take(queue: Queue, count: int) -> list[Message]:
     return taken
 
 
-def test_send_many__as_many_as_one_likes_with_an_id_each_and_what_each_is_to_have() -> None:
+def test_send_many__takes_any_number_of_messages_with_their_own_options() -> None:
     async def scenario(queue: Queue) -> None:
         late = datetime.now(UTC) + timedelta(days=200)
         some = [NewMessage("later", at=late), NewMessage(b"\xff", key="k", headers={"a": "b"})]
@@ -54,7 +54,7 @@ def test_send_many__as_many_as_one_likes_with_an_id_each_and_what_each_is_to_hav
     with_queue(scenario)
 
 
-def test_large_messages__are_cut_to_what_a_request_may_have() -> None:
+def test_large_messages__are_split_over_several_requests() -> None:
     async def scenario(queue: Queue) -> None:
         results = await queue.send_many([b"x" * 400_000] * 7)
         assert len({result.id for result in results}) == 7
@@ -75,7 +75,7 @@ def test_message_that_nodes_refuse__is_named_and_those_before_it_are_sent() -> N
     with_queue(scenario)
 
 
-def test_full_queue__says_which_messages_had_no_room() -> None:
+def test_full_queue__reports_which_messages_were_refused() -> None:
     async def scenario(queue: Queue) -> None:
         await queue.send_many(range(3))
         results = await queue.send_many(range(2), check=False)
@@ -107,7 +107,7 @@ def test_body_that_json_would_change__refused_before_anything_is_sent(
     with_queue(scenario)
 
 
-def test_dedup_id__adds_nothing_again() -> None:
+def test_dedup_id__duplicate_is_not_enqueued() -> None:
     async def scenario(queue: Queue) -> None:
         first = await queue.send("once", dedup_id="a")
         assert await queue.send("once", dedup_id="a") == first
@@ -144,7 +144,7 @@ def test_receive_for_ever__ends_with_the_first_message() -> None:
     with_queue(scenario)
 
 
-def test_extend__sets_the_end_of_a_lease_sooner_too() -> None:
+def test_extend__can_lengthen_or_shorten_a_lease() -> None:
     async def scenario(queue: Queue) -> None:
         await queue.send("a")
         [message] = await take(queue, 1)
@@ -161,7 +161,7 @@ def test_extend__sets_the_end_of_a_lease_sooner_too() -> None:
     with_queue(scenario)
 
 
-def test_dead_letters__listed_with_reasons_sent_again_and_dropped() -> None:
+def test_dead_letters__listed_with_reasons_redriven_and_dropped() -> None:
     async def scenario(queue: Queue) -> None:
         await queue.send_many([{"n": n} for n in range(105)])
         await queue.reject(*await take(queue, 105), reason="no such mailbox")
@@ -178,7 +178,7 @@ def test_dead_letters__listed_with_reasons_sent_again_and_dropped() -> None:
     with_queue(scenario)
 
 
-def test_last_try_that_failed__its_reason_is_kept() -> None:
+def test_last_attempt_fails__its_reason_is_kept() -> None:
     async def scenario(queue: Queue) -> None:
         await queue.send("a")
         await queue.nack(*await take(queue, 1), reason="no route")
@@ -187,7 +187,7 @@ def test_last_try_that_failed__its_reason_is_kept() -> None:
     with_queue(scenario, max_deliveries=1)
 
 
-def test_queue__looked_at_paused_purged_and_deleted() -> None:
+def test_queue__peeked_paused_purged_and_deleted() -> None:
     async def scenario(queue: Queue) -> None:
         await queue.send_many(["a", "b"])
         await queue.send(b"\x00", delay=60)
@@ -211,7 +211,7 @@ def test_queue__looked_at_paused_purged_and_deleted() -> None:
     with_queue(scenario)
 
 
-def test_create__takes_seconds_or_the_nodes_names() -> None:
+def test_create__takes_seconds_or_wire_field_names() -> None:
     async def scenario(queue: Queue) -> None:
         await queue.create(expires=3_600, visibility_ms=7_000)
         await queue.create(max_length=5)
@@ -223,7 +223,7 @@ def test_create__takes_seconds_or_the_nodes_names() -> None:
     with_queue(scenario)
 
 
-def test_blocking_queue__does_the_same() -> None:
+def test_blocking_queue__behaves_like_the_async_one() -> None:
     def work(url: str) -> None:
         with sync.connect(url) as client:
             queue = client.queue("jobs")
@@ -252,8 +252,8 @@ def test_blocking_queue__does_the_same() -> None:
     run_with_queue_servers(whole)
 
 
-def test_requests_over_http__mean_the_same() -> None:
-    """Where a proxy lets no WebSocket through."""
+def test_http_fallback__behaves_like_the_stream() -> None:
+    """The client uses HTTP behind a proxy that blocks WebSockets."""
 
     async def whole(setting: Setting) -> None:
         async with connect(setting.urls) as client:

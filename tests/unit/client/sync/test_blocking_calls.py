@@ -1,4 +1,4 @@
-"""The blocking client's I/O thread: the caller's code stays off it, and every call ends."""
+"""The blocking client keeps the caller's code off its I/O thread, and no call hangs."""
 
 from __future__ import annotations
 
@@ -134,7 +134,7 @@ def test_asyncio_client_is_closed__observer_raises_closed() -> None:
 
 
 class TimeLimitError(Exception):
-    """What a signal handler raises."""
+    """An exception raised by a signal handler."""
 
 
 @contextmanager
@@ -239,7 +239,7 @@ def test_interrupted_consumer__does_not_acknowledge_the_message_it_never_returne
     in_thread(fake, scenario)
 
 
-def test_interrupted_load_claim__is_released(
+def test_interrupted_load_lease__is_released(
     tmp_path: Path, interrupt_next_result: Callable[[], None]
 ) -> None:
     def scenario(client: sync.Client) -> None:

@@ -1,4 +1,4 @@
-"""A client's token: what it may be, and whom it reaches."""
+"""Validation of a client's bearer token, and the servers that it may be sent to."""
 
 from __future__ import annotations
 
@@ -20,19 +20,19 @@ TOKEN = "alice-token-0123456789abcdef"
 
 
 @pytest.mark.parametrize("text", [TOKEN, f"{TOKEN}\r\n", f"\ufeff{TOKEN}\r", f" {TOKEN}\n"])
-def test_line_ends_around_it__are_taken_off(text: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_surrounding_whitespace__is_stripped(text: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DSS_TOKEN", text)
     assert authorization() == authorization(text) == {"Authorization": f"Bearer {TOKEN}"}
 
 
 @pytest.mark.parametrize("text", [f"{TOKEN}\r\nother", f"{TOKEN}\x00x", f"{TOKEN}\udcff"])
-def test_what_is_no_header__is_refused_and_not_shown(
+def test_token_invalid_in_a_header__is_refused_and_not_shown(
     text: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(Invalid) as refused:
         connect(token=text)
     assert TOKEN not in str(refused.value)
-    if "\x00" not in text:  # no environment can hold one
+    if "\x00" not in text:  # an environment variable cannot contain NUL
         monkeypatch.setenv("DSS_TOKEN", text)
         assert main(["status", "--endpoints", "http://127.0.0.1:9"]) != 0
         said = capsys.readouterr().err
@@ -42,7 +42,7 @@ def test_what_is_no_header__is_refused_and_not_shown(
 
 
 class Server(HTTPServer):
-    """Remembers the headers it got; redirects to `to`, if set."""
+    """Records the headers of each request, and redirects to `to` if that is set."""
 
     def __init__(self) -> None:
         self.seen: list[Any] = []
@@ -61,13 +61,13 @@ class Server(HTTPServer):
             do_GET = do_POST = answer
 
             def log_message(handler, *_: Any) -> None:
-                """Quiet."""
+                """Suppress the access log."""
 
         super().__init__(("127.0.0.1", 0), Handler)
         Thread(target=self.serve_forever, args=(0.02,), daemon=True).start()
 
 
-def test_redirect__token_stays_behind_and_a_write_is_not_made_a_read() -> None:
+def test_redirect__token_is_not_forwarded_and_a_post_is_not_turned_into_a_get() -> None:
     first, other = Server(), Server()
     try:
         first.to = f"http://localhost:{other.server_port}/x"
@@ -84,7 +84,7 @@ def test_redirect__token_stays_behind_and_a_write_is_not_made_a_read() -> None:
             server.server_close()
 
 
-def test_endpoints_all_https__listed_http_addresses_are_not_asked() -> None:
+def test_endpoints_all_https__discovered_http_addresses_are_skipped() -> None:
     listed = [
         {"id": "lock-1", "role": "lock", "url": "http://10.0.0.1:8000"},
         {"id": "lock-2", "role": "lock", "url": "http://10.0.0.2:8000"},

@@ -1,4 +1,4 @@
-"""client/transport/channel.py: what is repeated, what is not, and when HTTP takes over."""
+"""Retries and the HTTP fallback of a channel (client/transport/channel.py)."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from dss.client.transport.channel import Channel
 MESSAGE = {"queue": "a", "body_json": b'{"n":1}'}
 
 
-def test_answers__below_400_and_those_accepted_are_returned_others_raise() -> None:
+def test_responses__success_and_accepted_statuses_are_returned_and_others_raise() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
         missing = (404, {"code": "unknown_queue", "message": "no"})
         node.answers = [(201, {"id": "1"}), missing, missing]
@@ -30,7 +30,7 @@ def test_answers__below_400_and_those_accepted_are_returned_others_raise() -> No
     run_with_fake_node(scenario)
 
 
-def test_nothing_was_done__repeated_after_the_time_that_the_node_says() -> None:
+def test_request_not_applied__retried_after_the_nodes_retry_after() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
         busy = {"code": "no_quorum", "message": "x", "retry_after_ms": 30}
         node.answers = [(503, busy), (429, {**busy, "code": "overloaded"}), (200, {})]
@@ -42,7 +42,7 @@ def test_nothing_was_done__repeated_after_the_time_that_the_node_says() -> None:
     run_with_fake_node(scenario)
 
 
-def test_connection_breaks__a_read_is_repeated_and_a_write_is_indeterminate() -> None:
+def test_connection_breaks__a_read_is_retried_and_a_write_is_indeterminate() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
         node.answers = [None, (200, {}), None]
         assert await channel.call("queue.get", {}) == (200, {})
@@ -53,7 +53,7 @@ def test_connection_breaks__a_read_is_repeated_and_a_write_is_indeterminate() ->
     run_with_fake_node(scenario)
 
 
-def test_repeated_ack__a_receipt_that_is_stale_by_now_is_no_error() -> None:
+def test_retried_ack__a_stale_receipt_is_no_error() -> None:
     stale = {"ok": False, "status": 409, "code": "stale_receipt", "message": "x"}
 
     async def scenario(node: FakeNode, channel: Channel) -> None:
@@ -66,7 +66,7 @@ def test_repeated_ack__a_receipt_that_is_stale_by_now_is_no_error() -> None:
     run_with_fake_node(scenario)
 
 
-def test_connection_breaks_during_a_long_poll__the_next_waits_for_the_rest() -> None:
+def test_connection_breaks_during_a_long_poll__the_retry_waits_the_remaining_time() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
         node.answers = [(), (200, {"messages": []})]
         polling = asyncio.ensure_future(channel.call("receive", {"max": 1, "wait_ms": 3_000}))
@@ -82,7 +82,7 @@ def test_connection_breaks_during_a_long_poll__the_next_waits_for_the_rest() -> 
 
 
 @pytest.mark.parametrize("status", [404, 426, 502])
-def test_no_stream_there__http_is_used_and_the_stream_tried_again_later(
+def test_stream_unsupported__http_is_used_and_the_stream_is_retried_later(
     status: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(channel_module, "HTTP_FALLBACK_S", 0.2)
@@ -114,7 +114,7 @@ def test_refused_token__is_not_hidden_by_http() -> None:
     run_with_fake_node(scenario)
 
 
-def test_cancelled_caller__what_comes_later_is_handed_over_unless_refused() -> None:
+def test_cancelled_caller__late_success_is_passed_to_the_callback() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
         unwanted: list[Any] = []
         for number, (status, body) in enumerate(((200, {"messages": [1]}), (409, {}))):
@@ -133,7 +133,7 @@ def test_cancelled_caller__what_comes_later_is_handed_over_unless_refused() -> N
     run_with_fake_node(scenario)
 
 
-def test_closed__requests_are_refused_and_told_ones_are_dropped() -> None:
+def test_closed__requests_are_refused_and_notifications_are_dropped() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
         node.answers = [(), (200, {})]
         channel.stream.notify("nack", {})

@@ -1,4 +1,4 @@
-"""The SDK where no WebSocket gets through: commands are numbered over HTTP, too."""
+"""The SDK's HTTP fallback, in which lock commands also have sequence numbers."""
 
 from __future__ import annotations
 
@@ -17,13 +17,14 @@ GRANT = {"token": 7, "mode": "exclusive", "expires_in_ms": 10_000}
 
 
 class Node:
-    """Refuses WebSockets; writes down what else it is asked for."""
+    """A fake lock node that rejects WebSockets and records the writes that it receives."""
 
     def __init__(self) -> None:
         self.seen: list[tuple[str, dict[str, Any]]] = []
-        """Of each write: its path and body."""
+        """The path and body of each write."""
         self.hangs_up: list[str] = []
-        """Requests whose path ends so are carried out and not answered, once each."""
+        """Path suffixes for which the node closes the connection instead of responding, once each.
+        """
 
     async def answer(self, request: web.Request) -> web.StreamResponse:
         if request.path.endswith(":stream"):
@@ -42,7 +43,7 @@ class Node:
         return web.json_response(GRANT)
 
     def sent(self, op: str) -> list[tuple[int, int]]:
-        """(seq, ack) of each try of `op`."""
+        """Return the (seq, ack) of each attempt of `op`."""
         return [(body["seq"], body["ack"]) for path, body in self.seen if path.endswith(op)]
 
 
@@ -69,7 +70,7 @@ async def take_and_give_back(client: Client, node: Node) -> None:
         assert held.token == 7
 
 
-def test_proxy_without_websockets__http_carries_the_same_numbers() -> None:
+def test_proxy_without_websockets__http_requests_have_sequence_numbers() -> None:
     node = Node()
     run_with_http_node(take_and_give_back, node)
     assert [path for path, _ in node.seen] == [
@@ -83,7 +84,7 @@ def test_proxy_without_websockets__http_carries_the_same_numbers() -> None:
     assert node.sent("release") == [(2, 1)]
 
 
-def test_lost_answer__asked_for_again_by_its_number() -> None:
+def test_lost_response__retried_with_the_same_sequence_number() -> None:
     node = Node()
     node.hangs_up = ["acquire", "release"]
     run_with_http_node(take_and_give_back, node)
@@ -91,8 +92,8 @@ def test_lost_answer__asked_for_again_by_its_number() -> None:
     assert node.sent("release") == [(2, 1)] * 2
 
 
-def test_nodes_that_serve_nobody_now__each_further_try_goes_to_another_one() -> None:
-    """Over HTTP, as over a stream."""
+def test_nodes_without_quorum__each_retry_goes_to_another_node() -> None:
+    """The HTTP fallback fails over in the same way as a stream."""
     asked: list[str] = []
 
     async def main() -> None:
@@ -101,7 +102,7 @@ def test_nodes_that_serve_nobody_now__each_further_try_goes_to_another_one() -> 
             if request.path == "/v1/cluster":
                 nodes = [{"id": url, "role": "queue", "url": url} for url in urls]
                 return web.json_response({"node_id": here, "nodes": nodes})
-            if request.method == "GET":  # the stream
+            if request.method == "GET":  # the WebSocket handshake
                 return web.Response(status=400)
             asked.append(here)
             if here not in urls[-1]:

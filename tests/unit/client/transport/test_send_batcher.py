@@ -1,4 +1,4 @@
-"""Sends of many tasks in one request: each ends as if it had gone alone."""
+"""Concurrent sends are batched into one request, with the same results as separate sends."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def test_ten_tasks__one_request_and_each_has_its_id(answer, bodies, field) -> No
     connected(scenario)
 
 
-def test_others_in_between__all_leave_in_their_order() -> None:
+def test_other_sends_in_between__order_is_preserved() -> None:
     async def scenario(node: FakeNode, queue: Queue) -> None:
         node.answers = [BRIEF, *ALONE[:4], BRIEF]
         other = Queue(queue._channel, "other")
@@ -70,7 +70,7 @@ def test_others_in_between__all_leave_in_their_order() -> None:
 @pytest.mark.parametrize(
     ("size", "each"), [(1, BATCH_ITEMS_MAX), (BODY_BYTES_MAX // 20, 10)], ids=["many", "large"]
 )
-def test_more_than_a_request_has_room_for__several(size: int, each: int) -> None:
+def test_batch_exceeds_the_request_limits__is_split(size: int, each: int) -> None:
     async def scenario(node: FakeNode, queue: Queue) -> None:
         node.answers = [BRIEF, BRIEF]
         await asyncio.gather(*(queue.send(bytes(size)) for _ in range(2 * each)))
@@ -79,7 +79,7 @@ def test_more_than_a_request_has_room_for__several(size: int, each: int) -> None
     connected(scenario)
 
 
-def test_room_for_some__those_are_sent_and_the_others_refused() -> None:
+def test_queue_has_capacity_for_some__those_are_sent_and_the_others_refused() -> None:
     async def scenario(node: FakeNode, queue: Queue) -> None:
         node.answers = [FULL, *ALONE[:4], *[FULL] * 6]
         ends = await send_all(queue)
@@ -89,7 +89,7 @@ def test_room_for_some__those_are_sent_and_the_others_refused() -> None:
     connected(scenario)
 
 
-def test_nothing_was_done__each_is_repeated() -> None:
+def test_batch_not_applied__each_send_is_retried() -> None:
     async def scenario(node: FakeNode, queue: Queue) -> None:
         node.answers = [(503, {"code": "unavailable", "message": "an election"}), *ALONE]
         assert sorted(await send_all(queue)) == sorted(IDS)
@@ -98,7 +98,7 @@ def test_nothing_was_done__each_is_repeated() -> None:
 
 
 @pytest.mark.parametrize("answer", [None, (504, {"code": "indeterminate", "message": "unknown"})])
-def test_outcome_unknown__each_is_told_so_and_none_is_repeated(answer) -> None:
+def test_outcome_unknown__each_send_is_indeterminate_and_none_is_retried(answer) -> None:
     async def scenario(node: FakeNode, queue: Queue) -> None:
         node.answers = [answer]
         assert [type(end) for end in await send_all(queue)] == [Indeterminate] * 10
@@ -107,7 +107,7 @@ def test_outcome_unknown__each_is_told_so_and_none_is_repeated(answer) -> None:
     connected(scenario)
 
 
-def test_older_node__they_go_alone_for_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_older_node__batching_is_disabled_for_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(node: FakeNode, queue: Queue) -> None:
         unknown = {"code": "invalid", "message": "unknown field", "field": "bodies_bytes"}
         node.answers = [(422, unknown), *ALONE, *ALONE, BRIEF]
@@ -121,7 +121,7 @@ def test_older_node__they_go_alone_for_a_while(monkeypatch: pytest.MonkeyPatch) 
 
 
 @pytest.mark.parametrize(("turns", "sent"), [(1, TEN[1:]), (2, TEN)])
-def test_one_is_cancelled__it_stays_out_if_it_can_and_the_others_go_on(turns, sent) -> None:
+def test_one_send_is_cancelled__is_omitted_if_possible_and_the_others_proceed(turns, sent) -> None:
     async def scenario(node: FakeNode, queue: Queue) -> None:
         node.answers = [BRIEF]
         first, *others = [asyncio.create_task(queue.send(body)) for body in TEN]
@@ -135,7 +135,7 @@ def test_one_is_cancelled__it_stays_out_if_it_can_and_the_others_go_on(turns, se
 
 
 @pytest.mark.parametrize("count", [1, 10])
-def test_client_is_closed_while_they_gather__none_hangs(count: int) -> None:
+def test_client_closed_while_a_batch_forms__no_send_hangs(count: int) -> None:
     async def scenario(node: FakeNode, queue: Queue) -> None:
         sends = [asyncio.create_task(queue.send(body)) for body in TEN[:count]]
         await asyncio.sleep(0)

@@ -21,7 +21,7 @@ Reply = Callable[[web.WebSocketResponse, Items], Awaitable[None]]
 
 
 class FakeNode:
-    """Records each message's items; answers by `reply`."""
+    """Records the requests in each WebSocket message, and responds by calling `reply`."""
 
     def __init__(self, reply: Reply) -> None:
         self.reply = reply
@@ -60,10 +60,10 @@ async def echo(ws: web.WebSocketResponse, items: Items) -> None:
 
 
 async def silence(ws: web.WebSocketResponse, items: Items) -> None:
-    """Never answers."""
+    """Send no response."""
 
 
-def test_requests_of_one_iteration__leave_in_one_message() -> None:
+def test_requests_of_one_iteration__are_sent_in_one_message() -> None:
     async def scenario() -> None:
         node = FakeNode(echo)
         async with running(node) as url:
@@ -78,7 +78,7 @@ def test_requests_of_one_iteration__leave_in_one_message() -> None:
     asyncio.run(scenario())
 
 
-def test_more_requests_than_a_message_takes__leave_at_once_and_in_order() -> None:
+def test_more_requests_than_fit_a_message__are_sent_at_once_and_in_order() -> None:
     async def scenario() -> None:
         node = FakeNode(echo)
         async with running(node) as url:
@@ -93,7 +93,7 @@ def test_more_requests_than_a_message_takes__leave_at_once_and_in_order() -> Non
     asyncio.run(scenario())
 
 
-def test_answers_out_of_order__reach_their_callers() -> None:
+def test_responses_out_of_order__reach_their_callers() -> None:
     async def backwards(ws: web.WebSocketResponse, items: Items) -> None:
         await ws.send_bytes(
             msgspec.msgpack.encode([(i, 200 + args, None) for i, _, args in reversed(items)])
@@ -127,7 +127,7 @@ def test_broken_connection__sent_requests_are_indeterminate_and_the_next_one_rec
     asyncio.run(scenario())
 
 
-def test_node_that_stops__what_it_did_not_answer_goes_to_the_next_in_order() -> None:
+def test_graceful_shutdown__pending_requests_move_to_the_next_node_in_order() -> None:
     async def leave(ws: web.WebSocketResponse, items: Items) -> None:
         await echo(ws, items[:1])
         await ws.close(code=1001)
@@ -145,7 +145,7 @@ def test_node_that_stops__what_it_did_not_answer_goes_to_the_next_in_order() -> 
     asyncio.run(scenario())
 
 
-def test_nodes_that_only_stop__requests_fail_in_the_end() -> None:
+def test_node_keeps_shutting_down__requests_eventually_fail() -> None:
     async def leave(ws: web.WebSocketResponse, items: Items) -> None:
         await ws.close(code=1001)
 
@@ -202,7 +202,7 @@ def test_too_many_in_flight__the_rest_waits_and_is_served() -> None:
     asyncio.run(scenario())
 
 
-def test_cancelled_request__is_not_sent_and_its_late_answer_harms_nobody() -> None:
+def test_cancelled_request__is_not_sent_and_its_late_response_is_ignored() -> None:
     async def scenario() -> None:
         node = FakeNode(echo)
         async with running(node) as url:
@@ -236,7 +236,7 @@ def test_push__goes_to_its_listener() -> None:
     asyncio.run(scenario())
 
 
-def test_close__fails_what_is_pending() -> None:
+def test_close__fails_pending_requests() -> None:
     async def scenario() -> None:
         node = FakeNode(silence)
         async with running(node) as url:
@@ -253,7 +253,7 @@ def test_close__fails_what_is_pending() -> None:
 
 
 @pytest.mark.parametrize(("status", "kind"), [(401, Unauthenticated), (403, Forbidden)])
-def test_token_refused__said_as_such_and_not_as_an_unreachable_node(
+def test_token_refused__reported_as_an_auth_error_not_as_an_unreachable_node(
     status: int, kind: type[Exception]
 ) -> None:
     async def refuse(request: web.Request) -> web.Response:

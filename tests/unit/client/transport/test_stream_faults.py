@@ -1,4 +1,4 @@
-"""client/transport/stream.py against servers that answer late, wrongly, or not at all."""
+"""client/transport/stream.py against servers that respond late, incorrectly, or not at all."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ pack = msgspec.msgpack.encode
 
 
 def accept(head: bytes) -> bytes:
-    """The 101 to a handshake."""
+    """Return the 101 response to a WebSocket handshake request."""
     lines = dict(line.split(b": ", 1) for line in head.split(b"\r\n")[1:] if b": " in line)
     answer = base64.b64encode(hashlib.sha1(lines[b"Sec-WebSocket-Key"] + GUID).digest())
     return (
@@ -36,7 +36,7 @@ def accept(head: bytes) -> bytes:
 
 @asynccontextmanager
 async def raw_server(serve: Serve) -> AsyncIterator[str]:
-    """A server by hand: for what aiohttp's would not do."""
+    """Run a plain TCP server, which can misbehave in ways that aiohttp cannot. Yield its URL."""
     writers: list[asyncio.StreamWriter] = []
 
     async def connected(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -54,7 +54,7 @@ async def raw_server(serve: Serve) -> AsyncIterator[str]:
 
 
 async def read_requests(reader: asyncio.StreamReader) -> list[list[Any]]:
-    """The requests of one message of a client."""
+    """Read one WebSocket message from the client, and return its requests."""
     _, second = await reader.readexactly(2)
     assert second & 0x80, "client frames must be masked"
     size = second & 0x7F
@@ -70,7 +70,7 @@ def answers(items: list[list[Any]]) -> bytes:
     return frame(BINARY, pack([[number, 200, args] for number, _, args in items]))
 
 
-def test_frames_in_one_segment_with_the_handshake__heard() -> None:
+def test_frames_in_one_segment_with_the_handshake__are_received() -> None:
     pushed: list[Any] = []
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -91,7 +91,7 @@ def test_frames_in_one_segment_with_the_handshake__heard() -> None:
 
 
 @pytest.mark.parametrize("key", [b"", b"\r\nSec-WebSocket-Accept: AAAA"])
-def test_101_of_something_else__no_websocket(key: bytes) -> None:
+def test_101_without_a_valid_accept_key__is_not_a_websocket(key: bytes) -> None:
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
         writer.write(
@@ -115,7 +115,7 @@ def test_101_of_something_else__no_websocket(key: bytes) -> None:
     [
         frame(BINARY, b"garbage"),
         frame(BINARY, pack([["no number", 200, None]])),
-        frame(BINARY, b"\x91\x93\x01\xcc\xc8\xa1\xff"),  # no UTF-8
+        frame(BINARY, b"\x91\x93\x01\xcc\xc8\xa1\xff"),  # invalid UTF-8
         frame(0x1, b"[]"),
         frame(BINARY, b"masked", b"mask"),
         frame(CLOSE, b"\x03"),
@@ -143,7 +143,7 @@ def test_node_that_does_not_speak_the_protocol__sent_requests_are_indeterminate(
     run(scenario())
 
 
-def test_push_that_its_listener_cannot_take__ends_the_connection_and_is_told() -> None:
+def test_push_listener_raises__connection_is_closed_and_the_error_is_reported() -> None:
     told: list[str] = []
 
     def listener(kind: Any, body: Any) -> None:
@@ -167,7 +167,7 @@ def test_push_that_its_listener_cannot_take__ends_the_connection_and_is_told() -
     assert told == ["KeyError('strange')"]
 
 
-def test_node_that_falls_silent__given_up_by_drop_if_silent_alone() -> None:
+def test_node_falls_silent__drop_if_silent_closes_only_a_silent_connection() -> None:
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(accept(await reader.readuntil(b"\r\n\r\n")))
         writer.write(answers(await read_requests(reader)))
@@ -178,11 +178,11 @@ def test_node_that_falls_silent__given_up_by_drop_if_silent_alone() -> None:
             stream = Stream([url])
             before = stream.mark()
             await stream.request("x", 1)
-            stream.drop_if_silent(before)  # there was no connection then
+            stream.drop_if_silent(before)  # the mark predates the connection
             since = stream.mark()
             pending = stream.request("x", 2)
             await asyncio.sleep(0.05)
-            stream.drop_if_silent((since[0] - 1, since[1]))  # something was heard since
+            stream.drop_if_silent((since[0] - 1, since[1]))  # data has arrived since this mark
             assert not pending.done()
             stream.drop_if_silent(since)
             with pytest.raises(Indeterminate):
@@ -192,10 +192,10 @@ def test_node_that_falls_silent__given_up_by_drop_if_silent_alone() -> None:
     run(scenario())
 
 
-def test_node_that_does_not_read__requests_wait_here_and_go_when_it_does(
+def test_node_does_not_read__requests_are_queued_until_it_does(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Also to another node, since they have not been sent."""
+    """Queued requests have not been sent, so they could still go to another node."""
     monkeypatch.setattr(stream_module, "UNSENT_BYTES_MAX", 100_000)
     body = b"x" * 900_000
     go_on = asyncio.Event()
@@ -227,7 +227,7 @@ def test_node_that_does_not_read__requests_wait_here_and_go_when_it_does(
 
 
 async def read_requests_fast(reader: asyncio.StreamReader) -> list[Any]:
-    """As `read_requests`, for megabytes."""
+    """Do the same as `read_requests`, but fast enough for messages of several megabytes."""
     head = await reader.readexactly(2)
     assert head[1] & 0x7F == 127
     size = int.from_bytes(await reader.readexactly(8), "big")

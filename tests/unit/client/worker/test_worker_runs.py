@@ -1,4 +1,4 @@
-"""Workers at three real queue nodes: what they call, try again, bury, and leave behind."""
+"""Workers against three real queue nodes: running tasks, retries, dead letters and shutdown."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from dss.client.queues import leases
 from dss.client.worker import runner
 
 NEVER_S = 60.0
-"""Longer than a test takes."""
+"""A duration that no test reaches."""
 
 
 def test_tasks__called_with_their_arguments_on_the_loop_or_in_threads() -> None:
@@ -38,7 +38,7 @@ def test_tasks__called_with_their_arguments_on_the_loop_or_in_threads() -> None:
             called.append((names, worker.message.tries, threading.current_thread() is main))
 
         main = threading.current_thread()
-        await resize.send("a.png")  # makes the queue
+        await resize.send("a.png")  # creates the queue
         await resize.with_options(priority=9).send("b.png", width=7)
         await pack.send(["é"])
         working = asyncio.create_task(worker.run())
@@ -52,7 +52,7 @@ def test_tasks__called_with_their_arguments_on_the_loop_or_in_threads() -> None:
     with_worker(scenario)
 
 
-def test_task_that_fails__tried_again_and_in_the_end_a_dead_letter_with_its_reason() -> None:
+def test_task_that_fails__retried_and_finally_dead_lettered_with_its_reason() -> None:
     async def scenario(worker: Worker, queue: Queue) -> None:
         tries: dict[str, list[int]] = {"once": [], "ever": [], "exits": []}
 
@@ -95,7 +95,7 @@ def decorated(function: Callable[[], Any]) -> Callable[[], Any]:
     return functools.wraps(function)(lambda: function())
 
 
-def test_function_that_returns_its_work__it_is_done_or_the_try_fails() -> None:
+def test_function_returns_a_coroutine_or_generator__is_awaited_or_the_attempt_fails() -> None:
     async def scenario(worker: Worker, queue: Queue) -> None:
         ran = []
 
@@ -124,7 +124,7 @@ def test_function_that_returns_its_work__it_is_done_or_the_try_fails() -> None:
     with_worker(scenario)
 
 
-def test_blocking_task_that_hides_async_def__its_try_fails() -> None:
+def test_blocking_task_that_hides_async_def__its_attempt_fails() -> None:
     async def hidden() -> None:
         raise AssertionError("on the client's own thread")
 
@@ -147,7 +147,7 @@ class Mute(Exception):
     ],
     ids=["not UTF-8", "long", "without a text"],
 )
-def test_exception_with_an_odd_text__is_the_reason_all_the_same(error, reason) -> None:
+def test_exception_with_unusual_text__still_becomes_the_reason(error, reason) -> None:
     async def scenario(worker: Worker, queue: Queue) -> None:
         @worker.task("odd", retries=1, pause=0)
         async def odd() -> None:
@@ -163,7 +163,7 @@ def test_exception_with_an_odd_text__is_the_reason_all_the_same(error, reason) -
     with_worker(scenario)
 
 
-def test_more_retries_than_the_queue_has_tries__it_gets_them() -> None:
+def test_more_retries_than_max_deliveries__the_queue_setting_is_raised() -> None:
     async def scenario(worker: Worker, queue: Queue) -> None:
         @worker.task("stubborn", retries=3, pause=0)
         async def stubborn() -> None:
@@ -182,7 +182,7 @@ def test_more_retries_than_the_queue_has_tries__it_gets_them() -> None:
     with_worker(scenario)
 
 
-def test_what_cannot_be_called__a_dead_letter_that_says_why() -> None:
+def test_message_that_cannot_be_run__dead_lettered_with_the_reason() -> None:
     async def scenario(worker: Worker, queue: Queue) -> None:
         @worker.task("resize")
         async def resize(path: str) -> None: ...
@@ -207,7 +207,7 @@ def test_what_cannot_be_called__a_dead_letter_that_says_why() -> None:
     with_worker(scenario, unknown_retries=2)
 
 
-def test_worker_died_in_the_last_try__the_task_is_not_begun_again() -> None:
+def test_worker_died_in_the_last_attempt__the_task_is_not_run_again() -> None:
     async def scenario(worker: Worker, queue: Queue) -> None:
         @worker.task("crash", retries=1)
         async def crash() -> None:
@@ -216,7 +216,7 @@ def test_worker_died_in_the_last_try__the_task_is_not_begun_again() -> None:
         await crash.send()
         for _ in range(2):
             [message] = await queue.receive(wait=NEVER_S)
-            await queue.nack(message)  # as the end of a dead worker's lease does
+            await queue.nack(message)  # like the expiry of a dead worker's lease
         working = asyncio.create_task(worker.run())
         await counts(queue, dead=1)
         worker.stop()
@@ -227,7 +227,7 @@ def test_worker_died_in_the_last_try__the_task_is_not_begun_again() -> None:
 
 
 @pytest.mark.parametrize("how", ["grace is over", "second stop", "cancelled"])
-def test_stop__ends_what_it_can_and_leaves_the_rest_to_others(how: str) -> None:
+def test_stop__finishes_what_it_can_and_requeues_the_rest(how: str) -> None:
     async def scenario(worker: Worker, queue: Queue) -> None:
         both, go_on = asyncio.Barrier(3), asyncio.Event()
 
@@ -243,7 +243,7 @@ def test_stop__ends_what_it_can_and_leaves_the_rest_to_others(how: str) -> None:
 
         await short.send()
         await long.send()
-        await queue.send_many([{"task": "short"}] * 3)  # no room for these
+        await queue.send_many([{"task": "short"}] * 3)  # beyond the worker's concurrency
         working = asyncio.create_task(worker.run())
         await both.wait()
         if how == "cancelled":
@@ -263,7 +263,7 @@ def test_stop__ends_what_it_can_and_leaves_the_rest_to_others(how: str) -> None:
     with_worker(scenario, concurrency=2, grace=grace)
 
 
-def test_stop_while_no_node_answers__ends_a_worker_that_has_not_begun() -> None:
+def test_stop_while_no_node_responds__ends_a_worker_that_is_still_starting() -> None:
     async def scenario() -> None:
         async with connect(f"http://127.0.0.1:{free_port()}") as client:
             worker = Worker(client, grace=NEVER_S)
@@ -275,7 +275,7 @@ def test_stop_while_no_node_answers__ends_a_worker_that_has_not_begun() -> None:
     asyncio.run(scenario())
 
 
-def test_concurrency__never_more_and_no_message_waits_in_a_busy_worker() -> None:
+def test_concurrency__is_not_exceeded_and_a_busy_worker_does_not_prefetch() -> None:
     async def scenario(worker: Worker, queue: Queue) -> None:
         running, most = 0, 0
         go_on = asyncio.Event()
@@ -301,7 +301,7 @@ def test_concurrency__never_more_and_no_message_waits_in_a_busy_worker() -> None
     with_worker(scenario, concurrency=3)
 
 
-def test_stop_during_an_outage__what_has_ended_is_told_and_not_released(
+def test_stop_during_an_outage__finished_tasks_are_settled_and_not_released(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(runner, "CLEANUP_S", 0.1)
@@ -333,7 +333,7 @@ def test_stop_during_an_outage__what_has_ended_is_told_and_not_released(
     run_with_queue_servers(scenario)
 
 
-def test_many_at_once__the_event_loop_has_a_turn_between_their_functions() -> None:
+def test_many_at_once__the_event_loop_runs_between_task_starts() -> None:
     async def scenario(worker: Worker, queue: Queue) -> None:
         seen: list[str] = []
 
@@ -353,7 +353,7 @@ def test_many_at_once__the_event_loop_has_a_turn_between_their_functions() -> No
     with_worker(scenario)
 
 
-def test_stop_before_all_of_many_have_begun__the_others_go_back_at_once() -> None:
+def test_stop_before_a_batch_has_started__unstarted_messages_are_released_at_once() -> None:
     async def scenario(worker: Worker, queue: Queue) -> None:
         called, go_on = 0, asyncio.Event()
 
@@ -376,7 +376,7 @@ def test_stop_before_all_of_many_have_begun__the_others_go_back_at_once() -> Non
     with_worker(scenario, concurrency=200, grace=NEVER_S)
 
 
-def test_task_blocks_for_longer_than_a_lease__what_others_have_is_not_begun(
+def test_task_blocks_for_longer_than_a_lease__expired_messages_are_not_started(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(leases, "LEASE_S", 0.5)
@@ -415,7 +415,7 @@ def test_task_blocks_for_longer_than_a_lease__what_others_have_is_not_begun(
     run_with_queue_servers(scenario)
 
 
-def test_queue_deleted_under_a_worker__its_run_ends_with_that() -> None:
+def test_queue_deleted_under_a_worker__run_raises_not_found() -> None:
     async def scenario(worker: Worker, queue: Queue) -> None:
         await queue.create()
         working = asyncio.create_task(worker.run())
@@ -427,7 +427,7 @@ def test_queue_deleted_under_a_worker__its_run_ends_with_that() -> None:
         with_worker(scenario)
 
 
-def test_blocking_worker__the_same_from_a_plain_program() -> None:
+def test_blocking_worker__behaves_like_the_async_one() -> None:
     called: list[Any] = []
     tenant = contextvars.ContextVar("tenant", default="none")
 
@@ -469,7 +469,7 @@ def test_blocking_worker__the_same_from_a_plain_program() -> None:
         (lambda: Worker().connected(), "no client yet"),
     ],
 )
-def test_mistake_in_a_program__named_with_the_next_step(make: Any, says: str) -> None:
+def test_programming_error__is_reported_with_the_next_step(make: Any, says: str) -> None:
     with pytest.raises(Invalid, match=says):
         make()
 

@@ -25,7 +25,7 @@ async def running(worker: Worker) -> AsyncIterator[asyncio.Task[None]]:
 
 
 def with_worker(scenario: Callable[[Worker, Queue], Awaitable[None]], **options: Any) -> None:
-    """`scenario(worker, its queue)`."""
+    """Run `scenario` with a new worker, which is not started, and the worker's queue."""
 
     async def whole(setting: Setting) -> None:
         async with connect(setting.urls) as client:
@@ -35,5 +35,5 @@ def with_worker(scenario: Callable[[Worker, Queue], Awaitable[None]], **options:
 
 
 async def letters(queue: Queue) -> dict[str, str]:
-    """The reasons of the dead letters, by task."""
+    """Return the reason of each dead letter, by task name."""
     return {str(one.body["task"]): str(one.reason) async for one in queue.dead_letters()}
