@@ -11,7 +11,7 @@ from typing import Any
 
 
 @dataclass
-class Answer:
+class HttpResponse:
     status: int
     body: bytes
     headers: dict[str, str]
@@ -31,7 +31,7 @@ def http(
     login: tuple[str, str] | None = None,
     headers: dict[str, str] | None = None,
     timeout_s: float = 40.0,
-) -> Answer:
+) -> HttpResponse:
     """Send one request and return the response, whatever its status.
 
     `body` is encoded as JSON unless it is bytes. The default timeout allows for a long poll. Raise
@@ -47,13 +47,13 @@ def http(
     if token:
         request.add_header("Authorization", f"Bearer {token}")
     if login is not None:
-        both = base64.b64encode(":".join(login).encode()).decode()
-        request.add_header("Authorization", f"Basic {both}")
+        credentials = base64.b64encode(":".join(login).encode()).decode()
+        request.add_header("Authorization", f"Basic {credentials}")
     for name, value in (headers or {}).items():
         request.add_header(name, value)
     try:
         with urllib.request.urlopen(request, timeout=timeout_s) as response:
-            return Answer(response.status, response.read(), dict(response.headers))
+            return HttpResponse(response.status, response.read(), dict(response.headers))
     except urllib.error.HTTPError as error:
         with error:
-            return Answer(error.code, error.read(), dict(error.headers))
+            return HttpResponse(error.code, error.read(), dict(error.headers))

@@ -25,8 +25,8 @@ def run_with_cache_clients(
 
     async def main() -> None:
         async with (
-            cluster(folder) as made,
-            http(made) as (_, one, two),
+            cluster(folder) as servers,
+            http(servers) as (_, one, two),
             connect(str(one(""))) as first,
             connect(str(two(""))) as second,
         ):
@@ -46,7 +46,7 @@ def run_blocking(folder: Path, scenario: Callable[[sync.Client], Any]) -> None:
             scenario(client)
 
     async def main() -> None:
-        async with cluster(folder) as made, http(made) as (_, one, _two):
+        async with cluster(folder) as servers, http(servers) as (_, one, _two):
             await asyncio.to_thread(blocking, str(one("")))
 
     asyncio.run(main())

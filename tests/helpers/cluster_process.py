@@ -31,11 +31,11 @@ class Reply(NamedTuple):
 
 def environment() -> dict[str, str]:
     """Return this process's environment without the variables that configure DSS."""
-    mine = (
+    prefixes = (
         "ALLOW_", "AUTH_", "CACHE_", "CLUSTER_", "DATA_", "DSS_", "MAKE", "MEMORY_", "NODE_",
         "QUEUE_", "RAFT_", "TEST_",
     )  # fmt: skip
-    return {name: value for name, value in os.environ.items() if not name.startswith(mine)}
+    return {name: value for name, value in os.environ.items() if not name.startswith(prefixes)}
 
 
 def dss(*arguments: str, env: dict[str, str] | None = None, timeout: float = 60) -> Any:
@@ -61,12 +61,12 @@ def request(
     """Send an HTTP request with `body` as JSON, or with the bytes `raw`. Decode a JSON response."""
     sent = raw if raw is not None else body
     try:
-        answer = http(method, url, sent, headers=headers, timeout_s=timeout)
+        response = http(method, url, sent, headers=headers, timeout_s=timeout)
     except OSError as error:
         return Reply(0, str(error), {})
-    found = {name.lower(): value for name, value in answer.headers.items()}
-    is_json = answer.body and "json" in found.get("content-type", "")
-    return Reply(answer.status, answer.json if is_json else answer.body, found)
+    found = {name.lower(): value for name, value in response.headers.items()}
+    is_json = response.body and "json" in found.get("content-type", "")
+    return Reply(response.status, response.json if is_json else response.body, found)
 
 
 class Cluster:
@@ -189,7 +189,7 @@ class Cluster:
     def lock_leader(self) -> str:
         """Wait for a leader of the lock group and return its name. The highest term wins."""
 
-        def look() -> str | None:
+        def find_leader() -> str | None:
             found = [
                 (group["term"], name)
                 for name in self.names("lock")
@@ -198,7 +198,7 @@ class Cluster:
             ]
             return max(found)[1] if found else None
 
-        return wait_until("a leader of the lock group", look, 30)
+        return wait_until("a leader of the lock group", find_leader, 30)
 
     def all_ready(self) -> bool:
         return all(

@@ -25,12 +25,12 @@ def declared(routes: Sequence[Route], *, tokens: bool = False) -> TraceConfig:
         for method, operation in methods.items()
     ]
 
-    async def ended(session: Any, context: Any, params: Any) -> None:
+    async def check_status(session: Any, context: Any, params: Any) -> None:
         path, status = params.url.raw_path, str(params.response.status)
         for method, pattern, statuses in operations:
             if method == params.method and pattern.fullmatch(path):
                 assert status in statuses, f"{method} {path}: {status} is not declared"
 
     trace = TraceConfig()
-    trace.on_request_end.append(ended)
+    trace.on_request_end.append(check_status)
     return trace

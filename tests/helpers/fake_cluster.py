@@ -24,11 +24,11 @@ class FakeCluster:
         self.machine = LockMachine()
         self.index = 0
         self.ops: list[str] = []
-        self.refuse: list[tuple[int, dict[str, Any]]] = []
+        self.refusals: list[tuple[int, dict[str, Any]]] = []
         """The (status, body) responses that the next lock commands get instead of being applied."""
-        self.hang_up_on: str | None = None
+        self.disconnect_on: str | None = None
         """An op to apply once and then close the connection without responding."""
-        self.refuse_after_hang_up: list[tuple[int, dict[str, Any]]] = []
+        self.refusals_after_disconnect: list[tuple[int, dict[str, Any]]] = []
         self.waits: dict[tuple[int, int], tuple[web.WebSocketResponse, int]] = {}
         self.messages: list[Any] = []
         self.acked: list[str] = []
@@ -36,9 +36,9 @@ class FakeCluster:
         self.unready_puts = 0
         self.urls: list[str] = []
         self.streams: set[web.WebSocketResponse] = set()
-        self.swallow_answers = False
+        self.delay_responses = False
         """While True, responses are held back until `send_delayed_responses` is called."""
-        self.swallowed: list[tuple[web.WebSocketResponse, list[Any]]] = []
+        self.delayed_responses: list[tuple[web.WebSocketResponse, list[Any]]] = []
 
     def app(self, number: int) -> web.Application:
         app = web.Application()
@@ -84,39 +84,39 @@ class FakeCluster:
                         view = self.machine.describe(name, int(time.monotonic() * 1_000))
                     else:
                         view = self.machine.verify(name, args["token"])
-                    await self.answer(ws, request_id, 200, view)
+                    await self.respond(ws, request_id, 200, view)
                     continue
-                if self.refuse:
-                    await self.answer(ws, request_id, *self.refuse.pop(0))
+                if self.refusals:
+                    await self.respond(ws, request_id, *self.refusals.pop(0))
                     continue
                 if op == "session.create":
                     args["session"] = f"{self.index:032x}"
                 command = self.machine.codec.decode_args(op, msgspec.msgpack.encode(args))
                 (result,) = self.apply([command])
-                if op == self.hang_up_on:
-                    self.hang_up_on = None
-                    self.refuse = self.refuse_after_hang_up
+                if op == self.disconnect_on:
+                    self.disconnect_on = None
+                    self.refusals = self.refusals_after_disconnect
                     await ws.close()
                     return ws
                 if result == PENDING:
                     self.waits[self.index, 0] = (ws, request_id)
                 else:
-                    await self.answer(ws, request_id, *result)
+                    await self.respond(ws, request_id, *result)
                 await self.wake()
         return ws
 
-    async def answer(self, ws: web.WebSocketResponse, request_id: int, *result: Any) -> None:
-        if self.swallow_answers:
-            self.swallowed.append((ws, [request_id, *result]))
+    async def respond(self, ws: web.WebSocketResponse, request_id: int, *result: Any) -> None:
+        if self.delay_responses:
+            self.delayed_responses.append((ws, [request_id, *result]))
         elif not ws.closed:
             await ws.send_bytes(msgspec.msgpack.encode([[request_id, *result]]))
 
-    async def give_swallowed(self) -> None:
+    async def send_delayed_responses(self) -> None:
         """Send the responses that were held back, in order, and stop delaying new ones."""
-        self.swallow_answers = False
-        kept, self.swallowed = self.swallowed, []
-        for ws, answer in kept:
-            await ws.send_bytes(msgspec.msgpack.encode([answer]))
+        self.delay_responses = False
+        kept, self.delayed_responses = self.delayed_responses, []
+        for ws, response in kept:
+            await ws.send_bytes(msgspec.msgpack.encode([response]))
 
     def command(self, op: str, args: dict[str, Any]) -> Any:
         """Build a lock command by decoding it as if a client had sent it."""
@@ -131,9 +131,9 @@ class FakeCluster:
     async def wake(self) -> None:
         for wake in self.machine.take_wakes():
             ws, request_id = self.waits.pop((wake.index, wake.position))
-            await self.answer(ws, request_id, wake.status, wake.body)
+            await self.respond(ws, request_id, wake.status, wake.body)
 
-    async def pass_time(self) -> None:
+    async def run_timers(self) -> None:
         """Apply the state machine's timed commands, such as expiries, as they become due."""
         while True:
             await asyncio.sleep(0.02)
@@ -198,7 +198,7 @@ class FakeCluster:
 async def running(fake: FakeCluster) -> AsyncIterator[None]:
     """Serve the three nodes of `fake` on free local ports for the duration of the block."""
     runners = []
-    clock = asyncio.create_task(fake.pass_time())
+    clock = asyncio.create_task(fake.run_timers())
     try:
         for number in range(3):
             runner = web.AppRunner(fake.app(number), access_log=None, shutdown_timeout=0.1)

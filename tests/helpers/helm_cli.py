@@ -21,8 +21,8 @@ class HelmFailed(Exception):
 
 def helm_command() -> str | None:
     """Find `helm` in the virtual environment, where `make e2e-kube` installs it, or on PATH."""
-    beside = Path(sys.executable).parent / "helm"
-    return str(beside) if beside.exists() else shutil.which("helm")
+    in_venv = Path(sys.executable).parent / "helm"
+    return str(in_venv) if in_venv.exists() else shutil.which("helm")
 
 
 def helm(*args: str, values: dict[str, Any] | None = None, timeout_s: float = 60) -> str:

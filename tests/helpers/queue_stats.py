@@ -11,10 +11,10 @@ async def counter(queue: Queue, name: str) -> int:
     return (await queue.stats())[name]
 
 
-async def counts(queue: Queue, **wanted: int) -> None:
+async def counts(queue: Queue, **expected: int) -> None:
     """Wait until the queue's counters have the expected values."""
 
     async def reached() -> bool:
-        return wanted.items() <= (await queue.stats()).items()
+        return expected.items() <= (await queue.stats()).items()
 
     await until(reached)

@@ -27,12 +27,12 @@ class FakeNode:
     """
 
     def __init__(self) -> None:
-        self.answers: list[tuple[int, Any] | tuple[()] | None] = []
-        self.asked: list[tuple[str, Any]] = []
-        self.together: list[int] = []
+        self.responses: list[tuple[int, Any] | tuple[()] | None] = []
+        self.requests: list[tuple[str, Any]] = []
+        self.batch_sizes: list[int] = []
         """The number of requests in each WebSocket message received."""
         self.handshakes = 0
-        self.refuse = 0
+        self.handshake_status = 0
         self.posted: list[tuple[str, Any]] = []
         """The (path, body) of each HTTP POST. These requests also consume `responses`."""
         self.sockets: list[web.WebSocketResponse] = []
@@ -41,30 +41,30 @@ class FakeNode:
         if "Upgrade" not in request.headers:
             return web.Response(status=400)
         self.handshakes += 1
-        if self.refuse:
-            return web.Response(status=self.refuse)
+        if self.handshake_status:
+            return web.Response(status=self.handshake_status)
         ws = web.WebSocketResponse()
         await ws.prepare(request)
         self.sockets.append(ws)
         async for message in ws:
             assert message.type is WSMsgType.BINARY
             requests = msgspec.msgpack.decode(message.data)
-            self.together.append(len(requests))
+            self.batch_sizes.append(len(requests))
             for request_id, op, args in requests:
-                self.asked.append((op, args))
-                answer = self.answers.pop(0)
-                if answer is None:
+                self.requests.append((op, args))
+                response = self.responses.pop(0)
+                if response is None:
                     await ws.close()
                     return ws
-                if answer:
-                    await ws.send_bytes(msgspec.msgpack.encode([(request_id, *answer)]))
+                if response:
+                    await ws.send_bytes(msgspec.msgpack.encode([(request_id, *response)]))
         return ws
 
     async def post(self, request: web.Request) -> web.StreamResponse:
         self.posted.append((request.path, await request.json()))
-        answer = self.answers.pop(0)
-        assert answer, "over HTTP there is one"
-        return web.json_response(answer[1], status=answer[0])
+        response = self.responses.pop(0)
+        assert response, "an HTTP request needs a scripted response"
+        return web.json_response(response[1], status=response[0])
 
 
 @asynccontextmanager

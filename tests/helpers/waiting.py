@@ -49,7 +49,7 @@ async def until(condition: Callable[[], Any], timeout_s: float = 60.0) -> Any:
 
 
 def wait_until(
-    what: str,
+    description: str,
     condition: Callable[[], T | None],
     timeout_s: float = 180.0,
     *,
@@ -66,5 +66,7 @@ def wait_until(
         if result:
             return result
         waited_s = time.monotonic() - started
-        assert waited_s < timeout_s, f"not within {timeout_s:g} s: {what} (last result: {result!r})"
+        assert waited_s < timeout_s, (
+            f"not within {timeout_s:g} s: {description} (last result: {result!r})"
+        )
         time.sleep(every_s or min(max(0.02, waited_s / 10), 0.5))

@@ -5,17 +5,19 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
-from crd_kubectl import ROOT, kubectl, must
+from crd_kubectl import ROOT, kubectl, kubectl_ok
 from crd_kubectl import namespace as new_namespace
 
 
 @pytest.fixture(scope="session")
 def crd() -> None:
-    answer = kubectl("version", "-o", "json")
-    assert answer.returncode == 0, f"no Kubernetes answers; set KUBECONFIG: {answer.stderr}"
+    result = kubectl("version", "-o", "json")
+    assert result.returncode == 0, f"cannot reach Kubernetes; set KUBECONFIG: {result.stderr}"
     for name in ("crd.yaml", "backup-crd.yaml"):
-        must("apply", "--server-side", "--force-conflicts", "-f", str(ROOT / "manifests" / name))
-    must("wait", "--for=condition=Established", "crd/dssclusters.dss.io", "--timeout=30s")
+        kubectl_ok(
+            "apply", "--server-side", "--force-conflicts", "-f", str(ROOT / "manifests" / name)
+        )
+    kubectl_ok("wait", "--for=condition=Established", "crd/dssclusters.dss.io", "--timeout=30s")
 
 
 @pytest.fixture(scope="session")

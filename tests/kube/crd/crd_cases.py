@@ -161,7 +161,7 @@ INVALID: list[tuple[dict[str, Any], str]] = [
     ({"name": "demo"}, 'unknown field "spec.name"'),
 ]  # fmt: skip
 
-FIXED: list[tuple[dict[str, Any], str]] = [
+IMMUTABLE: list[tuple[dict[str, Any], str]] = [
     ({"restoreFrom": {"claimName": "b", "path": "a"}}, "spec.restoreFrom cannot change"),
     ({"queue": {"partitions": 64}}, "spec.queue.partitions cannot change: messages would land"),
     ({"queue": {"replicationFactor": 1}}, "spec.queue.replicationFactor cannot change"),

@@ -19,40 +19,40 @@ Object = dict[str, Any]
 
 
 def _command() -> str:
-    beside = Path(sys.executable).parent / "kubectl"
-    return str(beside) if beside.exists() else shutil.which("kubectl") or "kubectl"
+    in_venv = Path(sys.executable).parent / "kubectl"
+    return str(in_venv) if in_venv.exists() else shutil.which("kubectl") or "kubectl"
 
 
 def kubectl(*arguments: str, document: Object | None = None) -> subprocess.CompletedProcess[str]:
     """Run kubectl. Retry while the API server is unreachable, since other tests may restart it."""
     end = time.monotonic() + CALL_S
     while True:
-        answer = subprocess.run(
+        result = subprocess.run(
             [_command(), *arguments],
             input=None if document is None else json.dumps(document),
             capture_output=True,
             text=True,
             timeout=CALL_S,
         )
-        unreachable = "was refused" in answer.stderr or "etcdserver" in answer.stderr
+        unreachable = "was refused" in result.stderr or "etcdserver" in result.stderr
         if not unreachable or time.monotonic() > end:
-            return answer
+            return result
         time.sleep(1)
 
 
-def must(*arguments: str, document: Object | None = None) -> str:
+def kubectl_ok(*arguments: str, document: Object | None = None) -> str:
     """Run kubectl, assert that it succeeds, and return its standard output."""
-    answer = kubectl(*arguments, document=document)
-    assert answer.returncode == 0, f"kubectl {' '.join(arguments)}: {answer.stderr}"
-    return answer.stdout
+    result = kubectl(*arguments, document=document)
+    assert result.returncode == 0, f"kubectl {' '.join(arguments)}: {result.stderr}"
+    return result.stdout
 
 
 @contextmanager
 def namespace() -> Iterator[str]:
     """Yield a new namespace that enforces restricted pods. Start its deletion afterwards."""
     name = f"topo-{uuid.uuid4().hex[:8]}"
-    level = {f"pod-security.kubernetes.io/{what}": "restricted" for what in ("enforce", "warn")}
-    must(
+    level = {f"pod-security.kubernetes.io/{mode}": "restricted" for mode in ("enforce", "warn")}
+    kubectl_ok(
         "create", "-f", "-",
         document={
             "apiVersion": "v1", "kind": "Namespace",

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 import yaml
-from crd_kubectl import ROOT, cluster, kubectl, must
+from crd_kubectl import ROOT, cluster, kubectl, kubectl_ok
 
 from dss.topology.crd import cluster_of_resource, default_spec
 from dss.topology.kube import ClusterRef, render_objects, render_secrets
@@ -70,7 +70,7 @@ def name_of(case: str) -> str:
 @pytest.mark.parametrize("case", SPECS)
 def test_resource__accepted_with_the_models_defaults(namespace: str, case: str) -> None:
     document = cluster(namespace, SPECS[case], name_of(case))
-    text = must("create", "--dry-run=server", "-o", "json", "-f", "-", document=document)
+    text = kubectl_ok("create", "--dry-run=server", "-o", "json", "-f", "-", document=document)
     stored = json.loads(text)
     assert cluster_of_resource(stored) == cluster_of_resource(document)
     if case == "default":
@@ -80,14 +80,16 @@ def test_resource__accepted_with_the_models_defaults(namespace: str, case: str) 
 def test_resource_without_a_spec__gets_every_default(namespace: str) -> None:
     document = cluster(namespace, {})
     del document["spec"]
-    text = must("create", "--dry-run=server", "-o", "json", "-f", "-", document=document)
+    text = kubectl_ok("create", "--dry-run=server", "-o", "json", "-f", "-", document=document)
     assert json.loads(text)["spec"] == default_spec()
 
 
 @pytest.mark.parametrize("sample", ["minimal", "full"])
 def test_samples__accepted(namespace: str, sample: str) -> None:
     text = (ROOT / f"manifests/samples/{sample}.yaml").read_text()
-    must("-n", namespace, "create", "--dry-run=server", "-f", "-", document=yaml.safe_load(text))
+    kubectl_ok(
+        "-n", namespace, "create", "--dry-run=server", "-f", "-", document=yaml.safe_load(text)
+    )
 
 
 @pytest.mark.parametrize("case", SPECS)
@@ -99,22 +101,22 @@ def test_rendered_objects__accepted_by_the_api_server_without_a_warning(
         name=name, namespace=namespace, uid=str(uuid.uuid4()), operator_namespace="dss-system",
         test_mode="split-vote" if case == "least" else "", restarted_at="2026-01-01T00:00:00Z",
     )  # fmt: skip
-    wanted = cluster_of_resource({"metadata": {"name": name}, "spec": SPECS[case]})
-    objects = render_secrets(wanted, ref, {}, lambda: "s" * 32) + render_objects(wanted, ref)
-    answer = kubectl(
+    expected = cluster_of_resource({"metadata": {"name": name}, "spec": SPECS[case]})
+    objects = render_secrets(expected, ref, {}, lambda: "s" * 32) + render_objects(expected, ref)
+    result = kubectl(
         "apply", "--server-side", "--dry-run=server", "--validate=strict", "-o", "json", "-f", "-",
         document={"apiVersion": "v1", "kind": "List", "items": objects},
     )  # fmt: skip
-    assert answer.returncode == 0, answer.stderr
+    assert result.returncode == 0, result.stderr
     # A StatefulSet that violates the restricted standard is accepted, but with a warning.
-    assert answer.stderr == ""
-    stored = json.loads(answer.stdout)["items"]
+    assert result.stderr == ""
+    stored = json.loads(result.stdout)["items"]
     assert len(stored) == len(objects)
     for sent, got in zip(objects, stored, strict=True):
-        assert lost(sent, got) == []
+        assert changed_fields(sent, got) == []
 
 
-def lost(sent: Any, got: Any, path: str = "") -> list[str]:
+def changed_fields(sent: Any, got: Any, path: str = "") -> list[str]:
     """List the fields that the API server stored with another value than was sent.
 
     The operator would see such a field as drift in every reconcile.
@@ -123,19 +125,19 @@ def lost(sent: Any, got: Any, path: str = "") -> list[str]:
         return [
             each
             for key, value in sent.items()
-            for each in lost(value, got.get(key), f"{path}.{key}")
+            for each in changed_fields(value, got.get(key), f"{path}.{key}")
         ]
     if isinstance(sent, list) and isinstance(got, list) and len(sent) == len(got):
         pairs = enumerate(zip(sent, got, strict=True))
-        return [each for i, (a, b) in pairs for each in lost(a, b, f"{path}[{i}]")]
+        return [each for i, (a, b) in pairs for each in changed_fields(a, b, f"{path}[{i}]")]
     empty = sent in ({}, [], "", None) and got in ({}, [], "", None)
     return [] if sent == got or empty else [f"{path}: sent {sent!r}, kept {got!r}"]
 
 
 def test_install__every_manifest_accepted(crd: None) -> None:
-    answer = kubectl("kustomize", str(ROOT / "manifests"))
-    assert answer.returncode == 0, answer.stderr
-    kinds = [each["kind"] for each in yaml.safe_load_all(answer.stdout)]
+    result = kubectl("kustomize", str(ROOT / "manifests"))
+    assert result.returncode == 0, result.stderr
+    kinds = [each["kind"] for each in yaml.safe_load_all(result.stdout)]
     assert kinds.count("CustomResourceDefinition") == 2
     assert sorted(set(kinds)) == [
         "ClusterRole", "ClusterRoleBinding", "CustomResourceDefinition", "Deployment",
@@ -151,9 +153,9 @@ def test_operator__pod_meets_the_restricted_standard(namespace: str) -> None:
         item["metadata"]["namespace"] = namespace
         for subject in item.get("subjects", []):
             subject["namespace"] = namespace
-    answer = kubectl(
+    result = kubectl(
         "apply", "--server-side", "--dry-run=server", "-f", "-",
         document={"apiVersion": "v1", "kind": "List", "items": items},
     )  # fmt: skip
-    assert answer.returncode == 0, answer.stderr
-    assert answer.stderr == ""
+    assert result.returncode == 0, result.stderr
+    assert result.stderr == ""

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from crd_cases import FIXED, INVALID
+from crd_cases import IMMUTABLE, INVALID
 
 from dss.topology.crd import render_crd
 
@@ -25,7 +25,7 @@ def rules(schema: dict[str, Any]) -> Iterator[dict[str, str]]:
 def test_every_rule__has_a_case_that_violates_it() -> None:
     (version,) = render_crd()["spec"]["versions"]
     root = version["schema"]["openAPIV3Schema"]
-    messages = [message for _, message in INVALID + FIXED]
+    messages = [message for _, message in INVALID + IMMUTABLE]
     untested = [
         rule["message"]
         for rule in [*rules(root["properties"]["spec"]), *root["x-kubernetes-validations"][1:]]

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from crd_cases import FIXED, INVALID, NAMES
-from crd_kubectl import cluster, kubectl, must
+from crd_cases import IMMUTABLE, INVALID, NAMES
+from crd_kubectl import cluster, kubectl, kubectl_ok
 
 pytestmark = pytest.mark.kube
 
@@ -22,30 +22,30 @@ def test_invalid_resource__error_states_what_was_expected(
     namespace: str, spec: dict[str, Any], message: str
 ) -> None:
     document = cluster(namespace, spec)
-    answer = kubectl("create", "--dry-run=server", "-f", "-", document=document)
-    assert answer.returncode != 0, "accepted"
-    assert message in answer.stderr
+    result = kubectl("create", "--dry-run=server", "-f", "-", document=document)
+    assert result.returncode != 0, "accepted"
+    assert message in result.stderr
 
 
 @pytest.mark.parametrize("name", NAMES)
 def test_name_is_not_a_valid_service_name__refused(namespace: str, name: str) -> None:
     document = cluster(namespace, {}, name)
-    answer = kubectl("create", "--dry-run=server", "-f", "-", document=document)
-    assert answer.returncode != 0, "accepted"
-    assert "metadata.name: " in answer.stderr
+    result = kubectl("create", "--dry-run=server", "-f", "-", document=document)
+    assert result.returncode != 0, "accepted"
+    assert "metadata.name: " in result.stderr
 
 
 @pytest.fixture(scope="module")
-def made(namespace: str) -> Iterator[str]:
+def ready_cluster(namespace: str) -> Iterator[str]:
     """Create a Ready DSSCluster and yield its name. Immutability rules apply only to updates."""
     document = cluster(namespace, {"monitoring": {"grafana": {"enabled": False}}}, "made")
-    must("create", "-f", "-", document=document)
+    kubectl_ok("create", "-f", "-", document=document)
     ready = {
         "type": "Ready", "status": "True", "reason": "Serving", "message": "",
         "lastTransitionTime": "2026-01-01T00:00:00Z",
     }  # fmt: skip
     status = json.dumps({"status": {"conditions": [ready]}})
-    must(
+    kubectl_ok(
         "-n",
         namespace,
         "patch",
@@ -60,28 +60,36 @@ def made(namespace: str) -> Iterator[str]:
     kubectl("-n", namespace, "delete", "dss", "made", "--wait=false")
 
 
-@pytest.mark.parametrize(("spec", "message"), FIXED, ids=_id)
+@pytest.mark.parametrize(("spec", "message"), IMMUTABLE, ids=_id)
 def test_immutable_field_changed__refused_with_advice_to_revert(
-    namespace: str, made: str, spec: dict[str, Any], message: str
+    namespace: str, ready_cluster: str, spec: dict[str, Any], message: str
 ) -> None:
     patch = json.dumps({"spec": spec})
-    answer = kubectl(
-        "-n", namespace, "patch", "dss", made, "--type=merge", "--dry-run=server", "-p", patch
+    result = kubectl(
+        "-n",
+        namespace,
+        "patch",
+        "dss",
+        ready_cluster,
+        "--type=merge",
+        "--dry-run=server",
+        "-p",
+        patch,
     )
-    assert answer.returncode != 0, "accepted"
-    assert message in answer.stderr
-    assert "put the old value back" in answer.stderr
+    assert result.returncode != 0, "accepted"
+    assert message in result.stderr
+    assert "put the old value back" in result.stderr
 
 
 def test_cluster_never_ready__storage_class_and_size_can_be_corrected(namespace: str) -> None:
     document = cluster(namespace, {"pod": {"storageClassName": "missing"}}, "forming")
-    must("create", "-f", "-", document=document)
+    kubectl_ok("create", "-f", "-", document=document)
     good = {"pod": {"storageClassName": "standard"}, "queue": {"storage": {"size": "1Gi"}}}
     patch = json.dumps({"spec": good})
-    must("-n", namespace, "patch", "dss", "forming", "--type=merge", "-p", patch)
+    kubectl_ok("-n", namespace, "patch", "dss", "forming", "--type=merge", "-p", patch)
 
 
-CHANGEABLE = [
+MUTABLE = [
     {"image": "dss-node:9.9.9"},
     {"lock": {"replicas": 5, "heartbeatMs": 150}},
     {"queue": {"replicas": 5, "storage": {"size": "10Gi"}}},
@@ -93,7 +101,19 @@ CHANGEABLE = [
 ]
 
 
-@pytest.mark.parametrize("spec", CHANGEABLE, ids=_id)
-def test_mutable_field_changed__accepted(namespace: str, made: str, spec: dict[str, Any]) -> None:
+@pytest.mark.parametrize("spec", MUTABLE, ids=_id)
+def test_mutable_field_changed__accepted(
+    namespace: str, ready_cluster: str, spec: dict[str, Any]
+) -> None:
     patch = json.dumps({"spec": spec})
-    must("-n", namespace, "patch", "dss", made, "--type=merge", "--dry-run=server", "-p", patch)
+    kubectl_ok(
+        "-n",
+        namespace,
+        "patch",
+        "dss",
+        ready_cluster,
+        "--type=merge",
+        "--dry-run=server",
+        "-p",
+        patch,
+    )

@@ -11,15 +11,15 @@ from typing import Any
 
 import pytest
 from e2e_dss import HOST, NAMESPACE, Cluster
-from e2e_faults import AuditLog, Faults, need
-from e2e_kubectl import ROOT, Kubectl, dump, say, say_loudly
+from e2e_faults import AuditLog, Faults, require_env
+from e2e_kubectl import ROOT, Kubectl, dump, log, log_banner
 from e2e_operator import NODE_IMAGE, SYSTEM, TICK_S, Operator
 
 ORDER = (
     "test_e2e_install", "test_e2e_apply", "test_e2e_status", "test_e2e_ingress",
     "test_e2e_backup",
     "test_e2e_rollout", "test_e2e_reconcile", "test_e2e_prune", "test_e2e_deletion",
-    "test_e2e_bad_days", "test_e2e_changes", "test_e2e_volumes", "test_e2e_remediation",
+    "test_e2e_bad_input", "test_e2e_changes", "test_e2e_volumes", "test_e2e_remediation",
     "test_e2e_many", "test_e2e_kill_points", "test_e2e_nodes", "test_e2e_outage", "test_e2e_rbac",
     "test_e2e_namespaced",
 )  # fmt: skip
@@ -44,8 +44,8 @@ def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) ->
     report = yield
     if report.failed and item.path.parent == Path(__file__).parent:
         kubectl = Kubectl()
-        why = str(call.excinfo.value)[:600] if call.excinfo else ""
-        say_loudly(f"FAILED: {item.name} ({report.when})", *why.splitlines()[:4])
+        reason = str(call.excinfo.value)[:600] if call.excinfo else ""
+        log_banner(f"FAILED: {item.name} ({report.when})", *reason.splitlines()[:4])
         found = kubectl.run(
             "get", "namespaces", "-l", "dss.io/test=e2e", "-o", "name", timeout_s=20
         )
@@ -57,17 +57,17 @@ def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) ->
 
 @pytest.fixture(autouse=True)
 def _progress(request: pytest.FixtureRequest) -> None:
-    say(f"--- {request.node.name}")
+    log(f"--- {request.node.name}")
 
 
 @pytest.fixture(scope="session")
 def kubectl() -> Kubectl:
     found = Kubectl()
     try:
-        answer = found.run("version", "-o", "json", timeout_s=20)
+        result = found.run("version", "-o", "json", timeout_s=20)
     except (FileNotFoundError, subprocess.TimeoutExpired) as error:
         pytest.fail(f"no Kubernetes: {error}. Set KUBECONFIG; see docs/internals/testing.md")
-    assert answer.returncode == 0, f"no Kubernetes answers; set KUBECONFIG: {answer.stderr}"
+    assert result.returncode == 0, f"cannot reach Kubernetes; set KUBECONFIG: {result.stderr}"
     if load := os.environ.get("E2E_LOAD_CMD"):
         subprocess.run(shlex.split(load), check=True, cwd=ROOT, timeout=600)
     return found
@@ -83,12 +83,14 @@ def suite_audit() -> AuditLog | None:
 @pytest.fixture
 def audit() -> AuditLog:
     """Return the audit log from the start of the current test."""
-    return AuditLog(Path(need("E2E_AUDIT_LOG", "the operator's API calls are read"))).settle()
+    return AuditLog(
+        Path(require_env("E2E_AUDIT_LOG", "inspecting the operator's API calls"))
+    ).settle()
 
 
 @pytest.fixture(scope="session")
 def faults() -> Faults:
-    return Faults(need("E2E_FAULT_CMD", "nodes and parts of the control plane are broken"))
+    return Faults(require_env("E2E_FAULT_CMD", "fault injection into nodes and the control plane"))
 
 
 @pytest.fixture(scope="session")
@@ -101,7 +103,7 @@ def operator(
     kubectl.run("-n", SYSTEM, "delete", "lease", "--all")
     found.install()
     found.set_env(TICK_S=f"{TICK_S:.0f}")
-    say("operator installed")
+    log("operator installed")
     yield found
     if not os.environ.get("E2E_KEEP"):
         found.uninstall()
@@ -115,7 +117,7 @@ def demo(kubectl: Kubectl, operator: Operator) -> Iterator[Cluster]:
     cluster = Cluster(kubectl, "demo", NAMESPACE, HOST)
     cluster.apply(DEMO_SPEC)
     took = cluster.wait()
-    say(f"from apply to Ready: {took:.1f} s")
+    log(f"from apply to Ready: {took:.1f} s")
     cluster.wait_settled()
     yield cluster
     cluster.close()

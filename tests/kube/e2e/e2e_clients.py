@@ -6,7 +6,7 @@ import subprocess
 import time
 from pathlib import Path
 
-from e2e_kubectl import kubectl_command, say
+from e2e_kubectl import kubectl_command, log
 from e2e_operator import NODE_IMAGE
 
 from dss.topology.kube.pods import container_security, security_context
@@ -37,7 +37,7 @@ def make_pod(cluster):
 
 
 @contextlib.contextmanager
-def clients(cluster, what):
+def clients(cluster, description):
     """Run the workload during the block and until the cluster has settled afterwards.
 
     Yield a list that is filled with the clients' errors on exit. Fail if a message was lost.
@@ -56,7 +56,7 @@ def clients(cluster, what):
         finally:
             process.kill()
     failures += noticed["failures"]
-    say(f"{what}: {took:.0f} s; longest gaps {noticed['gaps']}; {len(failures)} failures")
+    log(f"{description}: {took:.0f} s; longest gaps {noticed['gaps']}; {len(failures)} failures")
     for failure in failures[:8]:
-        say(f"  {failure}")
+        log(f"  {failure}")
     assert (noticed["lost"], len(noticed["gaps"])) == (0, 3)

@@ -10,9 +10,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from asking import Answer, http
+from asking import HttpResponse, http
 from e2e_faults import ingress_url
-from e2e_kubectl import Kubectl, KubectlFailed, Object, PortForward, condition, pod_ready, say
+from e2e_kubectl import Kubectl, KubectlFailed, Object, PortForward, condition, log, pod_ready
 from waiting import wait_until
 
 NAMESPACE: Final = "dss-e2e"
@@ -36,7 +36,7 @@ def manifest(name: str, namespace: str, spec: Object, **annotations: str) -> Obj
     }
 
 
-def small(**changes: Any) -> Object:
+def small_spec(**changes: Any) -> Object:
     """Return a spec with one node of each role, without monitoring and ingress."""
     return {
         "lock": {"replicas": 1},
@@ -47,7 +47,7 @@ def small(**changes: Any) -> Object:
     } | changes
 
 
-NOWHERE: Final = {"pod": {"nodeSelector": {"dss.io/test-nowhere": "true"}}}
+UNSCHEDULABLE: Final = {"pod": {"nodeSelector": {"dss.io/test-nowhere": "true"}}}
 """A spec fragment whose node selector matches no node, so the pods stay Pending and cost nothing.
 """
 
@@ -75,7 +75,7 @@ class Api:
         pod: str = "",
         token: str | None = None,
         timeout_s: float = 30.0,
-    ) -> Answer:
+    ) -> HttpResponse:
         """Send a request to `pod`, or to any node of `role`. Raise OSError if no node responds."""
         token = self._cluster.token("client") if token is None else token
         if self._ingress and not pod:
@@ -111,9 +111,9 @@ class Api:
 
     def raft(self, pod: str) -> Object:
         """Return the Raft status of the node in `pod`."""
-        answer = self("GET", "/v1/raft/status", pod=pod, token=self._cluster.token("admin"))
-        assert answer.status == 200, answer.body
-        found: Object = answer.json
+        response = self("GET", "/v1/raft/status", pod=pod, token=self._cluster.token("admin"))
+        assert response.status == 200, response.body
+        found: Object = response.json
         return found
 
     def close(self) -> None:
@@ -151,25 +151,25 @@ class Cluster:
     def condition(self, kind: str, field: str = "status") -> str:
         return condition(self.resource(), kind, field)
 
-    def wait(self, what: str = "Ready", timeout_s: float = READY_S) -> float:
+    def wait(self, kind: str = "Ready", timeout_s: float = READY_S) -> float:
         """Wait for a status condition with `kubectl wait`, and return the elapsed seconds."""
         began = time.monotonic()
         self.kubectl(
-            "-n", self.namespace, "wait", f"--for=condition={what}", f"dss/{self.name}",
+            "-n", self.namespace, "wait", f"--for=condition={kind}", f"dss/{self.name}",
             f"--timeout={timeout_s:.0f}s", timeout_s=timeout_s + 10,
         )  # fmt: skip
         return time.monotonic() - began
 
     def wait_settled(self, timeout_s: float = READY_S) -> None:
         """Wait until all pods are ready and the status reports the current spec as rolled out."""
-        wanted = ("Ready", "True"), ("Progressing", "False"), ("Degraded", "False")
+        expected = ("Ready", "True"), ("Progressing", "False"), ("Degraded", "False")
 
         def settled() -> bool:
             resource = self.resource()
             seen = (resource.get("status") or {}).get("observedGeneration")
             return (
                 seen == resource["metadata"]["generation"]
-                and all(condition(resource, kind) == value for kind, value in wanted)
+                and all(condition(resource, kind) == value for kind, value in expected)
                 and all(pod_ready(pod) for pod in self.pods().values())
             )
 
@@ -189,11 +189,11 @@ class Cluster:
         found = self.kubectl.get("-n", self.namespace, "secret", f"{self.name}-{name}")
         return {key: base64.b64decode(value).decode() for key, value in found["data"].items()}
 
-    def token(self, who: str) -> str:
+    def token(self, user: str) -> str:
         """Return a bearer token. Tokens are cached, so they work during an API server outage."""
         if not self._tokens:
             self._tokens = self.secret("tokens")
-        return self._tokens[who]
+        return self._tokens[user]
 
     def events(self) -> list[Object]:
         """Return the Events of the DSSCluster object."""
@@ -238,16 +238,18 @@ class Ledger:
 
     def write(self, locks: int, messages: int) -> None:
         api = self.cluster.api
-        made = until_answer("a session", lambda: api("POST", "/v1/sessions", {"ttl_ms": 3_600_000}))
+        made = retry_until_ok(
+            "a session", lambda: api("POST", "/v1/sessions", {"ttl_ms": 3_600_000})
+        )
         self.session = made.json["session"]
         for number in range(locks):
             name = f"{self.queue}-{number}"
             body = {"session": self.session, "mode": "exclusive"}
             path = f"/v1/locks/{name}/acquire"
-            held = until_answer(f"lock {name}", lambda p=path, b=body: api("POST", p, b))  # type: ignore[misc]
+            held = retry_until_ok(f"lock {name}", lambda p=path, b=body: api("POST", p, b))  # type: ignore[misc]
             self.locks[name] = held.json["token"]
         path = f"/v1/queues/{self.queue}"
-        until_answer("the queue", lambda: api("PUT", path, {}, role="queue"))
+        retry_until_ok("the queue", lambda: api("PUT", path, {}, role="queue"))
         for number in range(messages):
             wait_until(f"message {number} is acknowledged", lambda n=number: self.send(n))  # type: ignore[misc]
 
@@ -256,12 +258,12 @@ class Ledger:
         body = {"body": {"n": number}, "key": f"k{number}"}
         path = f"/v1/queues/{self.queue}/messages"
         try:
-            answer = self.cluster.api("POST", path, body, role="queue", timeout_s=10)
+            response = self.cluster.api("POST", path, body, role="queue", timeout_s=10)
         except OSError:
             return False
-        if answer.status == 201:
-            self.sent.add(answer.json["id"])
-        return answer.status == 201
+        if response.status == 201:
+            self.sent.add(response.json["id"])
+        return response.status == 201
 
     def keep_alive(self) -> bool:
         """Renew the session, which is a write through the lock leader. Return True on success."""
@@ -286,7 +288,7 @@ class Ledger:
         api = self.cluster.api
         for name, token in self.locks.items():
             path = f"/v1/locks/{name}"
-            found = until_answer(f"lock {name}", lambda p=path: api("GET", p)).json  # type: ignore[misc]
+            found = retry_until_ok(f"lock {name}", lambda p=path: api("GET", p)).json  # type: ignore[misc]
             held = [holder["token"] for holder in found["holders"]]
             assert held == [token], f"lock {name}: {found}"
         missing = set(self.sent)
@@ -294,14 +296,14 @@ class Ledger:
         while missing and time.monotonic() < end:
             missing -= self._receive()
         assert not missing, f"{len(missing)} of {len(self.sent)} acknowledged messages are lost"
-        say(f"{len(self.locks)} locks and {len(self.sent)} messages are all there")
+        log(f"{len(self.locks)} locks and {len(self.sent)} messages are all there")
 
     def _receive(self) -> set[str]:
         """Receive and acknowledge a batch of messages, and return their IDs."""
-        path, asked = f"/v1/queues/{self.queue}", {"max": 100, "wait_ms": 1_000}
+        path, request = f"/v1/queues/{self.queue}", {"max": 100, "wait_ms": 1_000}
         api = self.cluster.api
         try:
-            got = api("POST", f"{path}/receive", asked, role="queue")
+            got = api("POST", f"{path}/receive", request, role="queue")
             if got.status != 200:
                 return set()
             messages = got.json["messages"]
@@ -313,22 +315,24 @@ class Ledger:
             return set()
 
 
-def until_answer(what: str, ask: Callable[[], Answer], timeout_s: float = 180.0) -> Answer:
+def retry_until_ok(
+    description: str, send: Callable[[], HttpResponse], timeout_s: float = 180.0
+) -> HttpResponse:
     """Retry `send` until it returns a 2xx response, and return that response."""
     last = ""
 
-    def good() -> Answer | None:
+    def good() -> HttpResponse | None:
         nonlocal last
         try:
-            answer = ask()
+            response = send()
         except OSError as error:
             last = str(error)
             return None
-        last = f"{answer.status} {answer.body[:200]!r}"
-        return answer if answer.status // 100 == 2 else None
+        last = f"{response.status} {response.body[:200]!r}"
+        return response if response.status // 100 == 2 else None
 
     try:
-        found = wait_until(what, good, timeout_s)
+        found = wait_until(description, good, timeout_s)
     except AssertionError as error:
         raise AssertionError(f"{error}; last: {last}") from None
     assert found is not None
@@ -371,6 +375,6 @@ class Traffic:
                 last = now
 
     @property
-    def line(self) -> str:
+    def summary(self) -> str:
         gaps = ", ".join(f"{role} {gap:.1f} s" for role, gap in self.longest_gap_s.items())
         return f"longest time without an acknowledged write: {gaps}; {len(self._ledger.sent)} sent"

@@ -25,18 +25,18 @@ from pathlib import Path
 from typing import Any, Final
 
 import pytest
-from e2e_kubectl import ROOT, say, say_loudly
+from e2e_kubectl import ROOT, log, log_banner
 
 WRITES: Final = frozenset({"create", "update", "patch", "delete", "deletecollection"})
 FULL: Final = bool(os.environ.get("E2E_FULL"))
 full = pytest.mark.skipif(not FULL, reason="in make e2e-kube-full")
 
 
-def need(variable: str, purpose: str) -> str:
+def require_env(variable: str, purpose: str) -> str:
     """Return an environment variable. If it is unset, print a notice and skip the test."""
     value = os.environ.get(variable, "")
     if not value:
-        say_loudly(
+        log_banner(
             f"SKIPPED: {purpose}",
             f"It needs {variable}: see docs/internals/testing.md, Kubernetes.",
         )
@@ -71,11 +71,11 @@ class Faults:
     def stop(self, part: str) -> None:
         """Kill a control plane component with SIGKILL."""
         os.kill(int(self("pid", part)), signal.SIGKILL)
-        say(f"{part} killed")
+        log(f"{part} killed")
 
     def start(self, part: str) -> None:
         self("start", part)
-        say(f"{part} started")
+        log(f"{part} started")
 
 
 @dataclass(frozen=True)
@@ -92,11 +92,11 @@ class Call:
     message: str
 
     @property
-    def line(self) -> str:
+    def summary(self) -> str:
         return f"{self.verb} {self.resource} {self.namespace}/{self.name} -> {self.code}"
 
     @property
-    def place(self) -> tuple[str, str, str, str]:
+    def permission(self) -> tuple[str, str, str, str]:
         """The (group, resource, verb, namespace) that a role must grant for this call."""
         return (self.group, self.resource, self.verb, self.namespace)
 
@@ -127,13 +127,13 @@ class AuditLog:
         return AuditLog(self._file, 0)
 
     @contextmanager
-    def left_out(self) -> Iterator[None]:
+    def excluded(self) -> Iterator[None]:
         """Exclude the requests that are made during the block from this reader's results."""
         begin = self.settle()._offset
         yield
         self._without.append((begin, self.settle()._offset))
 
-    def _read(self, wanted: Callable[[str], bool]) -> Iterator[Call]:
+    def _read(self, expected: Callable[[str], bool]) -> Iterator[Call]:
         with open(self._file, "rb") as file:
             file.seek(self._offset)
             end = self._offset
@@ -148,7 +148,7 @@ class AuditLog:
                 if event["stage"] not in ("ResponseComplete", "ResponseStarted", "Panic"):
                     continue
                 call = _call(event)
-                if wanted(call.user):
+                if expected(call.user):
                     yield call
 
 

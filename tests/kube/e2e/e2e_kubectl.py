@@ -28,23 +28,25 @@ _T = TypeVar("_T")
 Object = dict[str, Any]
 
 
-def say(text: str) -> None:
+def log(text: str) -> None:
     """Print a line of progress. It is visible because the make target runs pytest with -s."""
     print(f"kube: {time.monotonic() - BEGAN:5.0f} s  {text}", flush=True)
 
 
-def say_loudly(*lines: str) -> None:
-    say("!" * 80)
+def log_banner(*lines: str) -> None:
+    log("!" * 80)
     for line in lines:
-        say(line)
-    say("!" * 80)
+        log(line)
+    log("!" * 80)
 
 
-def holds(what: str, check: Callable[[], bool], for_s: float, *, every_s: float = 1.0) -> None:
+def assert_holds(
+    description: str, check: Callable[[], bool], for_s: float, *, every_s: float = 1.0
+) -> None:
     """Assert that `check` stays true for `for_s` seconds."""
     end = time.monotonic() + for_s
     while time.monotonic() < end:
-        assert check(), f"no longer true: {what}"
+        assert check(), f"no longer true: {description}"
         time.sleep(every_s)
 
 
@@ -54,8 +56,8 @@ class KubectlFailed(AssertionError):
 
 def kubectl_command() -> str | None:
     """Find kubectl in the virtual environment (the `kube` extra) or on PATH."""
-    beside = Path(sys.executable).parent / "kubectl"
-    return str(beside) if beside.exists() else shutil.which("kubectl")
+    in_venv = Path(sys.executable).parent / "kubectl"
+    return str(in_venv) if in_venv.exists() else shutil.which("kubectl")
 
 
 class Kubectl:
@@ -150,7 +152,7 @@ class PortForward:
         )  # fmt: skip
         assert process.stdout is not None
         ready, _, _ = select.select([process.stdout], [], [], timeout_s)
-        line = process.stdout.readline() if ready else "no answer"
+        line = process.stdout.readline() if ready else "timed out"
         found = re.search(r"127\.0\.0\.1:(\d+)", line)
         if found is None:
             self.close()

@@ -9,7 +9,7 @@ KINDS = (
 )
 
 
-def essence(obj: Object) -> Object:
+def managed_fields(obj: Object) -> Object:
     """Return the fields that the operator manages, without those that the API server adds."""
     metadata = {key: obj["metadata"].get(key) for key in ("name", "labels", "ownerReferences")}
     rest = {key: value for key, value in obj.items() if key not in ("metadata", "status")}

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import yaml
 from asking import http
-from e2e_kubectl import Kubectl, Object, forwarded, pod_ready, say
+from e2e_kubectl import Kubectl, Object, forwarded, log, pod_ready
 from waiting import wait_until
 
 SYSTEM: Final = "dss-system"
@@ -46,9 +46,9 @@ class Operator:
         return str(self._scratch)
 
     def install(self) -> str:
-        said = self.kubectl("apply", "-k", self.folder())
+        output = self.kubectl("apply", "-k", self.folder())
         self.wait()
-        return said
+        return output
 
     def uninstall(self) -> None:
         """Delete the installation except the CRDs, whose deletion would remove all DSSClusters."""
@@ -95,16 +95,16 @@ class Operator:
         self.kubectl("-n", SYSTEM, "set", "env", f"deployment/{DEPLOYMENT}", *assignments)
         self.wait()
         wait_until("the old operator pod is gone", lambda: len(self.pods()) == 1)
-        say(f"operator restarted with {' '.join(assignments)}")
+        log(f"operator restarted with {' '.join(assignments)}")
 
     def logs(self, *args: str) -> str:
         return self.kubectl("-n", SYSTEM, "logs", f"deployment/{DEPLOYMENT}", *args)
 
     def metrics(self) -> Metrics:
         with forwarded(self.kubectl, SYSTEM, f"pod/{self.pod()}", METRICS_PORT) as url:
-            answer = http("GET", f"{url}/metrics")
-        assert answer.status == 200, answer.body
-        return Metrics(answer.body.decode())
+            response = http("GET", f"{url}/metrics")
+        assert response.status == 200, response.body
+        return Metrics(response.body.decode())
 
 
 class Metrics:

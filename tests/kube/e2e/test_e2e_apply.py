@@ -45,16 +45,16 @@ def test_demo__all_objects_exist_with_labels_and_owner(demo: Cluster) -> None:
 @pytest.mark.smoke
 def test_demo__pods_are_ready_restricted_and_use_the_compose_image(demo: Cluster) -> None:
     pods = demo.pods()
-    wanted = [f"demo-lock-{n}" for n in (1, 2, 3)] + [f"demo-queue-{n}" for n in (1, 2, 3)]
-    assert {*wanted, "demo-cache-1", "demo-cache-2"} <= set(pods)
+    expected = [f"demo-lock-{n}" for n in (1, 2, 3)] + [f"demo-queue-{n}" for n in (1, 2, 3)]
+    assert {*expected, "demo-cache-1", "demo-cache-2"} <= set(pods)
     assert all(pod_ready(pod) for pod in pods.values())
-    said = demo.kubectl.run(
+    output = demo.kubectl.run(
         "label", "--dry-run=server", "--overwrite", "namespace", NAMESPACE,
         "pod-security.kubernetes.io/enforce=restricted",
     )  # fmt: skip
-    assert "Warning" not in said.stderr, said.stderr
+    assert "Warning" not in output.stderr, output.stderr
     compose = yaml.safe_load((ROOT / "docker/docker-compose.yml").read_text())["services"]
-    for name in wanted:
+    for name in expected:
         [container] = pods[name]["spec"]["containers"]
         assert container["image"] == NODE_IMAGE
         if NODE_IMAGE == "dss-node:0.1.0":
@@ -69,7 +69,7 @@ def test_demo__secrets_reach_pods_only_as_files(demo: Cluster) -> None:
     text = json.dumps([*demo.owned("statefulset,configmap").values(), *demo.pods().values()])
     assert len(values) >= 6
     leaked = [value[:4] for value in values if value in text]
-    assert not leaked, f"secrets that begin with {leaked} are readable without rights on Secrets"
+    assert not leaked, f"secrets that begin with {leaked} are readable without access to Secrets"
 
 
 def test_demo__peer_lists_name_every_node(demo: Cluster) -> None:

@@ -12,15 +12,15 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from e2e_dss import Cluster, Ledger, small
-from e2e_faults import full, need
-from e2e_kubectl import KubectlFailed, Object, condition, pod_ready, say
+from e2e_dss import Cluster, Ledger, small_spec
+from e2e_faults import full, require_env
+from e2e_kubectl import KubectlFailed, Object, condition, log, pod_ready
 from e2e_operator import NODE_IMAGE
 from waiting import wait_until
 
 pytestmark = pytest.mark.kube
 
-CLAIM = {"claimName": "backups"}
+PVC = {"claimName": "backups"}
 KEYS = {"AWS_ACCESS_KEY_ID": "dss-test", "AWS_SECRET_ACCESS_KEY": "dss-test-secret"}
 
 
@@ -32,7 +32,7 @@ def plugin(cluster: Cluster, *words: str) -> subprocess.CompletedProcess[str]:
     )  # fmt: skip
 
 
-def said(cluster: Cluster, *words: str) -> Any:
+def plugin_json(cluster: Cluster, *words: str) -> Any:
     done = plugin(cluster, *words, "--json")
     assert done.stdout, done.stderr
     return json.loads(done.stdout)
@@ -48,14 +48,14 @@ def back_up(cluster: Cluster, name: str, **spec: Any) -> None:
     make(cluster, "DSSBackup", name, spec={"cluster": cluster.name} | spec)
 
 
-def reaches(cluster: Cluster, name: str, reason: str, words: str = "") -> Object:
+def wait_for_backup(cluster: Cluster, name: str, reason: str, fragment: str = "") -> Object:
     """Wait until a DSSBackup has `reason` and `fragment` in its message. Return its status."""
 
     def found() -> Object:
         obj = cluster.kubectl.get("-n", cluster.namespace, "dssbackup", name)
         has, message = (condition(obj, "Ready", field) for field in ("reason", "message"))
         assert has != "Failed" or reason == "Failed", message
-        return obj["status"] if has == reason and words in message else {}
+        return obj["status"] if has == reason and fragment in message else {}
 
     return wait_until(f"{name} is {reason}", found, 300, every_s=1)
 
@@ -65,8 +65,8 @@ def restore(copy: Cluster, ledger: Ledger, place: Object, replicas: int = 1) -> 
     partitions = ledger.cluster.resource()["spec"]["queue"]["partitions"]
     queue = {"replicas": replicas, "replicationFactor": replicas, "partitions": partitions}
     counts = {"lock": {"replicas": replicas}, "queue": queue}
-    copy.apply(small(image=NODE_IMAGE, reclaim="Delete", restoreFrom=place, **counts))
-    say(f"restored: from apply to Ready: {copy.wait():.1f} s")
+    copy.apply(small_spec(image=NODE_IMAGE, reclaim="Delete", restoreFrom=place, **counts))
+    log(f"restored: from apply to Ready: {copy.wait():.1f} s")
     copy.wait("Restored")
     assert place["path"].rpartition("/")[2] in copy.condition("Restored", "message")
     kept = Ledger(copy, "kept", sent=set(ledger.sent))
@@ -105,15 +105,17 @@ def copy(demo: Cluster, ledger: Ledger) -> Iterator[Cluster]:
 
 def test_plugin__inspects_the_cluster_and_transfers_leadership(demo: Cluster) -> None:
     demo.wait_settled()
-    assert said(demo, "status")["name"] == demo.name
-    assert {"lock-1", "queue-1", "cache-1"} <= {row["member"] for row in said(demo, "members")}
+    assert plugin_json(demo, "status")["name"] == demo.name
+    assert {"lock-1", "queue-1", "cache-1"} <= {
+        row["member"] for row in plugin_json(demo, "members")
+    }
     assert plugin(demo, "tokens", "client").stdout.strip() == demo.secret("tokens")["client"]
     lines = plugin(demo, "logs", "queue", "--tail=1").stdout.splitlines()
     assert {line.split("/")[1] for line in lines} == set(demo.pods("queue"))
 
     def handed_over() -> bool:
-        leader = said(demo, "status", "--live")["leader"]
-        rows = said(demo, "hand-over", leader) if leader else []
+        leader = plugin_json(demo, "status", "--live")["leader"]
+        rows = plugin_json(demo, "hand-over", leader) if leader else []
         return bool(rows) and all(row["leader"] != leader for row in rows)
 
     wait_until("another lock node leads", handed_over)
@@ -124,7 +126,7 @@ def test_plugin__inspects_the_cluster_and_transfers_leadership(demo: Cluster) ->
     [
         ({"to": {}}, "expected either claimName or s3.bucket"),
         ({"to": {"s3": {"bucket": "b"}}}, "expected both bucket and secretName"),
-        ({"to": CLAIM, "schedule": "nightly"}, "expected five fields"),
+        ({"to": PVC, "schedule": "nightly"}, "expected five fields"),
     ],
 )
 def test_invalid_backup__is_refused(demo: Cluster, spec: Object, message: str) -> None:
@@ -135,31 +137,33 @@ def test_invalid_backup__is_refused(demo: Cluster, spec: Object, message: str) -
 def test_mistyped_pvc_corrected__backed_up_and_restored_under_another_name(
     demo: Cluster, ledger: Ledger, copy: Cluster
 ) -> None:
-    back_up(demo, "rare", to=CLAIM, schedule="0 0 1 1 *", suspend=True)
+    back_up(demo, "rare", to=PVC, schedule="0 0 1 1 *", suspend=True)
     back_up(demo, "once", to={"claimName": "typo"})
-    reaches(demo, "rare", "Suspended")
-    reaches(demo, "once", "Stalled", '"typo" not found')
+    wait_for_backup(demo, "rare", "Suspended")
+    wait_for_backup(demo, "once", "Stalled", '"typo" not found')
     began = time.monotonic()
-    back_up(demo, "once", to=CLAIM)
-    made = reaches(demo, "once", "Succeeded")["lastSuccessfulBackup"]
-    say(f"backed up to a claim: {made['bytes']} bytes, {time.monotonic() - began:.1f} s")
-    restore(copy, ledger, CLAIM | {"path": made["path"]})
+    back_up(demo, "once", to=PVC)
+    made = wait_for_backup(demo, "once", "Succeeded")["lastSuccessfulBackup"]
+    log(f"backed up to a claim: {made['bytes']} bytes, {time.monotonic() - began:.1f} s")
+    restore(copy, ledger, PVC | {"path": made["path"]})
 
 
 @full
 def test_scheduled_backup_restored_then_deleted__the_cluster_restarts_and_heals(
     demo: Cluster, ledger: Ledger, copy: Cluster
 ) -> None:
-    back_up(demo, "often", to=CLAIM, schedule="* * * * *", keep=1)
-    first = reaches(demo, "often", "Succeeded")["lastSuccessfulBackup"]["path"].split("/")[-1]
+    back_up(demo, "often", to=PVC, schedule="* * * * *", keep=1)
+    first = wait_for_backup(demo, "often", "Succeeded")["lastSuccessfulBackup"]["path"].split("/")[
+        -1
+    ]
 
     def removed() -> bool:
         lines = plugin(demo, "logs", "backup").stdout.splitlines()
         return any(first in line.partition('"deleted"')[2] for line in lines)
 
     wait_until("the next backup has removed the first", removed, every_s=10)
-    back_up(demo, "often", to=CLAIM, schedule="* * * * *", suspend=True)
-    restore(copy, ledger, CLAIM | {"path": said(demo, "backup")["path"]}, replicas=3)
+    back_up(demo, "often", to=PVC, schedule="* * * * *", suspend=True)
+    restore(copy, ledger, PVC | {"path": plugin_json(demo, "backup")["path"]}, replicas=3)
     remove_backups(demo)
     copy.wait_settled()
     since = Ledger(copy, "since")
@@ -177,7 +181,7 @@ def test_scheduled_backup_restored_then_deleted__the_cluster_restarts_and_heals(
 @pytest.fixture
 def bucket(demo: Cluster, ledger: Ledger) -> Object:
     """Start SeaweedFS in a pod, and return the `s3` section of a backup spec that points to it."""
-    image = need("E2E_S3_IMAGE", "a backup goes to S3")
+    image = require_env("E2E_S3_IMAGE", "a backup goes to S3")
     make(demo, "Secret", "keys", stringData=KEYS)
     server = (
         "weed server -dir=/tmp -ip=127.0.0.1 -ip.bind=0.0.0.0 -s3 -master.telemetry=false "
@@ -213,8 +217,8 @@ def test_bucket__wrong_key_is_reported_and_a_backup_is_restored_in_another_names
     back_up(demo, "wrong", to={"s3": bucket | {"secretName": "wrong"}})
     began = time.monotonic()
     back_up(demo, "once", to={"s3": bucket, "path": "team"})
-    made = reaches(demo, "once", "Succeeded")["lastSuccessfulBackup"]
-    say(f"backed up to S3: {made['bytes']} bytes, {time.monotonic() - began:.1f} s")
+    made = wait_for_backup(demo, "once", "Succeeded")["lastSuccessfulBackup"]
+    log(f"backed up to S3: {made['bytes']} bytes, {time.monotonic() - began:.1f} s")
     far = Cluster(demo.kubectl, "far", f"{demo.namespace}-far")
     far.kubectl.namespace(far.namespace)
     try:
@@ -228,5 +232,5 @@ def test_bucket__wrong_key_is_reported_and_a_backup_is_restored_in_another_names
     finally:
         far.close()
         far.kubectl.delete_namespace(far.namespace, wait_s=0)
-    failure = reaches(demo, "wrong", "Failed")["lastFailure"]["message"]
+    failure = wait_for_backup(demo, "wrong", "Failed")["lastFailure"]["message"]
     assert "SignatureDoesNotMatch" in failure

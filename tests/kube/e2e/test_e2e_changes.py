@@ -6,9 +6,9 @@ import subprocess
 
 import pytest
 from e2e_clients import POD, clients, make_pod
-from e2e_dss import ROLES, Cluster, Ledger, small
-from e2e_faults import full, need
-from e2e_kubectl import ROOT, KubectlFailed, condition, say
+from e2e_dss import ROLES, Cluster, Ledger, small_spec
+from e2e_faults import full, require_env
+from e2e_kubectl import ROOT, KubectlFailed, condition, log
 from e2e_operator import DEPLOYMENT, NODE_IMAGE, SYSTEM
 from waiting import wait_until
 
@@ -20,14 +20,14 @@ RELEASED = "5fd9fb0"
 
 
 @contextlib.contextmanager
-def made(kubectl, name, quota, **spec):
+def cluster_with_data(kubectl, name, quota, **spec):
     """Yield a cluster with test data in its own namespace. Check on exit that no data was lost."""
     namespace = f"dss-e2e-{name}"
     kubectl.delete_namespace(namespace)
     kubectl.namespace(namespace)
     kubectl("-n", namespace, "create", "quota", "limits", f"--hard={quota}")
     cluster = Cluster(kubectl, name, namespace)
-    cluster.apply(small(lock={}, queue={"partitions": 8}, cache={"capacityMiB": 16}, **spec))
+    cluster.apply(small_spec(lock={}, queue={"partitions": 8}, cache={"capacityMiB": 16}, **spec))
     cluster.wait_settled()
     make_pod(cluster)
     ledger = Ledger(cluster, name)
@@ -39,9 +39,9 @@ def made(kubectl, name, quota, **spec):
 
 
 @pytest.fixture(scope="module")
-def life(kubectl, operator):
+def live_cluster(kubectl, operator):
     spec = {"image": NODE_IMAGE, "pod": {"cpuLimit": "2"}, "network": {"ipv6": True}}
-    with made(kubectl, "life", "limits.cpu=40,limits.memory=16Gi", **spec) as cluster:
+    with cluster_with_data(kubectl, "life", "limits.cpu=40,limits.memory=16Gi", **spec) as cluster:
         yield cluster
 
 
@@ -54,22 +54,24 @@ def members(cluster):
     return [member for role in ROLES for member in status[role]["members"]]
 
 
-def asked(cluster, path):
+def admin_get(cluster, path):
     first = f"{cluster.name}-lock-1"
     return cluster.api("GET", path, pod=first, token=cluster.token("admin")).json
 
 
 def assert_members(cluster, lock, queue, cache):
-    for group in asked(cluster, "/v1/raft/members")["groups"]:
+    for group in admin_get(cluster, "/v1/raft/members")["groups"]:
         assert [member["role"] for member in group["members"]] == ["voter"] * lock
-    assert sum(n["partitions"] > 0 for n in asked(cluster, "/v1/queue-nodes")["nodes"]) == queue
+    assert sum(n["partitions"] > 0 for n in admin_get(cluster, "/v1/queue-nodes")["nodes"]) == queue
     count = lock + queue + cache
-    wait_until("clients are told", lambda: len(asked(cluster, "/v1/cluster")["nodes"]) == count)
+    wait_until(
+        "the node list is updated", lambda: len(admin_get(cluster, "/v1/cluster")["nodes"]) == count
+    )
 
 
 @full
 def test_released_cluster__new_operator_restarts_nothing(kubectl, operator):
-    image = need("E2E_RELEASED_OPERATOR_IMAGE", "a released operator is upgraded")
+    image = require_env("E2E_RELEASED_OPERATOR_IMAGE", "a released operator is upgraded")
     images = {"image": NODE_IMAGE, "redis": {"image": REDIS_IMAGE}}
     crd = subprocess.check_output(["git", "show", f"{RELEASED}:manifests/crd.yaml"], cwd=ROOT)
     kubectl("apply", "-f", "-", stdin=crd.decode())
@@ -77,11 +79,13 @@ def test_released_cluster__new_operator_restarts_nothing(kubectl, operator):
     try:
         operator.wait()
         wait_until("only the released operator runs", lambda: len(operator.pods()) == 1)
-        with made(kubectl, "taken", "limits.memory=16Gi", **images) as cluster:
+        with cluster_with_data(kubectl, "taken", "limits.memory=16Gi", **images) as cluster:
             before = uids(cluster)
             with clients(cluster, "a new operator") as failures:
                 operator.install()
-                wait_until("it has looked", lambda: cluster.status().get("featureLevel"))
+                wait_until(
+                    "the new operator has reconciled", lambda: cluster.status().get("featureLevel")
+                )
             assert (uids(cluster), failures) == (before, [])
     finally:
         operator.install()
@@ -89,8 +93,8 @@ def test_released_cluster__new_operator_restarts_nothing(kubectl, operator):
 
 @full
 def test_released_cluster__upgrade_rollback_and_level_raise_keep_its_data(kubectl, operator):
-    old = need("E2E_RELEASED_NODE_IMAGE", "a released cluster is upgraded")
-    with made(kubectl, "old", "limits.memory=16Gi", image=old) as cluster:
+    old = require_env("E2E_RELEASED_NODE_IMAGE", "a released cluster is upgraded")
+    with cluster_with_data(kubectl, "old", "limits.memory=16Gi", image=old) as cluster:
         for image, level_max in ((NODE_IMAGE, 2), (old, 2), (NODE_IMAGE, 0)):
             with clients(cluster, f"upgrade to {image}, featureLevelMax {level_max}") as failures:
                 cluster.patch({"image": image, "featureLevelMax": level_max})
@@ -102,15 +106,24 @@ def test_released_cluster__upgrade_rollback_and_level_raise_keep_its_data(kubect
         wait_until("refused", lambda: "be lowered" in cluster.condition("Progressing", "message"))
 
 
-def test_all_roles_scaled_up_and_down__members_follow_and_nothing_restarts_or_is_lost(life):
-    before = uids(life)
+def test_all_roles_scaled_up_and_down__members_follow_and_nothing_restarts_or_is_lost(live_cluster):
+    before = uids(live_cluster)
     for lock, queue, cache in ((5, 4, 3), (3, 3, 2)):
-        with clients(life, f"to {lock} lock, {queue} queue and {cache} cache nodes"):
-            life.patch({"lock": {"replicas": lock}, "cache": {"replicas": cache}})
-            life.kubectl("-n", life.namespace, "scale", "dss", life.name, f"--replicas={queue}")
-        assert_members(life, lock, queue, cache)
-    assert uids(life) == before
-    refused = life.kubectl.run("-n", life.namespace, "scale", "dss", life.name, "--replicas=2")
+        with clients(live_cluster, f"to {lock} lock, {queue} queue and {cache} cache nodes"):
+            live_cluster.patch({"lock": {"replicas": lock}, "cache": {"replicas": cache}})
+            live_cluster.kubectl(
+                "-n",
+                live_cluster.namespace,
+                "scale",
+                "dss",
+                live_cluster.name,
+                f"--replicas={queue}",
+            )
+        assert_members(live_cluster, lock, queue, cache)
+    assert uids(live_cluster) == before
+    refused = live_cluster.kubectl.run(
+        "-n", live_cluster.namespace, "scale", "dss", live_cluster.name, "--replicas=2"
+    )
     assert "replicationFactor" in refused.stderr
 
 
@@ -118,128 +131,143 @@ def test_all_roles_scaled_up_and_down__members_follow_and_nothing_restarts_or_is
 @pytest.mark.parametrize(
     ("role", "counts"), [("lock", (5, 3)), ("queue", (4, 3)), ("cache", (3, 2))]
 )
-def test_one_role_scaled__no_client_errors(life, role, counts):
+def test_one_role_scaled__no_client_errors(live_cluster, role, counts):
     failed = []
     for count in counts:
-        with clients(life, f"to {count} {role} nodes") as failures:
-            life.patch({role: {"replicas": count}})
+        with clients(live_cluster, f"to {count} {role} nodes") as failures:
+            live_cluster.patch({role: {"replicas": count}})
         failed += failures
-    assert_members(life, 3, 3, 2)
+    assert_members(live_cluster, 3, 3, 2)
     assert failed == []
 
 
 @full
-def test_scale_down_reversed__no_client_errors(life):
+def test_scale_down_reversed__no_client_errors(live_cluster):
     larger = {"lock": {"replicas": 5}, "queue": {"replicas": 4}}
     smaller = {"lock": {"replicas": 3}, "queue": {"replicas": 3}}
-    life.patch(larger)
-    life.wait_settled()
-    before = uids(life)
-    with clients(life, "scaling down, turned round") as failures:
-        life.patch(smaller)
+    live_cluster.patch(larger)
+    live_cluster.wait_settled()
+    before = uids(live_cluster)
+    with clients(live_cluster, "a reversed scale-down") as failures:
+        live_cluster.patch(smaller)
         wait_until(
-            "copies move", lambda: not asked(life, "/v1/queue-nodes")["nodes"][3]["partitions"]
+            "replicas move off queue-4",
+            lambda: not admin_get(live_cluster, "/v1/queue-nodes")["nodes"][3]["partitions"],
         )
-        life.patch(larger)
-    assert_members(life, 5, 4, 2)
-    after = uids(life)
-    life.patch(smaller)
-    life.wait_settled()
+        live_cluster.patch(larger)
+    assert_members(live_cluster, 5, 4, 2)
+    after = uids(live_cluster)
+    live_cluster.patch(smaller)
+    live_cluster.wait_settled()
     assert (after, failures) == (before, [])
 
 
 @full
-def test_upgrade_at_level_3__no_client_errors(life):
-    before = uids(life)
-    with clients(life, "upgrade at feature level 3") as failures:
-        life.patch({"featureLevelMax": 3})
-    assert [name for name, _ in uids(life).items() & before.items()] == ["life-redis-1"]
+def test_upgrade_at_level_3__no_client_errors(live_cluster):
+    before = uids(live_cluster)
+    with clients(live_cluster, "upgrade at feature level 3") as failures:
+        live_cluster.patch({"featureLevelMax": 3})
+    assert [name for name, _ in uids(live_cluster).items() & before.items()] == ["life-redis-1"]
     assert failures == []
 
 
 @full
-def test_user_token_rotated__both_valid_until_the_overlap_ends(life):
+def test_user_token_rotated__both_valid_until_the_overlap_ends(live_cluster):
     def statuses(token):
-        pods = [member["pod"] for member in members(life)]
-        return {life.api("GET", "/v1/cluster", pod=pod, token=token).status for pod in pods}
+        pods = [member["pod"] for member in members(live_cluster)]
+        return {live_cluster.api("GET", "/v1/cluster", pod=pod, token=token).status for pod in pods}
 
-    def told():
-        return sum(event["reason"] == "TokensValid" for event in life.events())
+    def reported():
+        return sum(event["reason"] == "TokensValid" for event in live_cluster.events())
 
-    life.close()
-    life.patch({"auth": {"tokenSecrets": [{"name": "apps"}]}})
+    live_cluster.close()
+    live_cluster.patch({"auth": {"tokenSecrets": [{"name": "apps"}]}})
     old, new = secrets.token_hex(16), secrets.token_hex(16)
     secret = {"apiVersion": "v1", "kind": "Secret"}
-    secret["metadata"] = {"name": "apps", "namespace": life.namespace}
+    secret["metadata"] = {"name": "apps", "namespace": live_cluster.namespace}
     for count, token in enumerate((old, new), 1):
-        life.kubectl.apply(secret | {"stringData": {"shop": f"{token}\n"}})
-        wait_until("the Event", lambda count=count: told() == count)
+        live_cluster.kubectl.apply(secret | {"stringData": {"shop": f"{token}\n"}})
+        wait_until("the Event", lambda count=count: reported() == count)
         assert statuses(old) == statuses(token) == {200}
-        say("a new token is valid")
-    life.patch({"auth": {"overlapSeconds": 0}})
+        log("a new token is valid")
+    live_cluster.patch({"auth": {"overlapSeconds": 0}})
     wait_until("revoked", lambda: statuses(old) == {401})
     assert statuses(new) == {200}
 
 
 @full
-def test_larger_volumes__pvcs_are_expanded_and_no_pod_restarts(life):
-    kubectl, before = life.kubectl, uids(life)
-    with clients(life, "larger volumes") as failures:
-        life.patch({"queue": {"storage": {"size": "3Gi"}}})
-        wait_until("progress", lambda: "2Gi of 3Gi" in life.condition("Progressing", "message"))
+def test_larger_volumes__pvcs_are_expanded_and_no_pod_restarts(live_cluster):
+    kubectl, before = live_cluster.kubectl, uids(live_cluster)
+    with clients(live_cluster, "larger volumes") as failures:
+        live_cluster.patch({"queue": {"storage": {"size": "3Gi"}}})
+        wait_until(
+            "progress", lambda: "2Gi of 3Gi" in live_cluster.condition("Progressing", "message")
+        )
         grown = {"status": {"capacity": {"storage": "3Gi"}}}
         # Act as the storage driver: directory-backed volumes do not report a new capacity.
-        for pod in life.pods("queue"):
-            kubectl.patch(life.namespace, "pvc", f"data-{pod}", grown, "--subresource=status")
-    live = kubectl.get("-n", life.namespace, "statefulset", "life-queue")
+        for pod in live_cluster.pods("queue"):
+            kubectl.patch(
+                live_cluster.namespace, "pvc", f"data-{pod}", grown, "--subresource=status"
+            )
+    live = kubectl.get("-n", live_cluster.namespace, "statefulset", "life-queue")
     assert (
         live["spec"]["volumeClaimTemplates"][0]["spec"]["resources"]["requests"]["storage"] == "3Gi"
     )
-    assert (uids(life), failures) == (before, [])
+    assert (uids(live_cluster), failures) == (before, [])
 
 
 @full
-def test_size_that_no_driver_can_provide__can_be_corrected(life):
+def test_size_that_no_driver_can_provide__can_be_corrected(live_cluster):
     def requested():
-        claim = life.kubectl.get("-n", life.namespace, "pvc", "data-life-lock-1")
+        claim = live_cluster.kubectl.get("-n", live_cluster.namespace, "pvc", "data-life-lock-1")
         return claim["spec"]["resources"]["requests"]["storage"]
 
-    life.patch({"lock": {"storage": {"size": "80Ti"}}})
-    wait_until("progress", lambda: "1Gi of 80Ti" in life.condition("Progressing", "message"))
-    life.patch({"lock": {"storage": {"size": "80Gi"}}})
+    live_cluster.patch({"lock": {"storage": {"size": "80Ti"}}})
+    wait_until(
+        "progress", lambda: "1Gi of 80Ti" in live_cluster.condition("Progressing", "message")
+    )
+    live_cluster.patch({"lock": {"storage": {"size": "80Gi"}}})
     wait_until("lowered", lambda: requested() == "80Gi")
-    life.patch({"lock": {"storage": {"size": "1Gi"}}})
-    life.wait_settled()
+    live_cluster.patch({"lock": {"storage": {"size": "1Gi"}}})
+    live_cluster.wait_settled()
     assert requested() == "1025Mi"
     with pytest.raises(KubectlFailed, match="cannot shrink"):
-        life.patch({"lock": {"storage": {"size": "512Mi"}}})
+        live_cluster.patch({"lock": {"storage": {"size": "512Mi"}}})
 
 
 @full
-def test_machine_lost_permanently__its_members_are_replaced_elsewhere(life, kubectl, faults):
+def test_machine_lost_permanently__its_members_are_replaced_elsewhere(
+    live_cluster, kubectl, faults
+):
     def machine(pod):
-        return kubectl.get("-n", life.namespace, "pod", pod)["spec"]["nodeName"]
+        return kubectl.get("-n", live_cluster.namespace, "pod", pod)["spec"]["nodeName"]
 
     def back():
         if not faults.runs(f"kubelet-{number}"):  # the kubelet exits if containerd is not up yet
             faults.start(f"kubelet-{number}")
         return condition(kubectl.get("node", lost), "Ready") == "True"
 
-    lost = next(m for m in map(machine, ["life-redis-1", *life.pods("lock")]) if m != machine(POD))
+    lost = next(
+        m for m in map(machine, ["life-redis-1", *live_cluster.pods("lock")]) if m != machine(POD)
+    )
     number, taint = lost.rsplit("-", 1)[1], "node.kubernetes.io/out-of-service=lost:NoExecute"
-    there = {name for name in life.pods() if machine(name) == lost}
-    life.patch({"healing": {"afterSeconds": 10, "redisVolume": "Replace"}})
+    there = {name for name in live_cluster.pods() if machine(name) == lost}
+    live_cluster.patch({"healing": {"afterSeconds": 10, "redisVolume": "Replace"}})
     try:
-        with clients(life, f"a machine lost, with {', '.join(sorted(there))}"):
+        with clients(live_cluster, f"a machine lost, with {', '.join(sorted(there))}"):
             faults("kill-node", number)
             kubectl("taint", "node", lost, taint)
-            wait_until("it is missed", lambda: life.condition("Degraded") == "True")
-        told = {e["message"].split()[0] for e in life.events() if e["reason"] == "VolumeGivenUp"}
-        assert told == there
-        life.close()
-        assert_members(life, 3, 3, 2)
-        with clients(life, "after it") as failures:
-            wait_until("the cache is back", Ledger(life, "back").cache)
+            wait_until(
+                "the cluster is Degraded", lambda: live_cluster.condition("Degraded") == "True"
+            )
+        reported = {
+            e["message"].split()[0] for e in live_cluster.events() if e["reason"] == "VolumeGivenUp"
+        }
+        assert reported == there
+        live_cluster.close()
+        assert_members(live_cluster, 3, 3, 2)
+        with clients(live_cluster, "after it") as failures:
+            wait_until("the cache is back", Ledger(live_cluster, "back").cache)
         assert failures == []
     finally:
         kubectl("taint", "node", lost, f"{taint}-")

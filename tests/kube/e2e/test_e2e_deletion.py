@@ -6,8 +6,8 @@ import time
 from collections.abc import Iterator
 
 import pytest
-from e2e_dss import LABEL, Cluster, Ledger, small
-from e2e_kubectl import Kubectl, say
+from e2e_dss import LABEL, Cluster, Ledger, small_spec
+from e2e_kubectl import Kubectl, log
 from e2e_operator import Operator
 from waiting import wait_until
 
@@ -42,7 +42,7 @@ def volumes(cluster: Cluster) -> list[str]:
 
 
 def test_deleted__objects_are_removed_and_volumes_are_kept_for_reuse(gone: Cluster) -> None:
-    gone.apply(small())
+    gone.apply(small_spec())
     gone.wait()
     ledger = Ledger(gone, "kept")
     ledger.write(locks=2, messages=10)
@@ -54,7 +54,7 @@ def test_deleted__objects_are_removed_and_volumes_are_kept_for_reuse(gone: Clust
     assert volumes(gone) == kept, "spec.reclaim is Retain by default"
     # The recreated cluster has new tokens and a new cluster secret, but the old volumes.
     again = Cluster(gone.kubectl, gone.name, gone.namespace)
-    again.apply(small(reclaim="Delete"))
+    again.apply(small_spec(reclaim="Delete"))
     again.wait()
     ledger.cluster = again
     ledger.check()
@@ -71,7 +71,7 @@ def test_deleted_while_the_operator_is_down__does_not_hang_and_removes_volumes_t
         began = time.monotonic()
         gone.delete()
         wait_until("nothing is left", lambda: not left(gone) and not volumes(gone))
-        say(f"deleted without an operator in {time.monotonic() - began:.1f} s")
+        log(f"deleted without an operator in {time.monotonic() - began:.1f} s")
     finally:
         operator.scale(1)
     time.sleep(5)

@@ -10,9 +10,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from e2e_dss import NOWHERE, Cluster, small
+from e2e_dss import UNSCHEDULABLE, Cluster, small_spec
 from e2e_helm import Release
-from e2e_kubectl import Kubectl, Object, holds, say
+from e2e_kubectl import Kubectl, Object, assert_holds, log
 from e2e_operator import OPERATOR_IMAGE, SYSTEM, Operator
 from helm_cli import CHART, HelmFailed
 from waiting import wait_until
@@ -64,8 +64,10 @@ def test_kustomize_installation__adopted_upgraded_rolled_back_and_removed(
     operator.install()
     kubectl.namespace(KEPT)
     cluster = Cluster(kubectl, "kept", KEPT)
-    cluster.apply(small(**NOWHERE))
-    wait_until("it is made", lambda: kubectl.find("-n", KEPT, "statefulset", "kept-cache"))
+    cluster.apply(small_spec(**UNSCHEDULABLE))
+    wait_until(
+        "the objects are created", lambda: kubectl.find("-n", KEPT, "statefulset", "kept-cache")
+    )
 
     def short_names() -> list[str]:
         found: list[str] = kubectl.get("crd", CRD)["spec"]["names"]["shortNames"]
@@ -79,19 +81,19 @@ def test_kustomize_installation__adopted_upgraded_rolled_back_and_removed(
     with pytest.raises(HelmFailed, match="cannot be imported into the current release"):
         release.install({"image": IMAGE})
     release.install({"image": IMAGE}, "--take-ownership", "--server-side=false")
-    assert operator.pod() == pod, "what is the same is left running"
-    say("taken over")
+    assert operator.pod() == pod, "adoption must not restart the operator"
+    log("taken over")
 
     release.upgrade({"image": IMAGE, "settings": {"LOG_LEVEL": "DEBUG"}}, newer_chart(tmp_path))
     assert environment(operator)["LOG_LEVEL"] == "DEBUG"
     assert short_names() == ["dss", "dssc"], "the CRD is upgraded, too"
     assert "the operator is active" in release.test()
-    say("upgraded and tested")
+    log("upgraded and tested")
 
     release.rollback()
     assert "LOG_LEVEL" not in environment(operator)
     assert short_names() == ["dss"]
-    say("rolled back")
+    log("rolled back")
 
     release.uninstall()
     assert kubectl.find("-n", SYSTEM, "deployment", "dss-operator") is None
@@ -104,13 +106,17 @@ def test_watch_namespaces__only_their_clusters_are_reconciled(
     kubectl.namespace(SYSTEM)
     for name in (FIRST, SECOND, OTHER):
         kubectl.namespace(name)
-        Cluster(kubectl, "paper", name).apply(small(**NOWHERE))
+        Cluster(kubectl, "paper", name).apply(small_spec(**UNSCHEDULABLE))
     release.install({"image": IMAGE, "watchNamespaces": [FIRST, SECOND]})
     for name in (FIRST, SECOND):
         wait_until(
             f"made in {name}", lambda at=name: kubectl.find("-n", at, "statefulset", "paper-lock")
         )
-    holds("none is made elsewhere", lambda: not kubectl.items("-n", OTHER, "statefulsets"), 3)
+    assert_holds(
+        "nothing is created in other namespaces",
+        lambda: not kubectl.items("-n", OTHER, "statefulsets"),
+        3,
+    )
     user = f"--as=system:serviceaccount:{SYSTEM}:dss-operator"
-    asked = kubectl.run("auth", "can-i", "list", "statefulsets.apps", user, "-n", OTHER)
-    assert asked.stdout.strip() == "no"
+    can_i = kubectl.run("auth", "can-i", "list", "statefulsets.apps", user, "-n", OTHER)
+    assert can_i.stdout.strip() == "no"

@@ -18,9 +18,9 @@ import aiohttp
 import msgspec
 import pytest
 from asking import http
-from e2e_dss import HOST, NAMESPACE, Cluster, until_answer
-from e2e_faults import need
-from e2e_kubectl import ROOT, say
+from e2e_dss import HOST, NAMESPACE, Cluster, retry_until_ok
+from e2e_faults import require_env
+from e2e_kubectl import ROOT, log
 
 pytestmark = pytest.mark.kube
 
@@ -33,9 +33,9 @@ Args = dict[str, Any]
 
 @pytest.fixture(scope="module")
 def ingress(demo: Cluster) -> str:
-    url = need("E2E_INGRESS", "the ingress is tried out")
+    url = require_env("E2E_INGRESS", "testing the ingress")
     token = demo.token("client")
-    until_answer("the ingress serves", lambda: http("GET", f"{url}/v1/locks", host=HOST,
+    retry_until_ok("the ingress serves", lambda: http("GET", f"{url}/v1/locks", host=HOST,
                                                     token=token, timeout_s=10))  # fmt: skip
     return url
 
@@ -83,31 +83,31 @@ def test_long_polls_and_idle_streams__outlive_the_controllers_timeouts(
 ) -> None:
     token = demo.token("client")
 
-    def ask(path: str, body: object) -> tuple[int, object, float]:
+    def send(path: str, body: object) -> tuple[int, object, float]:
         began = time.monotonic()
-        answer = http(
+        response = http(
             "POST", ingress + path, body, host=HOST, token=token, timeout_s=LONG_MS / 1_000 + 60
         )
-        return answer.status, answer.json, time.monotonic() - began
+        return response.status, response.json, time.monotonic() - began
 
     path = "/v1/queues/e2e-empty"
-    until_answer("a queue", lambda: http("PUT", ingress + path, {}, host=HOST, token=token))
-    holder, waiter = (ask("/v1/sessions", {"ttl_ms": 60_000})[1]["session"]  # type: ignore[index]
+    retry_until_ok("a queue", lambda: http("PUT", ingress + path, {}, host=HOST, token=token))
+    holder, waiter = (send("/v1/sessions", {"ttl_ms": 60_000})[1]["session"]  # type: ignore[index]
                       for _ in range(2))  # fmt: skip
     lock, body = "/v1/locks/e2e-long/acquire", {"mode": "exclusive"}
-    assert ask(lock, body | {"session": holder})[0] == 200
+    assert send(lock, body | {"session": holder})[0] == 200
     with ThreadPoolExecutor(4) as pool:
-        told = pool.submit(events_for, ingress, token, LONG_MS / 1_000)
-        received = pool.submit(ask, f"{path}/receive", {"max": 1, "wait_ms": LONG_MS})
-        acquired = pool.submit(ask, lock, body | {"session": waiter, "wait_ms": LONG_MS})
+        keepalives = pool.submit(events_for, ingress, token, LONG_MS / 1_000)
+        received = pool.submit(send, f"{path}/receive", {"max": 1, "wait_ms": LONG_MS})
+        acquired = pool.submit(send, lock, body | {"session": waiter, "wait_ms": LONG_MS})
         streamed = pool.submit(asyncio.run, _idle_streams(ingress, token, LONG_MS / 1_000))
-        status, answer, took = received.result()
-        assert (status, answer) == (200, {"messages": []})
+        status, response, took = received.result()
+        assert (status, response) == (200, {"messages": []})
         assert took >= LONG_MS / 1_000 - 1
-        status, answer, took = acquired.result()
-        assert (status, answer["code"]) == (409, "lock_timeout")  # type: ignore[index]
+        status, response, took = acquired.result()
+        assert (status, response["code"]) == (409, "lock_timeout")  # type: ignore[index]
         assert took >= LONG_MS / 1_000 - 1
-        assert told.result() >= 2, "a comment every ten seconds, and no end"
+        assert keepalives.result() >= 2, "expected a keepalive every ten seconds"
         for path, statuses in streamed.result().items():
             assert [status // 100 for status in statuses] == [2, 2], (path, statuses)
 
@@ -146,11 +146,11 @@ STREAMS: dict[str, tuple[tuple[str, Args], tuple[str, Args]]] = {
 
 async def _idle_streams(ingress: str, token: str, idle_s: float) -> dict[str, list[int]]:
     async with aiohttp.ClientSession() as session:
-        answers = await asyncio.gather(
-            *(_idle_stream(session, ingress + path, token, idle_s, asks)
-              for path, asks in STREAMS.items())
+        statuses_by_path = await asyncio.gather(
+            *(_idle_stream(session, ingress + path, token, idle_s, requests)
+              for path, requests in STREAMS.items())
         )  # fmt: skip
-    return dict(zip(STREAMS, answers, strict=True))
+    return dict(zip(STREAMS, statuses_by_path, strict=True))
 
 
 async def _idle_stream(
@@ -158,11 +158,11 @@ async def _idle_stream(
     url: str,
     token: str,
     idle_s: float,
-    asks: tuple[tuple[str, Args], tuple[str, Args]],
+    requests: tuple[tuple[str, Args], tuple[str, Args]],
 ) -> list[int]:
     """Send two requests over one WebSocket, `idle_s` apart, and return their statuses."""
     headers = {"Host": HOST, "Authorization": f"Bearer {token}"}
-    (first_op, first_args), (second_op, second_args) = asks
+    (first_op, first_args), (second_op, second_args) = requests
     async with session.ws_connect(url, headers=headers) as socket:
         await socket.send_bytes(_encode([[1, first_op, first_args]]))
         [[_, first, _]] = _decode((await socket.receive(timeout=60)).data)
@@ -192,6 +192,6 @@ def test_locust__thirty_seconds_through_the_ingress_zero_failures(
         rows = {row["Name"]: row for row in csv.DictReader(file)}
     total = rows["Aggregated"]
     assert int(total["Failure Count"]) == 0
-    assert int(total["Request Count"]) >= 20, "one of each user"
-    say(f"Locust: {total['Request Count']} requests, 0 failures, median "
+    assert int(total["Request Count"]) >= 20, "at least one request per user"
+    log(f"Locust: {total['Request Count']} requests, 0 failures, median "
         f"{total['Median Response Time']} ms, p99 {total['99%']} ms")  # fmt: skip

@@ -6,7 +6,7 @@ from contextlib import nullcontext
 
 import pytest
 from asking import http
-from e2e_dss import NOWHERE, Cluster, small
+from e2e_dss import UNSCHEDULABLE, Cluster, small_spec
 from e2e_faults import AuditLog
 from e2e_kubectl import Kubectl, Object, condition, forwarded
 from e2e_operator import METRICS_PORT, SYSTEM, TICK_S, USER, Operator
@@ -49,10 +49,10 @@ def test_operator_pod__restricted_probed_and_limited(operator: Operator) -> None
 
 def test_operator__metrics_are_served(operator: Operator) -> None:
     with forwarded(operator.kubectl, SYSTEM, f"pod/{operator.pod()}", METRICS_PORT) as url:
-        answer = http("GET", f"{url}/metrics")
-    assert answer.status == 200, answer.body
-    assert b"process_resident_memory_bytes" in answer.body
-    assert b"dss_operator_" in answer.body
+        response = http("GET", f"{url}/metrics")
+    assert response.status == 200, response.body
+    assert b"process_resident_memory_bytes" in response.body
+    assert b"dss_operator_" in response.body
 
 
 @pytest.mark.parametrize(
@@ -69,10 +69,10 @@ def test_operator__metrics_are_served(operator: Operator) -> None:
 def test_operator__lacks_permission(operator: Operator, verb: str, resource: str) -> None:
     # kubectl would read the part after "/" as an object name.
     resource, _, below = resource.partition("/")
-    asked = operator.kubectl.run(
+    can_i = operator.kubectl.run(
         "auth", "can-i", verb, resource, f"--subresource={below}", f"--as={USER}", "-A"
     )
-    assert asked.stdout.strip() == "no", asked.stdout + asked.stderr
+    assert can_i.stdout.strip() == "no", can_i.stdout + can_i.stderr
 
 
 def test_installed_twice__nothing_changes(kubectl: Kubectl, operator: Operator) -> None:
@@ -93,8 +93,10 @@ def test_uninstalled_repeatedly__clusters_stay_until_crd_protection_is_lifted(
 ) -> None:
     kubectl.namespace(KEPT)
     cluster = Cluster(kubectl, "kept", KEPT)
-    cluster.apply(small(**NOWHERE))
-    wait_until("it is made", lambda: kubectl.find("-n", KEPT, "statefulset", "kept-cache"))
+    cluster.apply(small_spec(**UNSCHEDULABLE))
+    wait_until(
+        "the objects are created", lambda: kubectl.find("-n", KEPT, "statefulset", "kept-cache")
+    )
 
     def uids() -> list[str]:
         found: list[Object] = [cluster.resource(), *cluster.owned("statefulsets").values()]
@@ -102,7 +104,7 @@ def test_uninstalled_repeatedly__clusters_stay_until_crd_protection_is_lifted(
 
     made = uids()
     # The roles are deleted before the pod, so these 403s do not indicate missing permissions.
-    with suite_audit.left_out() if suite_audit else nullcontext():
+    with suite_audit.excluded() if suite_audit else nullcontext():
         for _ in range(3):
             done = kubectl.run("delete", "-k", operator.folder(), timeout_s=300)
             assert "would delete every DSSCluster" in done.stderr

@@ -21,10 +21,10 @@ from pathlib import Path
 
 import pytest
 import yaml
-from e2e_dss import LABEL, NOWHERE, Cluster, small
+from e2e_dss import LABEL, UNSCHEDULABLE, Cluster, small_spec
 from e2e_faults import FULL
-from e2e_kubectl import ROOT, Kubectl, Object, say
-from e2e_objects import KINDS, essence
+from e2e_kubectl import ROOT, Kubectl, Object, log
+from e2e_objects import KINDS, managed_fields
 from e2e_operator import DEPLOYMENT, SYSTEM, Operator
 from waiting import wait_until
 
@@ -69,7 +69,7 @@ def namespaces(kubectl: Kubectl, operator: Operator) -> Iterator[list[str]]:
 
 def run_until_killed(kubectl: Kubectl, kubeconfig: Path, namespace: str, point: int) -> bool:
     """Reconcile a new cluster with an operator that exits at `point`. Return True if it did."""
-    Cluster(kubectl, "k", namespace).apply(small(**NOWHERE))
+    Cluster(kubectl, "k", namespace).apply(small_spec(**UNSCHEDULABLE))
     environment = {
         "PATH": os.environ["PATH"],
         "KUBECONFIG": str(kubeconfig),
@@ -88,12 +88,14 @@ def run_until_killed(kubectl: Kubectl, kubeconfig: Path, namespace: str, point: 
         stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True,
     )  # fmt: skip
     try:
-        _, said = process.communicate(timeout=POINT_S)
+        _, output = process.communicate(timeout=POINT_S)
     except subprocess.TimeoutExpired:
         process.kill()
         process.communicate()
         return False
-    assert process.returncode == KILLED, f"point {point}: exit {process.returncode}: {said[-2000:]}"
+    assert process.returncode == KILLED, (
+        f"point {point}: exit {process.returncode}: {output[-2000:]}"
+    )
     return True
 
 
@@ -101,7 +103,7 @@ def outcome(cluster: Cluster) -> str:
     """Return the cluster's objects as comparable text, without namespace and secret values."""
     found = {}
     for (kind, name), obj in cluster.owned(KINDS).items():
-        about = essence(obj)
+        about = managed_fields(obj)
         del about["metadata"]["ownerReferences"]
         if kind == "Secret":
             about["data"] = sorted(obj["data"])
@@ -109,24 +111,24 @@ def outcome(cluster: Cluster) -> str:
     return json.dumps(found, sort_keys=True).replace(cluster.namespace, "NAMESPACE")
 
 
-def secrets_fit(cluster: Cluster) -> bool:
+def secrets_match(cluster: Cluster) -> bool:
     """Return True if the Secrets agree: the nodes accept the tokens that clients are given."""
     data: Object = {}
     for name in ("tokens", "auth", "redis"):
         data |= cluster.secret(name)
     accepted = {row["name"]: row["sha256"] for row in json.loads(data["tokens.json"])}
-    wanted = {name: hashlib.sha256(data[name].encode()).hexdigest() for name in accepted}
-    return len(accepted) == 3 and accepted == wanted and data["password"] in data["url"]
+    expected = {name: hashlib.sha256(data[name].encode()).hexdigest() for name in accepted}
+    return len(accepted) == 3 and accepted == expected and data["password"] in data["url"]
 
 
-def complete(cluster: Cluster, wanted: str) -> str:
+def incompleteness(cluster: Cluster, expected: str) -> str:
     """Describe how the cluster differs from the reference, or return "" if it is complete."""
     resource = cluster.resource()
     if (resource.get("status") or {}).get("observedGeneration") != 1:
         return "no status"
-    if outcome(cluster) != wanted:
+    if outcome(cluster) != expected:
         return f"{len(cluster.owned(KINDS))} objects, and they differ"
-    return "" if secrets_fit(cluster) else "the Secrets do not fit each other"
+    return "" if secrets_match(cluster) else "the Secrets do not match"
 
 
 def test_operator_killed_at_each_api_call__the_next_run_completes_the_cluster(
@@ -141,30 +143,32 @@ def test_operator_killed_at_each_api_call__the_next_run_completes_the_cluster(
             pool.map(lambda at: run_until_killed(kubectl, kubeconfig, at[0], at[1]), pairs)
         )
     left = [len(kubectl.items("-n", name, KINDS, "-l", f"{LABEL}=k")) for name in broken]
-    say(
+    log(
         f"killed at {sum(reached)} of {len(points())} points in {time.monotonic() - began:.0f} s; "
         f"objects left behind: {left if len(left) < 20 else f'{min(left)} to {max(left)}'}"
     )
     missed = [point for point, ok in zip(points(), reached, strict=True) if not ok]
     assert missed == [], "not reached"
-    assert len(set(left)) >= 4, "the points lie at different places of the way"
-    Cluster(kubectl, "k", undisturbed).apply(small(**NOWHERE))
+    assert len(set(left)) >= 4, "the kill points must cover different stages"
+    Cluster(kubectl, "k", undisturbed).apply(small_spec(**UNSCHEDULABLE))
     began = time.monotonic()
     operator.scale(1)
     reference = Cluster(kubectl, "k", undisturbed)
-    wait_until("the undisturbed one is made", lambda: secrets_there(reference))
-    wanted = wait_until("it is stable", lambda: stable(reference))
+    wait_until("the reference cluster is created", lambda: objects_exist(reference))
+    expected = wait_until("it is stable", lambda: stable(reference))
     for name in broken:
         cluster = Cluster(kubectl, "k", name)
         try:
-            wait_until(f"{name} is complete", lambda c=cluster: complete(c, wanted) == "")  # type: ignore[misc]
+            wait_until(f"{name} is complete", lambda c=cluster: incompleteness(c, expected) == "")  # type: ignore[misc]
         except AssertionError as error:
-            differs = _difference(outcome(cluster), wanted)
-            raise AssertionError(f"{error}: {complete(cluster, wanted)}: {differs}") from None
-    say(f"all {len(broken)} complete {time.monotonic() - began:.0f} s after the next run began")
+            differs = _difference(outcome(cluster), expected)
+            raise AssertionError(
+                f"{error}: {incompleteness(cluster, expected)}: {differs}"
+            ) from None
+    log(f"all {len(broken)} complete {time.monotonic() - began:.0f} s after the next run began")
 
 
-def secrets_there(cluster: Cluster) -> bool:
+def objects_exist(cluster: Cluster) -> bool:
     return len(cluster.owned("secret,statefulset")) >= 8
 
 
@@ -174,8 +178,8 @@ def stable(cluster: Cluster) -> str:
     return first if outcome(cluster) == first else ""
 
 
-def _difference(found: str, wanted: str) -> str:
-    have, want = json.loads(found), json.loads(wanted)
+def _difference(found: str, expected: str) -> str:
+    have, want = json.loads(found), json.loads(expected)
     return str(
         {key: (have.get(key), want.get(key)) for key in have.keys() | want.keys()
          if have.get(key) != want.get(key)}

@@ -7,9 +7,9 @@ import time
 from collections.abc import Iterator
 
 import pytest
-from e2e_dss import NOWHERE, manifest, small
+from e2e_dss import UNSCHEDULABLE, manifest, small_spec
 from e2e_faults import FULL
-from e2e_kubectl import Kubectl, say
+from e2e_kubectl import Kubectl, log
 from e2e_operator import TICK_S, Metrics, Operator
 from waiting import wait_until
 
@@ -41,7 +41,7 @@ def test_many_clusters_at_once__all_are_created_and_cost_little_when_idle(
     kubectl: Kubectl, operator: Operator, namespace: str
 ) -> None:
     before = operator.metrics()
-    spec = small(**NOWHERE)
+    spec = small_spec(**UNSCHEDULABLE)
     began = time.monotonic()
     kubectl.apply(*(manifest(f"c{n}", namespace, spec) for n in range(COUNT)))
     wait_until("all are reported on", lambda: seen(kubectl) == COUNT, 600, every_s=2)
@@ -53,17 +53,17 @@ def test_many_clusters_at_once__all_are_created_and_cost_little_when_idle(
     wait_until("all StatefulSets are there", complete, 600, every_s=2)
     made = operator.metrics()
     calls = spent(before, made, "dss_operator_api_calls_total")
-    say(f"{COUNT} clusters made in {took:.0f} s with {calls:.0f} API calls")
+    log(f"{COUNT} clusters made in {took:.0f} s with {calls:.0f} API calls")
     time.sleep(TICK_S)  # let the reconciles that the creation triggered finish
     start = operator.metrics()
     began = time.monotonic()
 
-    def looked() -> Metrics | None:
+    def all_reconciled() -> Metrics | None:
         """Return the metrics once there have been as many reconciles as there are clusters."""
         now = operator.metrics()
         return now if spent(start, now, "dss_operator_reconcile_seconds_count") >= COUNT else None
 
-    end = wait_until("each is looked at", looked, every_s=5)
+    end = wait_until("each cluster is reconciled", all_reconciled, every_s=5)
     assert end is not None
     took = time.monotonic() - began
     ticks = spent(start, end, "dss_operator_reconcile_seconds_count")
@@ -71,12 +71,12 @@ def test_many_clusters_at_once__all_are_created_and_cost_little_when_idle(
     calls = spent(start, end, "dss_operator_api_calls_total")
     memory = end.sum("process_resident_memory_bytes") / 2**20
     cpu = spent(start, end, "process_cpu_seconds_total") / took
-    say(
+    log(
         f"quiet: {ticks:.0f} reconciles in {took:.0f} s, {calls / ticks:.1f} API calls and "
         f"{1_000 * seconds / ticks:.0f} ms each; operator: {memory:.0f} MiB, {cpu:.0%} of a core"
     )
     verbs = {verb: count - start.by("dss_operator_api_calls_total", "verb").get(verb, 0)
              for verb, count in end.by("dss_operator_api_calls_total", "verb").items()}  # fmt: skip
-    say(f"quiet calls by verb: { {verb: count for verb, count in verbs.items() if count} }")
+    log(f"quiet calls by verb: { {verb: count for verb, count in verbs.items() if count} }")
     assert calls / ticks < 25
     assert memory < 256, "half of the limit in the manifest"

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
-from e2e_dss import NOWHERE, Cluster, manifest, small
+from e2e_dss import UNSCHEDULABLE, Cluster, manifest, small_spec
 from e2e_faults import full
-from e2e_kubectl import Kubectl, holds, say
+from e2e_kubectl import Kubectl, assert_holds, log
 from e2e_operator import SYSTEM, USER, Operator
 from waiting import wait_until
 
@@ -33,14 +33,14 @@ def test_namespaced__serves_its_own_namespace_and_has_no_permissions_elsewhere(
     inside, outside = Cluster(kubectl, "inside", SYSTEM), "dss-e2e-outside"
     kubectl.namespace(outside)
     try:
-        kubectl.apply(manifest("outside", outside, small(**NOWHERE)))
-        inside.apply(small())
-        say(f"namespaced: from apply to Ready: {inside.wait():.1f} s")
+        kubectl.apply(manifest("outside", outside, small_spec(**UNSCHEDULABLE)))
+        inside.apply(small_spec())
+        log(f"namespaced: from apply to Ready: {inside.wait():.1f} s")
         for verb, resource in (("list", "statefulsets.apps"), ("patch", "services")):
-            asked = ("auth", "can-i", verb, resource, f"--as={USER}")
-            assert kubectl.run(*asked, "-n", SYSTEM).stdout.strip() == "yes", resource
-            assert kubectl.run(*asked, "-n", outside).stdout.strip() == "no", resource
-        holds(
+            can_i = ("auth", "can-i", verb, resource, f"--as={USER}")
+            assert kubectl.run(*can_i, "-n", SYSTEM).stdout.strip() == "yes", resource
+            assert kubectl.run(*can_i, "-n", outside).stdout.strip() == "no", resource
+        assert_holds(
             "nothing is made outside",
             lambda: not kubectl.items("-n", outside, "statefulset"), 3,
         )  # fmt: skip

@@ -7,9 +7,9 @@ import time
 from collections.abc import Iterator
 
 import pytest
-from e2e_dss import ROLES, Cluster, Ledger, Traffic, change_all_pods, until_answer
+from e2e_dss import ROLES, Cluster, Ledger, Traffic, change_all_pods, retry_until_ok
 from e2e_faults import Faults
-from e2e_kubectl import Kubectl, Object, condition, holds, pod_ready, say
+from e2e_kubectl import Kubectl, Object, assert_holds, condition, log, pod_ready
 from e2e_operator import Operator
 from waiting import wait_until
 
@@ -50,7 +50,7 @@ def test_node_drained_during_a_rollout__quorum_is_protected_and_nothing_is_lost(
     ledger = Ledger(demo, "e2e-drain")
     ledger.write(locks=10, messages=50)
     node = node_of(demo, demo.leader())
-    say(f"draining {node}: {', '.join(sorted(by_node(demo)[node]))}")
+    log(f"draining {node}: {', '.join(sorted(by_node(demo)[node]))}")
     with Traffic(ledger) as traffic:
         kubectl(
             "drain", node, "--ignore-daemonsets", "--delete-emptydir-data", "--timeout=300s",
@@ -58,7 +58,7 @@ def test_node_drained_during_a_rollout__quorum_is_protected_and_nothing_is_lost(
         )  # fmt: skip
         wait_until("no pod of ours is on it", lambda: node not in by_node(demo))
         assert_quorum(demo)
-        say(f"drained; {traffic.line}")
+        log(f"drained; {traffic.summary}")
         ready = _ready(demo, "lock")
         # The third pod waits for its volume's node, so no other pod may be evicted.
         if len(ready) == 2:
@@ -68,11 +68,13 @@ def test_node_drained_during_a_rollout__quorum_is_protected_and_nothing_is_lost(
         operator.wait()
         change_all_pods(demo, "maintenance")
         if waits:
-            holds("no other member goes", lambda: all(len(_ready(demo, r)) == 2 for r in waits), 20)
+            assert_holds(
+                "no other member goes", lambda: all(len(_ready(demo, r)) == 2 for r in waits), 20
+            )
             assert demo.condition("Progressing") == "True"
         kubectl("uncordon", node)
         demo.wait_settled()
-    say(traffic.line)
+    log(traffic.summary)
     assert traffic.longest_gap_s["lock"] < GAP_S
     assert traffic.longest_gap_s["queue"] < GAP_S
     ledger.check()
@@ -85,15 +87,15 @@ def test_node_lost__quorum_holds_status_is_degraded_and_the_cluster_heals(
     ledger.write(locks=10, messages=50)
     node = node_of(demo, demo.leader())
     number = node.rsplit("-", 1)[1]
-    say(f"losing {node}: {', '.join(sorted(by_node(demo)[node]))}")
+    log(f"losing {node}: {', '.join(sorted(by_node(demo)[node]))}")
     with Traffic(ledger) as traffic:
         faults("kill-node", number)
         try:
             wait_until("Kubernetes has noticed", lambda: not _node_ready(kubectl, node))
             # If the operator ran on the lost node, it has to be rescheduled first.
-            wait_until("the operator says so", lambda: demo.condition("Degraded") == "True")
+            wait_until("the cluster is Degraded", lambda: demo.condition("Degraded") == "True")
             assert demo.condition("Ready") == "True" or _redis_lost(demo, node)
-            say(f"node is lost; {traffic.line}")
+            log(f"node is lost; {traffic.summary}")
             assert traffic.longest_gap_s["lock"] < GAP_S
             assert traffic.longest_gap_s["queue"] < GAP_S
             assert_quorum(demo)
@@ -114,8 +116,8 @@ def test_node_lost__quorum_holds_status_is_degraded_and_the_cluster_heals(
         wait_until("the node is back", back)
         operator.wait()
         demo.wait_settled()
-        say(f"all well {time.monotonic() - began:.0f} s after the node was started")
-    say(traffic.line)
+        log(f"all well {time.monotonic() - began:.0f} s after the node was started")
+    log(traffic.summary)
     ledger.check()
 
 
@@ -135,7 +137,7 @@ def _ready(cluster: Cluster, role: str) -> list[str]:
 def assert_quorum(cluster: Cluster) -> None:
     """Assert that the lock and queue services still have a quorum and serve reads."""
     for role, path in (("lock", "/v1/locks"), ("queue", "/v1/queues")):
-        until_answer(f"{role} answers", lambda p=path, r=role: cluster.api("GET", p, role=r))  # type: ignore[misc]
+        retry_until_ok(f"{role} responds", lambda p=path, r=role: cluster.api("GET", p, role=r))  # type: ignore[misc]
     for role in ROLES[:2]:
         assert len(_ready(cluster, role)) >= 2, f"{role}: {_ready(cluster, role)}"
 

@@ -6,8 +6,8 @@ import time
 
 import pytest
 from e2e_dss import NAMESPACE, Cluster, Ledger, Traffic
-from e2e_faults import Faults, need
-from e2e_kubectl import Kubectl, say
+from e2e_faults import Faults, require_env
+from e2e_kubectl import Kubectl, log
 from e2e_operator import Operator
 from waiting import wait_until
 
@@ -19,7 +19,9 @@ OUTAGE_S = 60.0
 def test_api_server_and_etcd_stopped_for_a_minute__clients_are_still_served(
     demo: Cluster, operator: Operator, kubectl: Kubectl, faults: Faults
 ) -> None:
-    need("E2E_INGRESS", "clients are watched during the outage, and port-forwards end with it")
+    require_env(
+        "E2E_INGRESS", "clients are watched during the outage, and port-forwards end with it"
+    )
     ledger = Ledger(demo, "e2e-outage")
     ledger.write(locks=5, messages=20)
     pods = {name: pod["metadata"]["uid"] for name, pod in demo.pods().items()}
@@ -28,7 +30,7 @@ def test_api_server_and_etcd_stopped_for_a_minute__clients_are_still_served(
         faults.stop("kube-apiserver")
         faults.stop("etcd")
         time.sleep(OUTAGE_S)
-        during = traffic.line
+        during = traffic.summary
         faults.start("etcd")
         faults.start("kube-apiserver")
         wait_until(
@@ -36,7 +38,7 @@ def test_api_server_and_etcd_stopped_for_a_minute__clients_are_still_served(
             lambda: kubectl.run("get", "--raw", "/readyz").returncode == 0,
         )
         began = time.monotonic()
-        say(f"API back; {during}")
+        log(f"API back; {during}")
     assert traffic.longest_gap_s["lock"] < OUTAGE_S / 2
     assert traffic.longest_gap_s["queue"] < OUTAGE_S / 2
     kubectl("-n", NAMESPACE, "delete", "pdb", "demo-lock")
@@ -44,9 +46,9 @@ def test_api_server_and_etcd_stopped_for_a_minute__clients_are_still_served(
         "the operator is at work again",
         lambda: kubectl.find("-n", NAMESPACE, "pdb", "demo-lock"),
     )
-    say(f"the operator put drift back {time.monotonic() - began:.1f} s after the API was back")
+    log(f"the operator repaired drift {time.monotonic() - began:.1f} s after the API was back")
     assert {name: pod["metadata"]["uid"] for name, pod in demo.pods().items()} == pods
-    assert operator_restarts(operator) == restarts, "the operator died of the outage"
+    assert operator_restarts(operator) == restarts, "the operator crashed during the outage"
     demo.wait_settled()
     ledger.check()
 

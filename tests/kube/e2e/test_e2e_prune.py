@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
-from e2e_dss import LABEL, NOWHERE, Cluster, small
-from e2e_kubectl import Kubectl, Object, say
+from e2e_dss import LABEL, UNSCHEDULABLE, Cluster, small_spec
+from e2e_kubectl import Kubectl, Object, log
 from e2e_operator import Operator
 from waiting import wait_until
 
@@ -60,12 +60,15 @@ SERVICE_MONITORS = {
 
 
 @pytest.fixture(scope="module")
-def paper(kubectl: Kubectl, operator: Operator) -> Iterator[Cluster]:
+def pending_cluster(kubectl: Kubectl, operator: Operator) -> Iterator[Cluster]:
     kubectl.delete_namespace(NAMESPACE)
     kubectl.namespace(NAMESPACE)
     cluster = Cluster(kubectl, "paper", NAMESPACE)
-    cluster.apply(small(monitoring=MONITORING, **NOWHERE))
-    wait_until("it is made", lambda: kubectl.find("-n", NAMESPACE, "statefulset", "paper-grafana"))
+    cluster.apply(small_spec(monitoring=MONITORING, **UNSCHEDULABLE))
+    wait_until(
+        "the objects are created",
+        lambda: kubectl.find("-n", NAMESPACE, "statefulset", "paper-grafana"),
+    )
     yield cluster
     kubectl.delete_namespace(NAMESPACE, wait_s=0)
 
@@ -74,24 +77,26 @@ def names(cluster: Cluster, kinds: str) -> set[str]:
     return {name for _, name in cluster.owned(kinds)}
 
 
-def test_monitoring_switched_off__its_objects_and_secret_are_pruned(paper: Cluster) -> None:
+def test_monitoring_switched_off__its_objects_and_secret_are_pruned(
+    pending_cluster: Cluster,
+) -> None:
     kinds = "statefulset,service,configmap,secret,networkpolicy"
 
     def monitoring() -> list[tuple[str, str]]:
-        return [key for key in paper.owned(kinds)
+        return [key for key in pending_cluster.owned(kinds)
                 if "grafana" in key[1] or "prometheus" in key[1]]  # fmt: skip
 
     assert ("Secret", "paper-grafana") in monitoring()
     assert len(monitoring()) >= 7
-    paper.patch({"monitoring": {name: {"enabled": False} for name in MONITORING}})
+    pending_cluster.patch({"monitoring": {name: {"enabled": False} for name in MONITORING}})
     wait_until("nothing of it is left", lambda: not monitoring())
 
 
 def test_strays_with_the_clusters_label_and_owner__are_pruned_and_others_stay(
-    paper: Cluster, kubectl: Kubectl
+    pending_cluster: Cluster, kubectl: Kubectl
 ) -> None:
     owner = {"apiVersion": "dss.io/v1alpha1", "kind": "DSSCluster", "name": "paper",
-             "uid": paper.resource()["metadata"]["uid"], "controller": True}  # fmt: skip
+             "uid": pending_cluster.resource()["metadata"]["uid"], "controller": True}  # fmt: skip
 
     def stray(name: str, key: str, owners: list[Object]) -> Object:
         version, kind = key.rsplit("/", 1)
@@ -102,30 +107,34 @@ def test_strays_with_the_clusters_label_and_owner__are_pruned_and_others_stay(
     kubectl.apply(*(stray("stray", key, [owner]) for key in STRAYS),
                   *(stray("foreign", key, []) for key in STRAYS))  # fmt: skip
     kinds = ",".join(key.rsplit("/", 1)[1] for key in STRAYS)
-    wait_until("the strays are pruned", lambda: "stray" not in names(paper, kinds))
-    foreign = [kind for kind, name in paper.owned(kinds) if name == "foreign"]
-    assert len(foreign) == len(STRAYS), "what is not owned by the cluster is not the operator's"
-    say(f"strays of {len(STRAYS)} kinds pruned, the same without an owner left alone")
+    wait_until("the strays are pruned", lambda: "stray" not in names(pending_cluster, kinds))
+    foreign = [kind for kind, name in pending_cluster.owned(kinds) if name == "foreign"]
+    assert len(foreign) == len(STRAYS), "objects without the owner must not be pruned"
+    log(f"strays of {len(STRAYS)} kinds pruned, the same without an owner left alone")
 
 
 def test_service_monitor__created_once_its_crd_exists_and_pruned_when_disabled(
-    paper: Cluster, kubectl: Kubectl, operator: Operator
+    pending_cluster: Cluster, kubectl: Kubectl, operator: Operator
 ) -> None:
     name = SERVICE_MONITORS["metadata"]["name"]  # type: ignore[index]
-    paper.patch({"monitoring": {"serviceMonitor": True}})
-    ours = kubectl.find("crd", name) is None
-    if ours:
-        wait_until("the lack is reported", lambda: paper.condition("MonitoringReady", "reason")
-              == "ServiceMonitorMissing")  # fmt: skip
+    pending_cluster.patch({"monitoring": {"serviceMonitor": True}})
+    installs_crd = kubectl.find("crd", name) is None
+    if installs_crd:
+        wait_until(
+            "the missing CRD is reported",
+            lambda: (
+                pending_cluster.condition("MonitoringReady", "reason") == "ServiceMonitorMissing"
+            ),
+        )
         kubectl.apply(SERVICE_MONITORS)
         kubectl("wait", "--for=condition=Established", f"crd/{name}", "--timeout=30s")
         # Restart the operator, which otherwise checks for missing CRDs only every few minutes.
         operator.scale(0)
         operator.scale(1)
     try:
-        wait_until("it is made", lambda: names(paper, "servicemonitors"))
-        paper.patch({"monitoring": {"serviceMonitor": False}})
-        wait_until("it is pruned", lambda: not names(paper, "servicemonitors"))
+        wait_until("the objects are created", lambda: names(pending_cluster, "servicemonitors"))
+        pending_cluster.patch({"monitoring": {"serviceMonitor": False}})
+        wait_until("it is pruned", lambda: not names(pending_cluster, "servicemonitors"))
     finally:
-        if ours:
+        if installs_crd:
             kubectl("delete", "crd", name)

@@ -8,8 +8,8 @@ from __future__ import annotations
 import time
 
 import pytest
-from e2e_faults import AuditLog, Call, need
-from e2e_kubectl import Kubectl, Object, say
+from e2e_faults import AuditLog, Call, require_env
+from e2e_kubectl import Kubectl, Object, log
 from e2e_operator import DEPLOYMENT, SYSTEM, USER, Operator
 
 pytestmark = pytest.mark.kube
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.kube
 
 @pytest.fixture(scope="module")
 def calls(suite_audit: AuditLog | None) -> list[Call]:
-    need("E2E_AUDIT_LOG", "the operator's rights are compared with what it did")
+    require_env("E2E_AUDIT_LOG", "comparing the operator's permissions with its API calls")
     assert suite_audit is not None
     time.sleep(2)
     return suite_audit.since(USER)
@@ -45,13 +45,20 @@ def granted(kubectl: Kubectl) -> set[tuple[str, str, str]]:
 def test_operator_calls__no_permission_was_missing(calls: list[Call], operator: Operator) -> None:
     # Two kinds of 403 do not indicate a missing permission: creating an object in a terminating
     # namespace, and calling an API server that has just started and has not loaded the roles yet.
-    given = {call.place for call in calls if call.code < 300}
-    refused = sorted({call.line for call in calls if call.code == 403 and call.resource[:1] != "/"
-                      and call.place not in given
-                      and "being terminated" not in call.message})  # fmt: skip
+    given = {call.permission for call in calls if call.code < 300}
+    refused = sorted(
+        {
+            call.summary
+            for call in calls
+            if call.code == 403
+            and call.resource[:1] != "/"
+            and call.permission not in given
+            and "being terminated" not in call.message
+        }
+    )
     assert refused == []
     assert len(calls) > 100
-    say(f"{len(calls)} API calls of the operator in the suite, none refused for lack of a right")
+    log(f"{len(calls)} API calls of the operator in the suite, none lacked a permission")
 
 
 def test_each_granted_permission__was_used(
@@ -65,4 +72,4 @@ def test_each_granted_permission__was_used(
     # This is needed for the PVCs of clusters created by release 0.1.0, which this suite lacks.
     used.add(("", "persistentvolumeclaims", "patch"))
     unused = sorted(right for right in granted(kubectl) if right not in used)
-    assert unused == [], "given, and never used by the whole suite"
+    assert unused == [], "granted, but never used in the suite"

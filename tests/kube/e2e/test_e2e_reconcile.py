@@ -8,17 +8,17 @@ import time
 from typing import Any
 
 import pytest
-from asking import Answer
-from e2e_dss import NAMESPACE, Cluster, Ledger, Traffic, until_answer
+from asking import HttpResponse
+from e2e_dss import NAMESPACE, Cluster, Ledger, Traffic, retry_until_ok
 from e2e_faults import WRITES, AuditLog
-from e2e_kubectl import Kubectl, Object, holds, pod_ready, say
-from e2e_objects import KINDS, essence
+from e2e_kubectl import Kubectl, Object, assert_holds, log, pod_ready
+from e2e_objects import KINDS, managed_fields
 from e2e_operator import TICK_S, USER
 from waiting import wait_until
 
 pytestmark = pytest.mark.kube
 
-BACK_S = 180.0
+REPAIR_TIMEOUT_S = 180.0
 """The timeout for repairing drift. The actual time, about one reconcile interval, is logged."""
 GAP_S = 60.0
 """The longest tolerated write outage while a leader and other members are being replaced."""
@@ -51,24 +51,26 @@ def edited(obj: Object) -> Object:
     return changed
 
 
-def wait_back(cluster: Cluster, wanted: dict[tuple[str, str], Object], what: str) -> None:
+def wait_restored(
+    cluster: Cluster, expected: dict[tuple[str, str], Object], description: str
+) -> None:
     """Wait until the operator has restored all `expected` objects, and log how long that took."""
-    began, missing = time.monotonic(), dict(wanted)
+    began, missing = time.monotonic(), dict(expected)
     while missing:
         now = cluster.owned(KINDS)
         for key, before in list(missing.items()):
-            if key in now and essence(now[key]) == essence(before):
+            if key in now and managed_fields(now[key]) == managed_fields(before):
                 del missing[key]
         took = time.monotonic() - began
-        if missing and took > BACK_S:
+        if missing and took > REPAIR_TIMEOUT_S:
             key, before = next(iter(missing.items()))
-            found = essence(now[key]) if key in now else None
+            found = managed_fields(now[key]) if key in now else None
             raise AssertionError(
-                f"{what}: not back after {took:.0f} s: {sorted(missing)}; the first was "
-                f"{json.dumps(essence(before))} and is {json.dumps(found)}"
+                f"{description}: not back after {took:.0f} s: {sorted(missing)}; the first was "
+                f"{json.dumps(managed_fields(before))} and is {json.dumps(found)}"
             )
         time.sleep(0.3)
-    say(f"{what}: {len(wanted)} objects back after {time.monotonic() - began:.1f} s")
+    log(f"{description}: {len(expected)} objects back after {time.monotonic() - began:.1f} s")
 
 
 def versions(cluster: Cluster) -> dict[tuple[str, str], str]:
@@ -79,43 +81,43 @@ def versions(cluster: Cluster) -> dict[tuple[str, str], str]:
 def test_unchanged_cluster__two_ticks_write_nothing_and_repeat_no_event(
     demo: Cluster, audit: AuditLog
 ) -> None:
-    def told() -> list[tuple[str, int | None]]:
+    def reported() -> list[tuple[str, int | None]]:
         return [(event["reason"], event.get("count")) for event in demo.events()]
 
     for attempt in range(1, 6):  # on a busy machine, a slow node can change the status
         demo.wait_settled()
         audit = audit.settle()
-        before = versions(demo), told()
+        before = versions(demo), reported()
         time.sleep(2 * TICK_S + 5)
-        after = versions(demo), told()
+        after = versions(demo), reported()
         calls = [call for call in audit.since(USER) if call.namespace == NAMESPACE]
-        assert [call for call in calls if call.verb == "list"], "the operator did not even look"
-        writes = [call.line for call in calls if call.verb in WRITES]
+        assert [call for call in calls if call.verb == "list"], "the operator did not reconcile"
+        writes = [call.summary for call in calls if call.verb in WRITES]
         if not writes and after == before:
             break
-        say(f"not quiet, attempt {attempt}: {writes}")
+        log(f"not quiet, attempt {attempt}: {writes}")
     assert writes == []
     assert after == before
-    say(f"two quiet ticks: {len(calls)} API calls, no write")
+    log(f"two quiet ticks: {len(calls)} API calls, no write")
 
 
 def test_each_object_edited__is_restored(demo: Cluster) -> None:
-    wanted = demo.owned(KINDS)
-    for (kind, name), obj in wanted.items():
+    expected = demo.owned(KINDS)
+    for (kind, name), obj in expected.items():
         demo.kubectl.patch(NAMESPACE, kind.lower(), name, edited(obj))
-    wait_back(demo, wanted, "edited")
+    wait_restored(demo, expected, "edited")
     demo.wait_settled()
 
 
 def test_each_object_deleted__is_recreated(demo: Cluster) -> None:
-    wanted = demo.owned(KINDS)
+    expected = demo.owned(KINDS)
     pods = {name: pod["metadata"]["uid"] for name, pod in demo.pods().items()}
-    ordinary = [f"{kind.lower()}/{name}" for kind, name in wanted if kind != "StatefulSet"]
-    sets = [f"statefulset/{name}" for kind, name in wanted if kind == "StatefulSet"]
+    ordinary = [f"{kind.lower()}/{name}" for kind, name in expected if kind != "StatefulSet"]
+    sets = [f"statefulset/{name}" for kind, name in expected if kind == "StatefulSet"]
     demo.kubectl("-n", NAMESPACE, "delete", "--wait=false", *ordinary)
     # The recreated StatefulSet adopts the orphaned pods, so none of them restarts.
     demo.kubectl("-n", NAMESPACE, "delete", "--cascade=orphan", *sets)
-    wait_back(demo, wanted, "deleted")
+    wait_restored(demo, expected, "deleted")
     demo.wait_settled()
     assert {name: pod["metadata"]["uid"] for name, pod in demo.pods().items()} == pods
 
@@ -153,11 +155,11 @@ def test_leader_and_others_lose_pods_and_disks__members_are_replaced_and_nothing
                      "pod/demo-cache-1")  # fmt: skip
         wait_until("the leader's pod is gone or new", lambda: leader not in _ready(demo, "lock"))
         demo.wait_settled()
-        say(f"all members are back after {time.monotonic() - began:.0f} s; {traffic.line}")
-    told = " ".join(e["message"] for e in demo.events() if e["reason"] == "Readmission")
+        log(f"all members are back after {time.monotonic() - began:.0f} s; {traffic.summary}")
+    reported = " ".join(e["message"] for e in demo.events() if e["reason"] == "Readmission")
     for pod, groups in ((leader, 2), (queue, 32)):  # the number of Raft groups of each role
         wait_until(f"{pod} votes in all", lambda p=pod, n=groups: _votes(demo, p) == n)  # type: ignore[misc]
-        assert pod.removeprefix("demo-") in told
+        assert pod.removeprefix("demo-") in reported
     ledger.check()
     assert traffic.longest_gap_s["lock"] < GAP_S
     assert traffic.longest_gap_s["queue"] < GAP_S
@@ -173,7 +175,7 @@ def test_paused__drift_stays_until_it_is_resumed(demo: Cluster) -> None:
     )
     demo.kubectl("-n", NAMESPACE, "delete", "pdb", "demo-cache")
     demo.annotate(**{"dss.io/test-poke": "1"})  # deleting the budget triggers no reconcile
-    holds("the budget stays away", lambda: budget() is None, 8)
+    assert_holds("the budget stays away", lambda: budget() is None, 8)
     demo.annotate(**{"dss.io/test-poke": None})
     demo.patch({"paused": False})
     wait_until("the budget is back", budget)
@@ -198,10 +200,10 @@ def _ready(cluster: Cluster, role: str) -> set[str]:
 def _votes(cluster: Cluster, pod: str) -> int:
     """Count the Raft groups in which the pod's node is a voter."""
 
-    def ask() -> Answer:
+    def send() -> HttpResponse:
         token = cluster.token("admin")
         return cluster.forwards("GET", "/v1/raft/status", pod=pod, token=token)
 
     member = pod.removeprefix(f"{cluster.name}-")
-    groups = until_answer(f"{pod} answers", ask).json["groups"]
+    groups = retry_until_ok(f"{pod} responds", send).json["groups"]
     return sum(member in group["voters"] for group in groups)

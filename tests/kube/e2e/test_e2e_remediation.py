@@ -19,8 +19,8 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from e2e_dss import Cluster, small
-from e2e_kubectl import Kubectl, Object, holds, pod_ready, say
+from e2e_dss import Cluster, small_spec
+from e2e_kubectl import Kubectl, Object, assert_holds, log, pod_ready
 from e2e_operator import SYSTEM, Operator
 from waiting import wait_until
 
@@ -31,23 +31,23 @@ PERIOD_MS = 1_500
 """The time between elections. A member delayed by over a quarter of it may end the split vote."""
 WINDOW_S = 15
 """The shortest detection window that the CRD allows for PERIOD_MS."""
-ACTED_S = 600.0
+REMEDIATION_TIMEOUT_S = 600.0
 """The timeout for all escalation steps of a remediation, which take a few detection windows."""
 LOCK = {"replicas": 3, "electionTimeoutMs": {"min": 750, "max": PERIOD_MS}}
-BIRTHS = 5
+SPLIT_ATTEMPTS = 5
 """The attempts to start a cluster in a lasting split vote. On a busy machine, a member may win."""
-BORN = {  # name -> (test mode, initial remediation mode)
+INITIAL_MODES = {  # name -> (test mode, initial remediation mode)
     "split": ("split-vote", "DryRun"),
     "stubborn": ("split-vote-no-backoff", "Off"),
     "wedged": ("split-vote-no-backoff", "Off"),
-    "away": ("split-vote", "DryRun"),
+    "unreachable": ("split-vote", "DryRun"),
 }
 
 
 def spec(mode: str) -> Object:
     remediation = {"mode": mode, "windowSeconds": WINDOW_S, "cooldownSeconds": 10, "maxPerHour": 6}
     # The volumes are deleted with the cluster, so a recreated cluster bootstraps again.
-    return small(lock=LOCK, remediation=remediation, reclaim="Delete")
+    return small_spec(lock=LOCK, remediation=remediation, reclaim="Delete")
 
 
 @pytest.fixture(scope="module")
@@ -59,8 +59,8 @@ def clusters(
     operator.set_env(ALLOW_TEST_MODE="1")
     kubectl.delete_namespace(NAMESPACE)
     kubectl.namespace(NAMESPACE)
-    made = {name: Cluster(kubectl, name, NAMESPACE) for name in BORN if name in used}
-    bear(list(made.values()))
+    made = {name: Cluster(kubectl, name, NAMESPACE) for name in INITIAL_MODES if name in used}
+    start_split_votes(list(made.values()))
     yield made
     for cluster in made.values():
         cluster.close()
@@ -87,8 +87,8 @@ def wedged(clusters: dict[str, Cluster]) -> Cluster:
 
 
 @pytest.fixture
-def away(clusters: dict[str, Cluster]) -> Cluster:
-    return still_split(clusters["away"])
+def unreachable(clusters: dict[str, Cluster]) -> Cluster:
+    return still_split(clusters["unreachable"])
 
 
 def variables(pod: Object) -> dict[str, str]:
@@ -123,13 +123,13 @@ def terms(cluster: Cluster) -> dict[int, int]:
     return found
 
 
-def remedy(cluster: Cluster) -> dict[str, Any]:
+def remediation_status(cluster: Cluster) -> dict[str, Any]:
     found: dict[str, Any] = cluster.status().get("remediation") or {}
     return found
 
 
 def rows(cluster: Cluster, outcome: str = "") -> list[dict[str, Any]]:
-    return [row for row in remedy(cluster).get("history", [])
+    return [row for row in remediation_status(cluster).get("history", [])
             if not outcome or row["outcome"] == outcome]  # fmt: skip
 
 
@@ -140,29 +140,29 @@ def closed(cluster: Cluster) -> bool:
 def still_split(cluster: Cluster) -> Cluster:
     """Return the cluster, after recreating it if a member has won an election in the meantime."""
     if not split_lasts(cluster):
-        say(f"{cluster.name}: somebody has won an election meanwhile")
-        bear([cluster])
+        log(f"{cluster.name}: a member has won an election")
+        start_split_votes([cluster])
     return cluster
 
 
-def bear(unborn: list[Cluster]) -> None:
+def start_split_votes(pending: list[Cluster]) -> None:
     """Recreate the clusters until each of them is in a lasting split vote."""
-    for attempt in range(1, BIRTHS + 1):
-        unborn = without_split(unborn)
-        if not unborn:
+    for attempt in range(1, SPLIT_ATTEMPTS + 1):
+        pending = recreate(pending)
+        if not pending:
             return
-        names = ", ".join(cluster.name for cluster in unborn)
-        say(f"birth {attempt} of {names}: somebody won an election")
-    raise AssertionError(f"no split vote in {BIRTHS} births")
+        names = ", ".join(cluster.name for cluster in pending)
+        log(f"attempt {attempt} for {names}: a member won an election")
+    raise AssertionError(f"no split vote in {SPLIT_ATTEMPTS} attempts")
 
 
-def without_split(clusters: list[Cluster]) -> list[Cluster]:
+def recreate(clusters: list[Cluster]) -> list[Cluster]:
     """Recreate the clusters, and return those that did not stay in a split vote."""
     for cluster in clusters:
         cluster.delete()
     for cluster in clusters:
         wait_until("the last one is gone", lambda c=cluster: not c.pods())  # type: ignore[misc]
-        test_mode, mode = BORN[cluster.name]
+        test_mode, mode = INITIAL_MODES[cluster.name]
         cluster.apply(spec(mode), **{"dss.io/test-mode": test_mode})
     for cluster in clusters:
         wait_until(f"the lock nodes of {cluster.name} run", lambda c=cluster: rolled(c))  # type: ignore[misc]
@@ -185,13 +185,13 @@ def split_lasts(cluster: Cluster) -> bool:
     return False
 
 
-def touched(cluster: Cluster) -> list[dict[str, Any]]:
+def actions_taken(cluster: Cluster) -> list[dict[str, Any]]:
     return [row for row in rows(cluster)
             if row["outcome"] != "dry-run" and row["action"] != "alert"]  # fmt: skip
 
 
-def told(cluster: Cluster, words: str) -> bool:
-    return any(words in event["message"] for event in cluster.events())
+def has_event(cluster: Cluster, fragment: str) -> bool:
+    return any(fragment in event["message"] for event in cluster.events())
 
 
 def stuck(cluster: Cluster) -> bool:
@@ -210,7 +210,7 @@ def test_test_mode_not_allowed__ignored_with_a_warning_and_a_condition(demo: Clu
             warnings = [e["message"] for e in demo.events() if e["type"] == "Warning"]
             return any("test-mode" in message for message in warnings)
 
-        wait_until("a warning tells of it", warned)
+        wait_until("a Warning Event reports it", warned)
         for pod in demo.pods().values():
             assert not {"TEST_MODE", "ALLOW_TEST_MODE"} & set(variables(pod))
     finally:
@@ -224,19 +224,19 @@ def test_split_vote_in_dry_run__is_reported_and_left_alone(split: Cluster) -> No
     wait_until("the operator sees it", lambda: stuck(split))
     assert split.condition("Ready") != "True"
     wait_until(
-        "it says what it would do",
+        "a dry-run backoff is recorded",
         lambda: "backoff" in {row["action"] for row in rows(split, "dry-run")},
     )
-    wait_until("an Event tells of it", lambda: told(split, "dry run"))
+    wait_until("an Event reports it", lambda: has_event(split, "dry run"))
 
     def went_on() -> dict[int, int]:
         now = terms(split)
         return now if all(now[group] >= first[group] + 5 for group in first) else {}
 
     second = wait_until("the elections go on", went_on)
-    say(f"a real split vote: terms of the groups from {first} to {second}")
+    log(f"a real split vote: terms of the groups from {first} to {second}")
     assert (identities(split), restarts(split)) == (pods, killed)
-    assert remedy(split)["attempts"] == 0
+    assert remediation_status(split)["attempts"] == 0
     assert not split.status()["leader"]
 
 
@@ -245,13 +245,15 @@ def test_split_vote_in_enforce__ended_by_backoffs_without_a_restart(split: Clust
     pods, killed = identities(split), restarts(split)
     began = time.monotonic()
     split.patch({"remediation": {"mode": "Enforce"}})
-    wait_until("the operator acted", lambda: touched(split), ACTED_S)
-    split.wait("ElectionStuck=False", timeout_s=ACTED_S)
-    split.wait(timeout_s=ACTED_S)
-    say(f"split vote ended {time.monotonic() - began:.0f} s after the operator was allowed to act")
+    wait_until("the operator acted", lambda: actions_taken(split), REMEDIATION_TIMEOUT_S)
+    split.wait("ElectionStuck=False", timeout_s=REMEDIATION_TIMEOUT_S)
+    split.wait(timeout_s=REMEDIATION_TIMEOUT_S)
+    log(f"split vote ended {time.monotonic() - began:.0f} s after the operator was allowed to act")
     wait_until("each episode is closed", lambda: closed(split))
-    assert {(row["action"], row["outcome"]) for row in touched(split)} == {("backoff", "done")}
-    assert remedy(split)["restarts"] == 0
+    assert {(row["action"], row["outcome"]) for row in actions_taken(split)} == {
+        ("backoff", "done")
+    }
+    assert remediation_status(split)["restarts"] == 0
     assert (identities(split), restarts(split)) == (pods, killed)
 
     def agreed() -> bool:
@@ -263,27 +265,32 @@ def test_split_vote_in_enforce__ended_by_backoffs_without_a_restart(split: Clust
     wait_until("all members follow one leader", agreed)
 
 
-def test_member_unreachable__uncertain_and_no_action(away: Cluster, kubectl: Kubectl) -> None:
-    wait_until("the operator sees it", lambda: stuck(away))
+def test_member_unreachable__uncertain_and_no_action(
+    unreachable: Cluster, kubectl: Kubectl
+) -> None:
+    wait_until("the operator sees it", lambda: stuck(unreachable))
     nodes = [node["metadata"]["name"] for node in kubectl.items("nodes")]
     kubectl("cordon", *nodes)
     try:
-        kubectl("-n", NAMESPACE, "delete", "pod", "away-lock-3", "--wait=true")
-        away.patch({"remediation": {"mode": "Enforce"}})
-        wait_until("Uncertain", lambda: away.condition("ElectionStuck") == "Unknown")
-        wait_until("a person is called", lambda: told(away, "no automatic action applies: lock-3"))
-        holds("no action", lambda: not touched(away), 2 * WINDOW_S, every_s=2)
-        assert not away.status()["leader"], "the two others cannot win either"
+        kubectl("-n", NAMESPACE, "delete", "pod", "unreachable-lock-3", "--wait=true")
+        unreachable.patch({"remediation": {"mode": "Enforce"}})
+        wait_until("Uncertain", lambda: unreachable.condition("ElectionStuck") == "Unknown")
+        wait_until(
+            "an alert is raised",
+            lambda: has_event(unreachable, "no automatic action applies: lock-3"),
+        )
+        assert_holds("no action", lambda: not actions_taken(unreachable), 2 * WINDOW_S, every_s=2)
+        assert not unreachable.status()["leader"], "the two others cannot win either"
     finally:
         kubectl("uncordon", *nodes)
-    say("lock-3 was away: Uncertain, nothing was done")
+    log("lock-3 was unreachable: Uncertain, nothing was done")
     # With all members reachable, the cluster recovers by itself or through the operator.
-    away.wait(timeout_s=ACTED_S)
+    unreachable.wait(timeout_s=REMEDIATION_TIMEOUT_S)
 
 
 def test_split_vote_with_remediation_off__left_alone(stubborn: Cluster) -> None:
     pods, first = identities(stubborn), terms(stubborn)
-    holds("nothing is done", lambda: not rows(stubborn), WINDOW_S, every_s=3)
+    assert_holds("no action is recorded", lambda: not rows(stubborn), WINDOW_S, every_s=3)
     assert identities(stubborn) == pods
     assert all(term > first[group] for group, term in terms(stubborn).items())
     assert stubborn.condition("ElectionStuck", "reason") == "Off"
@@ -294,31 +301,42 @@ def test_backoff_has_no_effect__candidate_is_evicted_and_history_survives_an_ope
 ) -> None:
     pods = identities(stubborn)
     stubborn.patch({"remediation": {"mode": "Enforce"}})
-    wait_until("a backoff was asked for", lambda: touched(stubborn), ACTED_S, every_s=0.3)
+    wait_until(
+        "a backoff was requested",
+        lambda: actions_taken(stubborn),
+        REMEDIATION_TIMEOUT_S,
+        every_s=0.3,
+    )
     first = wait_until(
-        "its outcome", lambda: [r for r in touched(stubborn) if r["outcome"] == "done"]
+        "its outcome", lambda: [r for r in actions_taken(stubborn) if r["outcome"] == "done"]
     )[0]
     assert first["action"] == "backoff"
     kubectl("-n", SYSTEM, "delete", "pod", operator.pod(), "--wait=false")
-    say("the operator's pod was deleted between the first and the second rung")
+    log("the operator's pod was deleted between the first and the second action")
     operator.wait()
     assert first in rows(stubborn), "the history was forgotten"
-    wait_until("a candidate was evicted", lambda: remedy(stubborn)["restarts"] >= 1, ACTED_S)
-    stubborn.wait(timeout_s=ACTED_S)
-    wait_until("each episode is closed", lambda: closed(stubborn), ACTED_S)
-    history = touched(stubborn)
+    wait_until(
+        "a candidate was evicted",
+        lambda: remediation_status(stubborn)["restarts"] >= 1,
+        REMEDIATION_TIMEOUT_S,
+    )
+    stubborn.wait(timeout_s=REMEDIATION_TIMEOUT_S)
+    wait_until("each episode is closed", lambda: closed(stubborn), REMEDIATION_TIMEOUT_S)
+    history = actions_taken(stubborn)
     episodes = [(row["groupId"], row.get("recoveredAt")) for row in history]
     for episode in set(episodes):
         actions = [row["action"] for row, of in zip(history, episodes, strict=True)
                    if of == episode]  # fmt: skip
-        assert len(actions) == len(set(actions)), f"the same rung twice: {history}"
+        assert len(actions) == len(set(actions)), f"an action was repeated: {history}"
         if "restart" in actions:
             assert actions.index("backoff") < actions.index("restart")
     changed = {name for name, uid in identities(stubborn).items() if pods.get(name) != uid}
     evicted = {f"stubborn-{row['member']}" for row in history if row["action"] == "restart"}
     assert changed == evicted, "exactly the evicted pods are new"
-    assert remedy(stubborn)["restarts"] == len([r for r in history if r["action"] == "restart"])
-    say(f"history: {[(row['groupId'], row['action'], row['member']) for row in history]}")
+    assert remediation_status(stubborn)["restarts"] == len(
+        [r for r in history if r["action"] == "restart"]
+    )
+    log(f"history: {[(row['groupId'], row['action'], row['member']) for row in history]}")
 
 
 def test_candidate_not_ready__is_deleted_because_its_budget_would_block_an_eviction(
@@ -338,13 +356,17 @@ def test_candidate_not_ready__is_deleted_because_its_budget_would_block_an_evict
     thread.start()
     try:
         wedged.patch({"remediation": {"mode": "Enforce"}})
-        wait_until("a candidate was restarted", lambda: remedy(wedged)["restarts"] >= 1, ACTED_S)
+        wait_until(
+            "a candidate was restarted",
+            lambda: remediation_status(wedged)["restarts"] >= 1,
+            REMEDIATION_TIMEOUT_S,
+        )
     finally:
         over.set()
         thread.join(30)
-    wedged.wait(timeout_s=ACTED_S)
-    rungs = [row for row in touched(wedged) if row["action"] == "restart"]
-    assert {(row["member"], row["outcome"]) for row in rungs} == {("lock-3", "done")}
+    wedged.wait(timeout_s=REMEDIATION_TIMEOUT_S)
+    restart_rows = [row for row in actions_taken(wedged) if row["action"] == "restart"]
+    assert {(row["member"], row["outcome"]) for row in restart_rows} == {("lock-3", "done")}
     changed = {name for name, uid in identities(wedged).items() if pods.get(name) != uid}
     assert changed == {"wedged-lock-3"}
 
@@ -356,6 +378,6 @@ def test_remediation__reported_in_metrics_and_events(
     taken = metrics.by("dss_operator_remediation_decisions_total", "action")
     assert taken.get("restart", 0) >= 1, taken
     events = clusters["stubborn"].events() + clusters["split"].events()
-    told = " ".join(event["message"] for event in events)
-    assert "backoff" in told.lower() or "back off" in told.lower()
-    assert "evict" in told.lower() or "restart" in told.lower()
+    reported = " ".join(event["message"] for event in events)
+    assert "backoff" in reported.lower() or "back off" in reported.lower()
+    assert "evict" in reported.lower() or "restart" in reported.lower()

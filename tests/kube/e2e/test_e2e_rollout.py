@@ -7,9 +7,9 @@ import time
 from collections.abc import Iterator
 
 import pytest
-from e2e_dss import READY_S, ROLES, Cluster, Ledger, Traffic, change_all_pods, small
+from e2e_dss import READY_S, ROLES, Cluster, Ledger, Traffic, change_all_pods, small_spec
 from e2e_faults import full
-from e2e_kubectl import Kubectl, pod_ready, say
+from e2e_kubectl import Kubectl, log, pod_ready
 from e2e_operator import NODE_IMAGE, Operator
 from waiting import wait_until
 
@@ -26,7 +26,7 @@ CACHE_GAP_S = 60.0
 """The longest tolerated cache outage. The cache has to wait for the only Redis pod to restart."""
 
 
-def away(cluster: Cluster) -> dict[str, list[str]]:
+def unready(cluster: Cluster) -> dict[str, list[str]]:
     """Return the missing or unready pods of each role."""
     found = {}
     pods = cluster.pods()
@@ -51,15 +51,17 @@ def test_two_changes_at_a_random_interval__one_member_at_a_time_and_service_cont
             if second and time.monotonic() >= second:
                 change_all_pods(demo, "two")
                 second = 0.0
-            for role, pods in away(demo).items():
+            for role, pods in unready(demo).items():
                 most[role] = max(most[role], len(pods))
             resource = demo.resource()
             seen = resource["status"]["observedGeneration"]
             done = not second and seen == resource["metadata"]["generation"]
-            assert time.monotonic() < began + 2 * READY_S, f"not carried out: {resource['status']}"
+            assert time.monotonic() < began + 2 * READY_S, (
+                f"rollout not finished: {resource['status']}"
+            )
             time.sleep(0.3)
         demo.wait()
-    say(f"two changes, {distance_s} s apart: {time.monotonic() - began:.0f} s; {traffic.line}")
+    log(f"two changes, {distance_s} s apart: {time.monotonic() - began:.0f} s; {traffic.summary}")
     assert most == dict.fromkeys(ROLES, 1)
     for name, pod in demo.pods().items():
         values = [each.get("value") for each in pod["spec"]["tolerations"]]
@@ -102,7 +104,7 @@ def test_mistyped_image_and_missing_storage_class__reported_and_corrected_in_pla
     kubectl: Kubectl, namespace: str
 ) -> None:
     cluster = Cluster(kubectl, "typos", namespace)
-    cluster.apply(small(image="dss-node:0.1.O", pod={"storageClassName": "fast-ssd"}))
+    cluster.apply(small_spec(image="dss-node:0.1.O", pod={"storageClassName": "fast-ssd"}))
 
     def message(part: str) -> bool:
         return part in cluster.condition("Degraded", "message")
@@ -112,5 +114,5 @@ def test_mistyped_image_and_missing_storage_class__reported_and_corrected_in_pla
     cluster.patch({"pod": {"storageClassName": "standard"}})
     wait_until("the missing image is named", lambda: message("dss-node:0.1.O"))
     cluster.patch({"image": NODE_IMAGE})
-    say(f"corrected: Ready after {cluster.wait():.0f} s")
+    log(f"corrected: Ready after {cluster.wait():.0f} s")
     cluster.close()

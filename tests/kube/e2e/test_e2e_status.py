@@ -26,10 +26,10 @@ def test_conditions__all_five_usable_with_kubectl_wait(demo: Cluster) -> None:
     status = resource["status"]
     assert status["observedGeneration"] == resource["metadata"]["generation"]
     conditions = {found["type"]: found for found in status["conditions"]}
-    wanted = {"Ready": "True", "Progressing": "False", "Degraded": "False",
+    expected = {"Ready": "True", "Progressing": "False", "Degraded": "False",
               "ElectionStuck": "False", "MonitoringReady": "True"}  # fmt: skip
-    assert {kind: found["status"] for kind, found in conditions.items()} == wanted
-    for kind, value in wanted.items():
+    assert {kind: found["status"] for kind, found in conditions.items()} == expected
+    for kind, value in expected.items():
         assert conditions[kind]["reason"], kind
         assert conditions[kind]["lastTransitionTime"], kind
         assert conditions[kind]["observedGeneration"] == status["observedGeneration"], kind
@@ -62,5 +62,5 @@ def test_leader_in_status__matches_what_the_nodes_report(demo: Cluster) -> None:
 def test_events__report_ready_without_duplicates(demo: Cluster) -> None:
     events = demo.events()
     assert any(event["message"].startswith("Ready is True") for event in events)
-    told = Counter((event["reason"], event["message"]) for event in events)
-    assert told.most_common(1)[0][1] <= 2, told.most_common(3)
+    reported = Counter((event["reason"], event["message"]) for event in events)
+    assert reported.most_common(1)[0][1] <= 2, reported.most_common(3)

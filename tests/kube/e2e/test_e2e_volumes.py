@@ -3,9 +3,9 @@
 import json
 
 import pytest
-from e2e_dss import Cluster, Ledger, small
+from e2e_dss import Cluster, Ledger, small_spec
 from e2e_faults import full
-from e2e_kubectl import holds
+from e2e_kubectl import assert_holds
 from e2e_operator import NODE_IMAGE, TICK_S
 from waiting import wait_until
 
@@ -19,7 +19,7 @@ def cluster(kubectl, operator):
     kubectl.delete_namespace(NAMESPACE)
     kubectl.namespace(NAMESPACE)
     found = Cluster(kubectl, "kept", NAMESPACE)
-    found.apply(small(image=NODE_IMAGE, healing={"afterSeconds": 1}))
+    found.apply(small_spec(image=NODE_IMAGE, healing={"afterSeconds": 1}))
     found.wait_settled()
     yield found
     found.close()
@@ -49,7 +49,7 @@ def test_selector_excludes_the_machines__no_volume_is_deleted_and_redis_stays(cl
     cluster.patch({"pod": {"nodeSelector": {"dss.io/test-nowhere": "true"}}})
     wait_until("the hint", lambda: "which is ready" in cluster.condition("Degraded", "message"))
     assert "node affinity/selector" in cluster.condition("Progressing", "message")
-    holds("no claim is deleted", lambda: uids(cluster, "pvc") == claims, TICK_S + 5)
+    assert_holds("no claim is deleted", lambda: uids(cluster, "pvc") == claims, TICK_S + 5)
     cluster.patch({"pod": {"nodeSelector": None}})
     cluster.wait_settled()
     assert uids(cluster, "pods")["kept-redis-1"] == redis
@@ -77,7 +77,7 @@ def test_scale_subresource__selects_the_queue_pods(cluster):
 @full
 @pytest.mark.parametrize(("locks", "queues"), [(3, 2), (1, 1)], ids=["more", "fewer"])
 def test_recreated_with_other_counts__scales_and_keeps_its_data(cluster, ledger, locks, queues):
-    spec = small(image=NODE_IMAGE, lock={"replicas": locks})
+    spec = small_spec(image=NODE_IMAGE, lock={"replicas": locks})
     spec["queue"]["replicas"] = queues
     recreate(cluster, spec)
     cluster.wait_settled()
@@ -91,7 +91,7 @@ def test_recreated_with_other_counts__scales_and_keeps_its_data(cluster, ledger,
 
 @full
 def test_recreated_with_other_partitions_and_a_backup__both_are_reported(cluster, ledger):
-    spec = small(image=NODE_IMAGE, restoreFrom={"claimName": "backups", "path": "unused"})
+    spec = small_spec(image=NODE_IMAGE, restoreFrom={"claimName": "backups", "path": "unused"})
     spec["queue"]["partitions"] = 8
     recreate(cluster, spec)
     cluster.wait()

@@ -40,7 +40,7 @@ USES: dict[str, Use] = {
 }
 
 
-def elsewhere(use: Use, client: Client) -> BaseException | None:
+def run_in_other_loop(use: Use, client: Client) -> BaseException | None:
     """Run `use(client)` on another thread's event loop, and return the exception that it raises."""
     caught: list[BaseException | None] = []
 
@@ -63,7 +63,7 @@ def test_use_in_another_loop__error_names_the_clients_loop_and_the_client_still_
 ) -> None:
     async def scenario(fake: FakeCluster, client: Client) -> None:
         for _ in ("not used yet", "used before"):
-            error = await asyncio.to_thread(elsewhere, USES[use], client)
+            error = await asyncio.to_thread(run_in_other_loop, USES[use], client)
             assert isinstance(error, Closed), error
             assert "belongs to the event loop of thread 'MainThread'" in str(error)
             assert "fake_cluster.py:" in str(error)
@@ -77,7 +77,7 @@ def test_lock_released_from_another_loop__is_still_held() -> None:
     async def scenario(fake: FakeCluster, client: Client) -> None:
         handle = client.lock("a")
         held = await handle.acquire()
-        error = await asyncio.to_thread(elsewhere, lambda _: handle.release(), client)
+        error = await asyncio.to_thread(run_in_other_loop, lambda _: handle.release(), client)
         assert isinstance(error, Closed)
         assert held.is_safe
         await handle.release()
@@ -99,7 +99,7 @@ def program(text: str, *endpoints: str) -> tuple[str, str]:
 
 
 def test_second_asyncio_run__error_says_that_the_clients_loop_has_ended() -> None:
-    said, complaints = program("""
+    output, stderr = program("""
         async def connected(): return await connect(name="worker-7")
         async def use():
             async with client.lock("a"): pass
@@ -109,12 +109,14 @@ def test_second_asyncio_run__error_says_that_the_clients_loop_has_ended() -> Non
         except Closed as closed: print(closed)
         asyncio.run(client.aclose())
     """)
-    assert said.startswith("client 'worker-7' of <string>:5 belongs to an event loop that has end")
-    assert complaints == ""
+    assert output.startswith(
+        "client 'worker-7' of <string>:5 belongs to an event loop that has end"
+    )
+    assert stderr == ""
 
 
 def test_client_never_closed__is_reported_at_exit() -> None:
-    _, complaints = program("""
+    _, stderr = program("""
         async def main():
             global client
             client = await connect(name="worker-7")
@@ -122,8 +124,8 @@ def test_client_never_closed__is_reported_at_exit() -> None:
 
         asyncio.run(main())
     """)
-    assert "client 'worker-7' of <string>:7 was never closed" in complaints
-    assert "the client of <string>:8 was never closed" in complaints
+    assert "client 'worker-7' of <string>:7 was never closed" in stderr
+    assert "the client of <string>:8 was never closed" in stderr
 
 
 def test_without_asyncio__error_says_that_asyncio_is_required() -> None:
@@ -146,21 +148,21 @@ def in_child(what):  # as a prefork server or multiprocessing does it
 """
 
 
-def forking(text: str) -> list[str]:
+def run_forking_program(text: str) -> list[str]:
     """Run code that may call `in_child(function)` on a fake cluster. Return its output lines."""
-    said: list[str] = []
+    output: list[str] = []
 
     async def scenario(fake: FakeCluster, client: Client) -> None:
-        out, complaints = await asyncio.to_thread(program, FORK + textwrap.dedent(text), *fake.urls)
-        said.extend(out.splitlines())
-        assert complaints == ""
+        out, stderr = await asyncio.to_thread(program, FORK + textwrap.dedent(text), *fake.urls)
+        output.extend(out.splitlines())
+        assert stderr == ""
 
     run_with_fake_cluster(scenario)
-    return said
+    return output
 
 
 def test_blocking_client_after_a_fork__works_in_both_processes() -> None:
-    said = forking("""
+    output = run_forking_program("""
         client = sync.connect(name="web")
         lock, queue, leaders = client.lock("a"), client.queue("q"), client.election("e")
 
@@ -176,14 +178,14 @@ def test_blocking_client_after_a_fork__works_in_both_processes() -> None:
         client.close()
         in_child(work)
     """)
-    assert said[:-1] == [
+    assert output[:-1] == [
         line for token in range(1, 5) for line in (f"locked {token}", "hello v None")
     ]
-    assert said[-1].startswith("Closed")
+    assert output[-1].startswith("Closed")
 
 
 def test_lock_held_across_a_fork__belongs_to_the_parent() -> None:
-    said = forking("""
+    output = run_forking_program("""
         client = sync.connect()
         lock = client.lock("a", wait=0.1)
         held = lock.acquire()
@@ -202,17 +204,17 @@ def test_lock_held_across_a_fork__belongs_to_the_parent() -> None:
         print("still held")
         lock.release()
     """)
-    assert said[0] == "False"
+    assert output[0] == "False"
     lost = 'LockLost lock "a" was lost: it belongs to the parent process'
-    assert said[1:3] == [lost, lost]
-    assert re.match(r"Closed .* belongs to process \d+, which forked this one", said[3])
-    assert re.match(r'Conflict lock "a" is not held .* in this process', said[4])
-    assert re.match(r'LockTimeout lock "a": .* Held by session', said[5])
-    assert said[6:] == ["still held"]
+    assert output[1:3] == [lost, lost]
+    assert re.match(r"Closed .* belongs to process \d+, which forked this one", output[3])
+    assert re.match(r'Conflict lock "a" is not held .* in this process', output[4])
+    assert re.match(r'LockTimeout lock "a": .* Held by session', output[5])
+    assert output[6:] == ["still held"]
 
 
 def test_asyncio_client_in_a_forked_child__names_the_process_it_belongs_to() -> None:
-    said = forking("""
+    output = run_forking_program("""
         async def main():
             async with connect() as client, client.lock("a") as held:
                 async def use(): await client.cache.get("k")
@@ -224,6 +226,6 @@ def test_asyncio_client_in_a_forked_child__names_the_process_it_belongs_to() -> 
                 print(await client.cache.get("k"))
         asyncio.run(main())
     """)
-    assert said[0] == "False"
-    assert re.match(r"Closed .* belongs to process \d+, which forked this one", said[1])
-    assert said[2:] == ["None"]
+    assert output[0] == "False"
+    assert re.match(r"Closed .* belongs to process \d+, which forked this one", output[1])
+    assert output[2:] == ["None"]

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+from free_ports import free_port
 
 from dss.base.errors import Invalid
 from dss.client import Client, connect
@@ -42,13 +43,13 @@ WRONG: list[tuple[Callable[[Any], Any], str]] = [
 ]
 
 
-@pytest.mark.parametrize(("wrong", "said"), WRONG)
+@pytest.mark.parametrize(("wrong", "message"), WRONG)
 def test_wrong_argument__raises_invalid_at_the_call(
-    wrong: Callable[[Client], Any], said: str
+    wrong: Callable[[Client], Any], message: str
 ) -> None:
     async def scenario() -> None:
-        async with connect("http://127.0.0.1:9") as client:  # nothing is sent
-            with pytest.raises(Invalid, match=said):
+        async with connect(f"http://127.0.0.1:{free_port()}") as client:  # nothing is sent
+            with pytest.raises(Invalid, match=message):
                 wrong(client)
 
     asyncio.run(scenario())

@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 from fake_cluster import FakeCluster, run_with_fake_cluster, running
+from free_ports import free_port
 
 from dss.base.errors import Conflict, DssError, Unavailable
 from dss.client import Client, LockTimeout, connect
@@ -83,15 +84,15 @@ def test_cancelled_wait__releases_a_late_grant() -> None:
 def test_no_quorum_for_a_while__is_waited_out() -> None:
     async def scenario(fake: FakeCluster, client: Client) -> None:
         no_quorum = {"code": "no_quorum", "message": "electing", "retry_after_ms": 30}
-        fake.refuse = [(503, no_quorum)] * 4
+        fake.refusals = [(503, no_quorum)] * 4
         async with client.lock("one", wait=3):
             assert fake.machine.held == 1
-        fake.refuse = [(503, no_quorum)] * 50
+        fake.refusals = [(503, no_quorum)] * 50
         with pytest.raises(DssError) as caught:
             async with client.lock("two", wait=0.1):
                 raise AssertionError("not reached")
         assert caught.value.code == "no_quorum"
-        fake.refuse = []
+        fake.refusals = []
 
     run_with_fake_cluster(scenario)
 
@@ -99,7 +100,7 @@ def test_no_quorum_for_a_while__is_waited_out() -> None:
 def test_acquire_of_unknown_outcome__is_retried_and_granted_once() -> None:
     async def scenario(fake: FakeCluster, client: Client) -> None:
         async with client.lock("other") as other:
-            fake.hang_up_on = "acquire"
+            fake.disconnect_on = "acquire"
             async with client.lock("one") as held:
                 assert held.session is other.session
                 assert fake.machine.held == 2
@@ -113,7 +114,7 @@ def test_acquire_of_unknown_outcome__is_retried_and_granted_once() -> None:
 def test_release_of_unknown_outcome__is_retried_and_succeeds() -> None:
     async def scenario(fake: FakeCluster, client: Client) -> None:
         async with client.lock("one"):
-            fake.hang_up_on = "release"
+            fake.disconnect_on = "release"
         assert fake.ops.count("release") == 2
         assert fake.machine.held == 0
 
@@ -216,7 +217,7 @@ def test_unavailable_for_a_while__is_retried() -> None:
 
 def test_no_node_reachable__raises_unavailable_within_the_wait() -> None:
     async def scenario() -> None:
-        async with connect("http://127.0.0.1:9") as client:
+        async with connect(f"http://127.0.0.1:{free_port()}") as client:
             with pytest.raises(Unavailable, match="no lock node answers"):
                 async with client.lock("one", wait=0.3):
                     raise AssertionError("not reached")

@@ -25,14 +25,14 @@ sys.modules["dss.client"] = ModuleType("dss.client")
 sys.modules["dss.client"].__path__ = [dss.__path__[0] + "/client"]
 sys.modules["dss.client.json_text"] = ModuleType("json_text")
 sys.modules["dss.client.json_text"].json_text = None
-from dss.client.worker.tasks import Rules, TaskBase
+from dss.client.worker.tasks import RetryPolicy, TaskBase
 
 if TYPE_CHECKING:
     from shop import Order
 
 def bill(order: Order, copies: int = 1) -> list[Order]: ...
 
-task = TaskBase("bill", bill, Rules(0, 1, 1, None), may_await=False)
+task = TaskBase("bill", bill, RetryPolicy(0, 1, 1, None), may_await=False)
 print(task.body((7,), {"copies": 2}), repr(task))
 """
 

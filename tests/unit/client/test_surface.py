@@ -56,10 +56,10 @@ def members(kind: type) -> Iterator[tuple[str, Any]]:
 
 @pytest.mark.parametrize(("module", "name"), PUBLIC)
 def test_public_name__is_documented_with_its_members(module: Any, name: str) -> None:
-    what = getattr(module, name)
-    assert inspect.getdoc(what), name
-    if inspect.isclass(what):
-        for member, value in members(what):
+    exported = getattr(module, name)
+    assert inspect.getdoc(exported), name
+    if inspect.isclass(exported):
+        for member, value in members(exported):
             if callable(value) or isinstance(value, property):
                 assert inspect.getdoc(value), f"{name}.{member}"
 
@@ -115,28 +115,32 @@ def test_public_name__its_example_runs(
     "name", sorted({*dss.client.__all__} & {*dss.client.sync.__all__} - {"connect"})
 )
 def test_blocking_class__has_the_async_ones_members_and_arguments(name: str) -> None:
-    theirs, ours = getattr(dss.client, name), getattr(dss.client.sync, name)
-    if theirs is ours:
+    async_class, sync_class = getattr(dss.client, name), getattr(dss.client.sync, name)
+    if async_class is sync_class:
         return
-    more = {member for member, value in members(ours) if callable(value)} - {*dir(theirs)}
+    more = {member for member, value in members(sync_class) if callable(value)} - {
+        *dir(async_class)
+    }
     assert more <= SYNC_ONLY.get(name, set())
-    for member, value in members(theirs):
+    for member, value in members(async_class):
         if member in ASYNC_ONLY.get(name, ()) or not callable(value):
             continue
-        assert hasattr(ours, member), f"{name}.{member}"
-        wanted = list(inspect.signature(value).parameters.values())
-        got = list(inspect.signature(inspect.getattr_static(ours, member)).parameters.values())
+        assert hasattr(sync_class, member), f"{name}.{member}"
+        expected = list(inspect.signature(value).parameters.values())
+        got = list(
+            inspect.signature(inspect.getattr_static(sync_class, member)).parameters.values()
+        )
         if (name, member) == ("Held", "guard"):
             continue  # a thread cannot be cancelled, so the blocking guard takes on_lost
         assert [(p.name, p.kind, p.default) for p in got] == [
-            (p.name, p.kind, p.default) for p in wanted
+            (p.name, p.kind, p.default) for p in expected
         ], f"{name}.{member}"
 
 
 def test_connect__takes_the_same_arguments_blocking_or_not() -> None:
-    wanted, got = (
+    expected, got = (
         inspect.signature(module.connect).parameters for module in (dss.client, dss.client.sync)
     )
     assert [(p.name, p.default) for p in got.values()] == [
-        (p.name, p.default) for p in wanted.values()
+        (p.name, p.default) for p in expected.values()
     ]

@@ -20,10 +20,10 @@ def found(keys: str) -> tuple[int, Any]:
 
 def test_response_too_large__the_batch_is_split_in_half() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
-        node.answers = [TOO_LARGE, found("ab"), TOO_LARGE, found("c"), found("de")]
+        node.responses = [TOO_LARGE, found("ab"), TOO_LARGE, found("c"), found("de")]
         assert list(await Cache(channel).get_many([*"abcde"])) == [*"abcde"]
-        asked = ["abcde", "ab", "cde", "c", "de"]
-        assert node.asked == [("get_many", {"keys": [*keys]}) for keys in asked]
+        requested_keys = ["abcde", "ab", "cde", "c", "de"]
+        assert node.requests == [("get_many", {"keys": [*keys]}) for keys in requested_keys]
 
     run_with_fake_node(scenario, "cache")
 
@@ -33,8 +33,8 @@ def test_many_keys_refused__single_reads_have_bounded_concurrency() -> None:
 
     async def scenario(node: FakeNode, channel: Channel) -> None:
         refused = [{"key": key, **BUSY} for key in keys]
-        node.answers = [(200, {"results": refused}), *[(200, VALUE)] * len(keys)]
+        node.responses = [(200, {"results": refused}), *[(200, VALUE)] * len(keys)]
         assert await Cache(channel).get_many(keys) == dict.fromkeys(keys, 1)
-        assert max(node.together) == SINGLE_READS_MAX
+        assert max(node.batch_sizes) == SINGLE_READS_MAX
 
     run_with_fake_node(scenario, "cache")

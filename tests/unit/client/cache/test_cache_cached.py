@@ -143,7 +143,7 @@ def test_key_that_two_different_calls_would_share__is_refused_at_once() -> None:
 
 
 @pytest.mark.parametrize(
-    ("key", "more", "why"),
+    ("key", "more", "message"),
     [
         ("{itm}", {}, "no argument 'itm'; it has: item"),
         ("{item}", {"tags": ["{shop}"]}, "no argument 'shop'"),
@@ -156,17 +156,17 @@ def test_key_that_two_different_calls_would_share__is_refused_at_once() -> None:
     ],
 )
 def test_invalid_template__error_states_the_problem(
-    key: str, more: dict[str, Any], why: str
+    key: str, more: dict[str, Any], message: str
 ) -> None:
     def look_up(item: Any) -> None: ...
 
-    with pytest.raises(Invalid, match=why):
+    with pytest.raises(Invalid, match=message):
         cached(look_up, key, **more)
 
 
 @pytest.mark.parametrize("client", [cache.Cache, sync_cache.Cache])
 @pytest.mark.parametrize(
-    ("more", "why"),
+    ("more", "message"),
     [
         ({"ttl": -1}, "ttl is 0.1 to"),
         ({"stale": 5}, "stale needs a ttl"),
@@ -174,9 +174,9 @@ def test_invalid_template__error_states_the_problem(
     ],
 )
 def test_invalid_durations__are_refused_before_any_call(
-    client: Any, more: dict[str, Any], why: str
+    client: Any, more: dict[str, Any], message: str
 ) -> None:
-    with pytest.raises(Invalid, match=why):
+    with pytest.raises(Invalid, match=message):
         client.cached(None, "k", **more)
 
 
@@ -379,12 +379,12 @@ def test_async_def_under_the_blocking_client__warns_and_can_still_be_forgotten(
 LAZY_ANNOTATIONS = """
 import inspect
 from dataclasses import dataclass
-from dss.client.cache.cached import Cached, How
+from dss.client.cache.cached import Cached, CacheSpec
 
 def cached(key, **options):
     async def get_or_load(key, load, *, type, tags):
         return type
-    return lambda function: Cached(function, How.of(key, (), **options), get_or_load, str)
+    return lambda function: Cached(function, CacheSpec.of(key, (), **options), get_or_load, str)
 
 def scope():
     @dataclass

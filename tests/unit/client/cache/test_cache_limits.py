@@ -14,15 +14,15 @@ from dss.client.cache.cache import Cache
 from dss.client.cache.requests import CacheLimits
 from dss.client.transport.channel import Channel
 
-OUTAGE_ERRORS = (
+UNAVAILABLE = (
     503,
     {"code": "home_unavailable", "message": "its home is not reachable", "retry_after_ms": 20},
 )
 FOUND = (200, {"value": b"1", "content_type": "application/json", "version": 7})
 
 
-def asked(node: FakeNode) -> list[str]:
-    return [args["key"] for _, args in node.asked]
+def requested_keys(node: FakeNode) -> list[str]:
+    return [args["key"] for _, args in node.requests]
 
 
 def test_home_unavailable__first_call_retries_and_later_calls_fail_fast(
@@ -32,13 +32,13 @@ def test_home_unavailable__first_call_retries_and_later_calls_fail_fast(
 
     async def scenario(node: FakeNode, channel: Channel) -> None:
         cache = Cache(channel)
-        node.answers = [OUTAGE_ERRORS] * 500
+        node.responses = [UNAVAILABLE] * 500
         for key in "abc":
             with pytest.raises(Unavailable, match="its home"):
                 await cache.get(key)
-        assert asked(node).count("a") > 1
-        assert asked(node)[-2:] == ["b", "c"]
-        node.answers = [FOUND]
+        assert requested_keys(node).count("a") > 1
+        assert requested_keys(node)[-2:] == ["b", "c"]
+        node.responses = [FOUND]
         assert await cache.get("a") == 1
 
     run_with_fake_node(scenario, "cache")
@@ -51,12 +51,12 @@ def test_circuit_closes_after_a_quiet_period__calls_retry_again(
     monkeypatch.setattr(requests, "CIRCUIT_OPEN_S", 0.05)
 
     async def scenario(node: FakeNode, channel: Channel) -> None:
-        node.answers = [OUTAGE_ERRORS] * 500
+        node.responses = [UNAVAILABLE] * 500
         cache = Cache(channel)
         with pytest.raises(Unavailable):
             await cache.get("a")
         await asyncio.sleep(0.1)
-        node.answers = [OUTAGE_ERRORS, OUTAGE_ERRORS, FOUND]
+        node.responses = [UNAVAILABLE, UNAVAILABLE, FOUND]
         assert await cache.get("b") == 1
 
     run_with_fake_node(scenario, "cache")
@@ -65,7 +65,7 @@ def test_circuit_closes_after_a_quiet_period__calls_retry_again(
 def test_connection_breaks__only_idempotent_requests_are_retried() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
         cache = Cache(channel)
-        node.answers = [(), (), (), (), None, *[FOUND] * 4]
+        node.responses = [(), (), (), (), None, *[FOUND] * 4]
         put, *others = await asyncio.gather(
             cache.put("a", 1), *map(cache.get, "bcd"), cache.delete("e"), return_exceptions=True
         )
@@ -78,7 +78,7 @@ def test_connection_breaks__only_idempotent_requests_are_retried() -> None:
 def test_write_with_unknown_outcome__does_not_open_the_circuit() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
         cache = Cache(channel)
-        node.answers = [None, OUTAGE_ERRORS, OUTAGE_ERRORS, FOUND]
+        node.responses = [None, UNAVAILABLE, UNAVAILABLE, FOUND]
         with pytest.raises(Indeterminate):
             await cache.put("a", 1)
         assert await cache.get("a") == 1
@@ -92,11 +92,11 @@ def test_connection_breaks_while_the_circuit_is_open__read_is_retried(
     async def scenario(node: FakeNode, channel: Channel) -> None:
         cache = Cache(channel)
         monkeypatch.setattr(requests, "RETRY_S", 0.1)
-        node.answers = [OUTAGE_ERRORS] * 500
+        node.responses = [UNAVAILABLE] * 500
         with pytest.raises(Unavailable):
             await cache.get("a")
         monkeypatch.setattr(requests, "RETRY_S", 30.0)
-        node.answers = [None, FOUND]
+        node.responses = [None, FOUND]
         assert await cache.get("b") == 1
 
     run_with_fake_node(scenario, "cache")
@@ -105,7 +105,7 @@ def test_connection_breaks_while_the_circuit_is_open__read_is_retried(
 def test_on_error_miss__applies_only_to_reads() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
         cache = Cache(channel, CacheLimits.of(0.1, "miss"))
-        node.answers = [OUTAGE_ERRORS] * 500
+        node.responses = [UNAVAILABLE] * 500
         assert await cache.get("a", "none") == "none"
         with pytest.raises(Unavailable):
             await cache.delete("a")  # the old value may still be there
@@ -118,7 +118,7 @@ def test_on_error_miss__applies_only_to_reads() -> None:
 def test_node_does_not_respond__calls_time_out_and_a_write_is_indeterminate() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
         cache = Cache(channel, CacheLimits.of(0.1, "raise"))
-        node.answers = [(), (), (), FOUND]
+        node.responses = [(), (), (), FOUND]
         with pytest.raises(Unavailable, match=r"no response within 0.1 s \(cache_wait\)"):
             await cache.get("a")
         with pytest.raises(Indeterminate, match="the write may have been applied"):
@@ -133,7 +133,7 @@ def test_delete_prefix__is_exempt_from_cache_wait(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(requests, "RETRY_S", 30.0)
 
     async def scenario(node: FakeNode, channel: Channel) -> None:
-        node.answers = [*[OUTAGE_ERRORS] * 10, (200, {"deleted": 3, "next": None})]
+        node.responses = [*[UNAVAILABLE] * 10, (200, {"deleted": 3, "next": None})]
         assert await Cache(channel, CacheLimits.of(0.1, "raise")).delete_prefix("a") == 3
 
     run_with_fake_node(scenario, "cache")
@@ -147,11 +147,11 @@ def test_invalid_limits__are_refused(wait: Any, on_error: str) -> None:
 
 def test_ttl_of_zero__deletes_the_key() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
-        node.answers = [(204, None), (200, {"version": 3})]
+        node.responses = [(204, None), (200, {"version": 3})]
         assert await Cache(channel).put("a", 1, ttl=0) == ""
         assert await Cache(channel).put("a", 1, ttl=0.1) == '"3"'
-        assert [op for op, _ in node.asked] == ["delete", "set"]
-        assert node.asked[1][1]["ttl_ms"] == 100
+        assert [op for op, _ in node.requests] == ["delete", "set"]
+        assert node.requests[1][1]["ttl_ms"] == 100
 
     run_with_fake_node(scenario, "cache")
 
@@ -161,6 +161,6 @@ def test_invalid_ttl__error_states_the_range_in_seconds(ttl: Any) -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
         with pytest.raises(Invalid, match=r"^ttl is .*seconds"):
             await Cache(channel).put("a", 1, ttl=ttl)
-        assert not node.asked
+        assert not node.requests
 
     run_with_fake_node(scenario, "cache")

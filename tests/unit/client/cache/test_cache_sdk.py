@@ -24,7 +24,7 @@ KEYS = [
     "tag:",
     "ü+",
 ]
-both_ways = pytest.mark.parametrize("over_http", [False, True])
+stream_and_http = pytest.mark.parametrize("over_http", [False, True])
 
 
 @dataclass
@@ -37,7 +37,7 @@ async def listed(keys: AsyncIterator[str]) -> list[str]:
     return sorted([key async for key in keys])
 
 
-@both_ways
+@stream_and_http
 def test_key__can_be_any_text(tmp_path: Path, over_http: bool) -> None:
     async def scenario(one: Client, two: Client) -> None:
         for number, key in enumerate(KEYS):
@@ -49,7 +49,7 @@ def test_key__can_be_any_text(tmp_path: Path, over_http: bool) -> None:
     run_with_cache_clients(tmp_path, scenario, over_http=over_http)
 
 
-@both_ways
+@stream_and_http
 def test_value__is_decoded_to_the_requested_type(tmp_path: Path, over_http: bool) -> None:
     async def scenario(one: Client, two: Client) -> None:
         price = Price(7, datetime(2026, 1, 2, tzinfo=UTC))
@@ -66,7 +66,7 @@ def test_value__is_decoded_to_the_requested_type(tmp_path: Path, over_http: bool
     run_with_cache_clients(tmp_path, scenario, over_http=over_http)
 
 
-@both_ways
+@stream_and_http
 def test_put_with_if_version__is_a_compare_and_swap(tmp_path: Path, over_http: bool) -> None:
     async def scenario(one: Client, two: Client) -> None:
         version = await one.cache.put("cart", ["tea"], ttl=60)
@@ -93,7 +93,7 @@ def test_put_with_if_version__is_a_compare_and_swap(tmp_path: Path, over_http: b
     run_with_cache_clients(tmp_path, scenario, over_http=over_http)
 
 
-@both_ways
+@stream_and_http
 def test_add__stores_only_if_the_key_is_missing(tmp_path: Path, over_http: bool) -> None:
     async def scenario(one: Client, two: Client) -> None:
         assert await one.cache.add("k", 1, ttl=60)
@@ -103,7 +103,7 @@ def test_add__stores_only_if_the_key_is_missing(tmp_path: Path, over_http: bool)
     run_with_cache_clients(tmp_path, scenario, over_http=over_http)
 
 
-@both_ways
+@stream_and_http
 def test_ttl__touch_replaces_it_and_incr_from_created_keeps_it(
     tmp_path: Path, over_http: bool
 ) -> None:
@@ -132,7 +132,7 @@ def test_ttl__touch_replaces_it_and_incr_from_created_keeps_it(
     run_with_cache_clients(tmp_path, scenario, over_http=over_http)
 
 
-@both_ways
+@stream_and_http
 def test_multi_key_calls__put_get_and_delete(tmp_path: Path, over_http: bool) -> None:
     async def scenario(one: Client, two: Client) -> None:
         values: dict[str, Any] = {f"k/{n}": [n] for n in range(30)} | {"b": b"\xff", "t": "text"}
@@ -168,7 +168,7 @@ def test_put_many_with_an_invalid_key__names_it_and_stores_the_others(tmp_path: 
     run_with_cache_clients(tmp_path, scenario)
 
 
-@both_ways
+@stream_and_http
 def test_prefix__its_keys_are_listed_and_deleted_and_no_others(
     tmp_path: Path, over_http: bool
 ) -> None:
@@ -184,7 +184,7 @@ def test_prefix__its_keys_are_listed_and_deleted_and_no_others(
     run_with_cache_clients(tmp_path, scenario, over_http=over_http)
 
 
-@both_ways
+@stream_and_http
 def test_forget__invalidates_the_keys_with_that_tag(tmp_path: Path, over_http: bool) -> None:
     async def scenario(one: Client, two: Client) -> None:
         await one.cache.put("a", 1, ttl=60, tags=["shop/1", "red & blue"])

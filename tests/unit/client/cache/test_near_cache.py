@@ -44,7 +44,7 @@ def run_with_near_cache(
     run(main())
 
 
-async def is_near(client: Client, key: str) -> None:
+async def read_until_cached(client: Client, key: str) -> None:
     """Read `key` until its value is in the client's near cache."""
     near = client.cache.near
     assert near is not None
@@ -53,7 +53,7 @@ async def is_near(client: Client, key: str) -> None:
             return
         await client.cache.get(key)
         await asyncio.sleep(0.005)
-    raise AssertionError(f"{key} is never kept")
+    raise AssertionError(f"{key} was never stored in the near cache")
 
 
 def test_value_read_often__read_without_a_request(tmp_path: Path) -> None:
@@ -61,12 +61,12 @@ def test_value_read_often__read_without_a_request(tmp_path: Path) -> None:
         values: dict[str, Any] = {"text": "t", "bytes": b"\xff", "number": 5, "list": [1, {"a": 2}]}
         for key, value in values.items():
             await other.cache.put(key, value, ttl=60)
-            await is_near(near, key)
+            await read_until_cached(near, key)
             assert await near.cache.get(key) == value
             entry = await near.cache.entry(key)
             assert entry is not None
             assert (entry.value, entry.ttl is not None) == (value, True)
-        await is_near(near, "list")
+        await read_until_cached(near, "list")
         hits = [node.service.core.agent.counters.hits for node in made.nodes.values()]
         (await near.cache.get("list")).append(3)
         assert await near.cache.get("list", type=list[Any]) == [1, {"a": 2}]
@@ -114,10 +114,10 @@ def test_idle_client__its_lease_expires_and_is_not_renewed(
 
     async def scenario(made: Cluster, near: Client, other: Client) -> None:
         await other.cache.put("k", "v")
-        await is_near(near, "k")
+        await read_until_cached(near, "k")
         core = made.nodes["cache-1"].service.core
         await until(lambda: not core.near.clients)
-        await is_near(near, "k")
+        await read_until_cached(near, "k")
 
     run_with_near_cache(tmp_path, scenario)
 
@@ -131,7 +131,7 @@ def test_event_loop_blocked_beyond_the_lease__reads_no_stale_value(tmp_path: Pat
 
                 async def reader() -> None:
                     async with connect(one, near_cache="1 MB") as near:
-                        await is_near(near, "k")
+                        await read_until_cached(near, "k")
                         held_up.set()
                         written.wait(60)
                         assert await near.cache.get("k") == "new"
@@ -181,7 +181,7 @@ def test_older_cache_node_in_the_cluster__nothing_is_cached_locally(tmp_path: Pa
 def test_closed_client__no_write_waits_for_it(tmp_path: Path) -> None:
     async def scenario(made: Cluster, near: Client, other: Client) -> None:
         await other.cache.put("k", "v")
-        await is_near(near, "k")
+        await read_until_cached(near, "k")
         await near.aclose()
         await other.cache.put("k", "new")
         core = made.nodes["cache-1"].service.core

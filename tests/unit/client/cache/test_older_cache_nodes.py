@@ -20,9 +20,9 @@ MISSING = (404, {"code": "not_found", "message": "no such key"})
 
 def test_get_or_load__loads_but_does_not_store() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
-        node.answers = [MISSING, UNKNOWN_OP]
+        node.responses = [MISSING, UNKNOWN_OP]
         assert await Cache(channel).get_or_load("k", lambda: 5) == 5
-        assert [op for op, _ in node.asked] == ["get", "claim"]
+        assert [op for op, _ in node.requests] == ["get", "claim"]
 
     run_with_fake_node(scenario, "cache")
 
@@ -30,10 +30,10 @@ def test_get_or_load__loads_but_does_not_store() -> None:
 def test_load_fails__its_lease_is_released_without_the_unknown_field() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
         unknown = {"code": "invalid", "message": "unknown field `failed`", "field": "failed"}
-        node.answers = [MISSING, (200, {"claim": "7", "version": 0}), (422, unknown), (204, None)]
+        node.responses = [MISSING, (200, {"claim": "7", "version": 0}), (422, unknown), (204, None)]
         assert await Cache(channel).get_or_load("k", lambda: None) is None
-        await until(lambda: len(node.asked) == 4)
-        assert node.asked[-1] == ("claim_back", {"key": "k", "claim": "7"})
+        await until(lambda: len(node.requests) == 4)
+        assert node.requests[-1] == ("claim_back", {"key": "k", "claim": "7"})
 
     run_with_fake_node(scenario, "cache")
 
@@ -43,9 +43,9 @@ def test_tags_while_some_nodes_are_older__the_value_is_still_loaded() -> None:
 
     async def scenario(node: FakeNode, channel: Channel) -> None:
         cache = Cache(channel)
-        node.answers = [MISSING, refused]
+        node.responses = [MISSING, refused]
         assert await cache.get_or_load("k", lambda: 5, tags=["t"]) == 5
-        node.answers = [refused]
+        node.responses = [refused]
         with pytest.raises(Conflict, match="upgrade all nodes first"):
             await cache.put("k", 5, tags=["t"])
 
@@ -56,7 +56,7 @@ def test_unsupported_request__error_advises_an_upgrade() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
         cache = Cache(channel)
         field = {"code": "invalid", "message": "unknown field `tags`", "field": "tags"}
-        node.answers = [UNKNOWN_OP, (422, field)]
+        node.responses = [UNKNOWN_OP, (422, field)]
         for call in (cache.touch("k", 5), cache.put("k", 5, tags=["t"])):
             with pytest.raises(Conflict, match=r"a cache node of an older release.*upgrade all"):
                 await call
@@ -70,7 +70,7 @@ class OlderNode:
     def __init__(self) -> None:
         self.values = {"k": b"1"}
 
-    async def answer(self, request: web.Request) -> web.StreamResponse:
+    async def handle(self, request: web.Request) -> web.StreamResponse:
         if request.path.endswith(":stream"):
             return web.Response(status=400)
         key = request.path.removeprefix("/v1/cache/")
@@ -88,15 +88,15 @@ class OlderNode:
         return web.Response(body=self.values[key], headers=headers)
 
 
-def _missing(why: str) -> web.Response:
-    return web.json_response({"code": "not_found", "detail": why}, status=404)
+def _missing(message: str) -> web.Response:
+    return web.json_response({"code": "not_found", "detail": message}, status=404)
 
 
 def test_over_http__requests_that_would_be_partly_ignored_are_refused() -> None:
     async def main() -> None:
         node = OlderNode()
         app = web.Application()
-        app.router.add_route("*", "/{path:.*}", node.answer)
+        app.router.add_route("*", "/{path:.*}", node.handle)
         runner = web.AppRunner(app, access_log=None, shutdown_timeout=0.1)
         await runner.setup()
         await web.TCPSite(runner, "127.0.0.1", 0).start()

@@ -459,7 +459,7 @@ def test_blocking_load__runs_in_its_callers_thread(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("spec", "why"),
+    ("spec", "message"),
     [
         ({"stale": 5}, "stale needs a ttl"),
         ({"ttl": 366 * 86_400, "stale": 5}, "ttl and stale together"),
@@ -469,14 +469,14 @@ def test_blocking_load__runs_in_its_callers_thread(tmp_path: Path) -> None:
     ],
 )
 def test_invalid_arguments__error_states_what_is_allowed(
-    spec: dict[str, Any], why: str, monkeypatch: pytest.MonkeyPatch
+    spec: dict[str, Any], message: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def main() -> None:
-        async with connect("http://127.0.0.1:1") as client:
+        async with connect(f"http://127.0.0.1:{free_port()}") as client:
             call: Callable[..., Awaitable[Any]] = client.cache.get_or_load
-            with pytest.raises(Invalid, match=why):
+            with pytest.raises(Invalid, match=message):
                 await call("k", lambda: 1, **spec)
-            with pytest.raises(Invalid, match=why):
+            with pytest.raises(Invalid, match=message):
                 client.cache.cached("k", **spec)
 
     asyncio.run(main())

@@ -25,22 +25,22 @@ def with_broker(scenario: Callable[[DssBroker], None], **options: Any) -> None:
             broker.close()
             broker.client.close()
 
-    async def whole(setting: Setting) -> None:
+    async def main(setting: Setting) -> None:
         await asyncio.to_thread(work, setting.urls)
 
-    run_with_queue_servers(whole)
+    run_with_queue_servers(main)
 
 
-def stats(broker: DssBroker, **wanted: int) -> None:
+def assert_stats(broker: DssBroker, **expected: int) -> None:
     found = broker.client.queue("default").stats()
-    assert {name: found[name] for name in wanted} == wanted
+    assert {name: found[name] for name in expected} == expected
 
 
-def letters(broker: DssBroker) -> list[DeadLetter]:
+def dead_letters(broker: DssBroker) -> list[DeadLetter]:
     return list(broker.client.queue("default").dead_letters())
 
 
-class Working:
+class RunningWorker:
     """Runs a Dramatiq worker during a `with` block. On exit, it waits for the queue to drain."""
 
     def __init__(self, broker: DssBroker, threads: int = 8) -> None:

@@ -17,7 +17,7 @@ import pytest
 from aiohttp import web
 from dramatiq.broker import MessageProxy
 from dramatiq.errors import ConnectionClosed, QueueJoinTimeout, QueueNotFound
-from dramatiq_scenarios import Working, letters, stats, with_broker
+from dramatiq_scenarios import RunningWorker, assert_stats, dead_letters, with_broker
 from free_ports import free_port
 from queue_servers import Setting, run_with_queue_servers
 from waiting import until, wait_until
@@ -40,11 +40,11 @@ def test_actors__get_all_messages_and_keep_their_arguments() -> None:
         def put(name: str, *, number: int) -> None:
             got[name] = number
 
-        with Working(broker):
+        with RunningWorker(broker):
             for number in range(30):
                 put.send(f"é{number}", number=number)
         assert got == {f"é{number}": number for number in range(30)}
-        stats(broker, acked=30, leased=0)
+        assert_stats(broker, acked=30, leased=0)
 
     with_broker(scenario)
 
@@ -60,11 +60,11 @@ def test_actor_that_fails__retried_with_backoff_and_then_dead_lettered(
             at.append(time.monotonic())
             raise ValueError("disk is full")
 
-        with Working(broker):
+        with RunningWorker(broker):
             fail.send()
         assert len(at) == 3
         assert min(at[1] - at[0], at[2] - at[1]) >= 0.1
-        [letter] = letters(broker)
+        [letter] = dead_letters(broker)
         assert (letter.reason, letter.headers) == ("ValueError: disk is full", {"actor": "fail"})
 
     with caplog.at_level(logging.CRITICAL):
@@ -75,9 +75,9 @@ def test_unknown_actor__dead_lettered_with_the_reason(caplog: pytest.LogCaptureF
     def scenario(broker: DssBroker) -> None:
         broker.declare_queue("default")
         unknown = dramatiq.Message("default", "nobody", (), {}, {})
-        with Working(broker):
+        with RunningWorker(broker):
             broker.enqueue(unknown)
-        [letter] = letters(broker)
+        [letter] = dead_letters(broker)
         assert letter.reason == "ActorNotFound: nobody"
 
     with caplog.at_level(logging.CRITICAL):
@@ -95,10 +95,10 @@ def test_foreign_message__dead_lettered_and_the_worker_continues() -> None:
         put.send(1)
         queue = broker.client.queue("default")
         queue.send_many([b"hello", {"task": "put"}])
-        with Working(broker):
+        with RunningWorker(broker):
             put.send(2)
         assert sorted(got) == [1, 2]
-        reasons = sorted(str(letter.reason) for letter in letters(broker))
+        reasons = sorted(str(letter.reason) for letter in dead_letters(broker))
         assert [reason.startswith("not a Dramatiq message: ") for reason in reasons] == [True, True]
         assert "hello" in reasons[0]
 
@@ -116,12 +116,12 @@ def test_delays__are_per_message_and_may_last_a_week() -> None:
         began = time.monotonic()
         note.send_with_options(args=("later",), delay=900)
         note.send_with_options(args=("sooner",), delay=300)
-        with Working(broker):
+        with RunningWorker(broker):
             pass
         assert got == ["sooner", "later"]
         assert time.monotonic() - began >= 0.9
         note.send_with_options(args=("in a week",), delay=WEEK_MS)
-        stats(broker, delayed=1, leased=0)
+        assert_stats(broker, delayed=1, leased=0)
         with pytest.raises(QueueJoinTimeout):
             broker.join("default", timeout=1)
         broker.flush_all()
@@ -132,24 +132,24 @@ def test_delays__are_per_message_and_may_last_a_week() -> None:
 
 def test_worker_stops__unstarted_messages_are_released_without_using_an_attempt() -> None:
     def scenario(broker: DssBroker) -> None:
-        began, go_on = threading.Event(), threading.Event()
+        began, proceed = threading.Event(), threading.Event()
 
         @dramatiq.actor(broker=broker)
         def work() -> None:
             began.set()
-            go_on.wait()
+            proceed.wait()
 
         for _ in range(5):
             work.send()
-        working = Working(broker, threads=1)
+        working = RunningWorker(broker, threads=1)
         working.worker.start()
         began.wait()
         stopping = threading.Thread(target=working.worker.stop)
         stopping.start()
-        wait_until("the worker is told to stop", lambda: not working.worker.workers[0].running)
-        go_on.set()
+        wait_until("the worker is stopping", lambda: not working.worker.workers[0].running)
+        proceed.set()
         stopping.join()
-        stats(broker, acked=1, ready=4, leased=0)
+        assert_stats(broker, acked=1, ready=4, leased=0)
         assert {one.tries for one in broker.client.queue("default").receive(4, wait=10)} == {1}
 
     with_broker(scenario)
@@ -169,19 +169,19 @@ def test_message_that_was_never_received__settling_it_changes_nothing() -> None:
             consumer.nack(unknown)
             consumer.ack(unknown)
             consumer.requeue([unknown])
-        stats(broker, leased=1, acked=0, dead=0)
+        assert_stats(broker, leased=1, acked=0, dead=0)
         consumer.ack(received)
         consumer.nack(received)
-        stats(broker, leased=0, acked=1, dead=0)
+        assert_stats(broker, leased=0, acked=1, dead=0)
 
     with_broker(scenario)
 
 
-@pytest.mark.parametrize(("how", "acked", "dead"), [("ack", 1, 0), ("nack", 0, 1)])
+@pytest.mark.parametrize(("method", "acked", "dead"), [("ack", 1, 0), ("nack", 0, 1)])
 def test_connections_lost__a_message_is_settled_when_the_nodes_are_back(
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
-    how: str,
+    method: str,
     acked: int,
     dead: int,
 ) -> None:
@@ -196,16 +196,18 @@ def test_connections_lost__a_message_is_settled_when_the_nodes_are_back(
             sites = [await unplug(runner) for runner in setting.runners]
             with monkeypatch.context() as patch:
                 patch.setattr("dss.client.transport.retries.RETRY_S", 0.1)
-                settling = asyncio.create_task(asyncio.to_thread(getattr(consumer, how), message))
+                settling = asyncio.create_task(
+                    asyncio.to_thread(getattr(consumer, method), message)
+                )
                 await until(lambda: "waiting for its nodes" in caplog.text or settling.done())
-                assert not settling.done(), "it has given up"
+                assert not settling.done(), "the consumer stopped retrying"
             for site in sites:
                 await site.start()
             await settling
-            await asyncio.to_thread(stats, broker, acked=acked, dead=dead, leased=0, ready=0)
+            await asyncio.to_thread(assert_stats, broker, acked=acked, dead=dead, leased=0, ready=0)
             second = await asyncio.to_thread(send_one, broker)
             message = await asyncio.to_thread(next, consumer)
-            assert message.message_id == second.message_id, "the consumer has room again"
+            assert message.message_id == second.message_id, "the prefetch slot was freed"
         finally:
             await asyncio.to_thread(broker.close)
             await asyncio.to_thread(broker.client.close)
@@ -253,10 +255,10 @@ def test_worker_killed__another_one_gets_its_messages() -> None:
             def work(number: int) -> None:
                 got.append(number)
 
-            with Working(broker):
+            with RunningWorker(broker):
                 pass
             assert sorted(got) == [0, 1, 2]
-            stats(broker, acked=3, dead=0)
+            assert_stats(broker, acked=3, dead=0)
 
     run_with_queue_servers(lambda setting: asyncio.to_thread(scenario, setting.urls))
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import dramatiq
 import pytest
-from dramatiq_scenarios import Working, letters, stats, with_broker
+from dramatiq_scenarios import RunningWorker, assert_stats, dead_letters, with_broker
 from waiting import wait_until
 
 from dss.base.errors import Overloaded
@@ -36,7 +36,7 @@ def test_delay_in_the_past__means_now() -> None:
             if len(runs) == 1:
                 raise dramatiq.Retry(delay=-20)
 
-        with Working(broker):
+        with RunningWorker(broker):
             work.send_with_options(delay=-20)
         assert len(runs) == 2
 
@@ -53,7 +53,7 @@ def test_traceback_makes_the_retry_too_large__it_is_shortened() -> None:
             if len(runs) == 1:
                 raise ValueError(document)
 
-        with Working(broker):
+        with RunningWorker(broker):
             parse.send("x" * 600_000)
         assert runs == [600_000] * 2
 
@@ -66,9 +66,9 @@ def test_retry_can_never_be_sent__a_dead_letter_with_both_reasons() -> None:
         def work() -> None:
             raise dramatiq.Retry("in ten years", delay=10 * 365 * 86_400_000)
 
-        with Working(broker):
+        with RunningWorker(broker):
             work.send()
-        [letter] = letters(broker)
+        [letter] = dead_letters(broker)
         assert letter.reason.startswith("its retry could not be sent (Invalid: ")
         assert letter.reason.endswith("Retry: in ten years")
 
@@ -79,9 +79,9 @@ def test_pipeline_step_can_never_be_sent__a_dead_letter_that_names_it() -> None:
     def scenario(broker: DssBroker) -> None:
         first = dramatiq.actor(lambda: "x" * 2_000_000, actor_name="first", broker=broker)
         second = dramatiq.actor(lambda text: None, actor_name="second", broker=broker)
-        with Working(broker):
+        with RunningWorker(broker):
             dramatiq.pipeline([first.message(), second.message()], broker=broker).run()
-        [letter] = letters(broker)
+        [letter] = dead_letters(broker)
         assert letter.reason.startswith("its message to second could not be sent (TooLarge")
 
     with_broker(scenario)
@@ -103,10 +103,10 @@ def test_full_queue__retries_drain_it_and_count_towards_max_retries(
             work.send(number)
         broker.client.queue("default").create(max_length=1)
         monkeypatch.setattr("dss.client.transport.retries.RETRY_S", 0.1)
-        with Working(broker, threads=2):
+        with RunningWorker(broker, threads=2):
             pass
         assert [runs.count(number) for number in range(6)] == [3, 2, 2, 2, 2, 2]
-        assert [letter.reason for letter in letters(broker)] == ["ValueError: not yet"]
+        assert [letter.reason for letter in dead_letters(broker)] == ["ValueError: not yet"]
         assert broker.client.queue("default").stats()["nacked"] > 0
 
     with_broker(scenario)
@@ -138,7 +138,7 @@ def test_every_send_is_refused__the_sender_is_redelivered_and_other_messages_run
         queue = broker.client.queue("default")
         with monkeypatch.context() as full:
             full.setattr(Queue, "send", refuse)
-            with Working(broker, threads=1):
+            with RunningWorker(broker, threads=1):
                 wait_until("progress", lambda: ran and queue.stats()["nacked"], 30)
                 full.undo()
         assert ran == ["other", "follow-up"]
@@ -161,9 +161,9 @@ def test_redrive_to_another_queue__the_message_runs_and_is_retried_there() -> No
         old.reject(*old.receive(wait=60))
         broker.client.queue("default").create()
         old.redrive(to="default")
-        with Working(broker, threads=1):
+        with RunningWorker(broker, threads=1):
             wait_until("the retry runs", lambda: len(runs) == 2, 30)
-        stats(broker, acked=2, dead=0)
+        assert_stats(broker, acked=2, dead=0)
 
     with_broker(scenario)
 
@@ -188,7 +188,7 @@ def test_redelivery_after_crashes__each_message_runs_alone_over_all_queues() -> 
             while len(held) < 3:
                 held += queue.receive(3, wait=60, visibility=600)
             queue.extend(*held, visibility=0.001)
-        with Working(broker):
+        with RunningWorker(broker):
             broker.join("other", timeout=30_000)
         assert seen == [1] * 6
 
@@ -200,7 +200,7 @@ def test_unknown_retries__the_message_waits_for_a_worker_that_has_the_actor() ->
         ran: list[int] = []
         broker.declare_queue("default")
         broker.enqueue(dramatiq.Message("default", "new", (7,), {}, {}))
-        with Working(broker):
+        with RunningWorker(broker):
             wait_until("it is offered", lambda: broker.client.queue("default").stats()["released"])
             dramatiq.actor(ran.append, actor_name="new", broker=broker)
         assert ran == [7]
@@ -218,15 +218,15 @@ def test_broker_closes_while_an_actor_runs__its_message_stays_leased() -> None:
             proceed.wait(60)
 
         work.send()
-        worker = Working(broker, threads=1).worker
+        worker = RunningWorker(broker, threads=1).worker
         worker.start()
         began.wait(60)
         worker.stop(timeout=300)
         broker.close()
-        stats(broker, leased=1, released=0)
+        assert_stats(broker, leased=1, released=0)
         proceed.set()
         worker.workers[0].join()
-        stats(broker, acked=1)
+        assert_stats(broker, acked=1)
 
     with_broker(scenario)
 
@@ -249,9 +249,9 @@ def test_suspect_waits_for_a_message_that_it_has_sent__it_does_not_run_alone_for
         queue.create(max_deliveries=2)
         whole.send()
         queue.extend(*queue.receive(wait=60, visibility=600), visibility=0.001)
-        with Working(broker):
+        with RunningWorker(broker):
             pass
-        stats(broker, acked=2, dead=0)
+        assert_stats(broker, acked=2, dead=0)
 
     with_broker(scenario)
 
@@ -263,7 +263,7 @@ def test_eta_of_another_broker__waits_in_the_queue_and_blocks_no_other_message()
         queue, now_ms = broker.client.queue("default"), time.time() * 1_000
         for _ in range(4):
             broker.enqueue(note.message_with_options(args=("later",), eta=now_ms + 3_600_000))
-        with Working(broker, threads=1):
+        with RunningWorker(broker, threads=1):
             wait_until("they are delayed", lambda: queue.stats()["delayed"] == 4, 20)
             for eta in (now_ms, "tomorrow"):
                 broker.enqueue(note.message_with_options(args=("due",), eta=eta))
@@ -287,7 +287,7 @@ def test_eta_of_another_broker_and_a_full_queue__the_message_runs_when_it_is_due
         eta = time.time() * 1_000 + 500
         work.send_with_options(eta=eta)
         monkeypatch.setattr(Queue, "send", refuse)
-        with Working(broker):
+        with RunningWorker(broker):
             wait_until("it runs", lambda: ran_ms, 20)
         assert len(ran_ms) == 1
         assert ran_ms[0] >= eta - 1

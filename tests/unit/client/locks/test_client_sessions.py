@@ -102,7 +102,9 @@ class Holder:
         self.lost = True
 
 
-def look(monkeypatch: pytest.MonkeyPatch, holds: int) -> tuple[Session, Channel, dict[int, Holder]]:
+def make_session(
+    monkeypatch: pytest.MonkeyPatch, holds: int
+) -> tuple[Session, Channel, dict[int, Holder]]:
     """Return a session with `holds` locks that it verifies in batches of three, and its fakes."""
     monkeypatch.setattr(sessions_module, "VERIFY_BATCH_MAX", 3)
     calls = Channel()
@@ -116,7 +118,7 @@ def test_reconnect__all_holds_are_verified_in_batches(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def scenario() -> None:
-        session, calls, holders = look(monkeypatch, 8)
+        session, calls, holders = make_session(monkeypatch, 8)
         await session._verify_holds()
         assert calls.verified == []  # losses are pushed on the original connection
         calls.connection, calls.broken = object(), {7}
@@ -134,7 +136,7 @@ def test_verification_fails_midway__resumes_where_it_stopped(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def scenario() -> None:
-        session, calls, holders = look(monkeypatch, 8)
+        session, calls, holders = make_session(monkeypatch, 8)
         calls.connection, calls.broken, calls.fails_after = object(), {7}, 3
         with pytest.raises(Indeterminate):
             await session._verify_holds()
@@ -155,7 +157,7 @@ def test_over_http__one_batch_is_verified_per_keepalive_round_robin(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def scenario() -> None:
-        session, calls, holders = look(monkeypatch, 5)
+        session, calls, holders = make_session(monkeypatch, 5)
         calls.connection, calls.broken = None, {4}
         for seen in (3, 5, 8):
             await session._verify_holds()

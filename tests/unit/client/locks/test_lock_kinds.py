@@ -206,12 +206,12 @@ def test_guard__unreachable_nodes_end_the_block_before_the_lease() -> None:
     async def scenario(fake: FakeCluster, client: Client) -> None:
         no_quorum = (503, {"code": "no_quorum", "message": "electing", "retry_after_ms": 30})
         held = await client.lock("g", ttl=0.5).acquire()
-        fake.refuse = [no_quorum] * 1_000
+        fake.refusals = [no_quorum] * 1_000
         with pytest.raises(LockLost, match="no lock node has confirmed"):
             async with held.guard():
                 await asyncio.sleep(10)
         assert held.safe_until <= clock_s() < held.safe_until + 0.5 * DRIFT + 0.2
-        fake.refuse = []
+        fake.refusals = []
 
     run_with_fake_cluster(scenario)
 
@@ -253,7 +253,7 @@ def test_pushed_loss__is_known_at_once() -> None:
 @pytest.mark.parametrize("op", ["acquire", "acquire_many", "upgrade", "downgrade", "release"])
 def test_lost_response__request_is_retried_and_applied_once(op: str) -> None:
     async def scenario(fake: FakeCluster, client: Client) -> None:
-        fake.hang_up_on = op
+        fake.disconnect_on = op
         if op == "acquire_many":
             async with client.locks(["a", "b"]) as held:
                 assert fake.machine.held == 2
@@ -262,7 +262,7 @@ def test_lost_response__request_is_retried_and_applied_once(op: str) -> None:
                 token = await held.upgrade()
                 assert token == held.token
                 await held.downgrade()
-        assert fake.hang_up_on is None
+        assert fake.disconnect_on is None
         assert fake.ops.count(op) == (3 if op == "release" and len(held.tokens) == 2 else 2)
         assert fake.machine.held == 0
 
@@ -277,13 +277,13 @@ def test_outcome_stays_unknown__is_undone_when_the_nodes_recover(
     async def scenario(fake: FakeCluster, client: Client) -> None:
         async with client.session() as session:
             async with client.lock("other", session=session):
-                fake.hang_up_on = "acquire"
+                fake.disconnect_on = "acquire"
                 no_quorum = (503, {"code": "no_quorum", "message": "x", "retry_after_ms": 20})
-                fake.refuse_after_hang_up = [no_quorum] * 60
+                fake.refusals_after_disconnect = [no_quorum] * 60
                 with pytest.raises(Indeterminate):
                     await client.lock("one", session=session, wait=0).acquire()
                 assert holders(fake, "one") == 1
-                fake.refuse = []
+                fake.refusals = []
                 for name in ("b", "c"):  # these responses advance the acknowledged sequence number
                     async with client.lock(name, session=session):
                         pass
@@ -354,9 +354,9 @@ def test_blocking_guard__calls_back_and_raises_when_the_lock_is_lost() -> None:
     def scenario(client: sync.Client) -> None:
         def work() -> None:
             with client.lock("a", ttl=0.4) as held, held.guard(on_lost=stopped.set):
-                fake.refuse = [(503, {"code": "no_quorum", "message": "x"})] * 1_000
+                fake.refusals = [(503, {"code": "no_quorum", "message": "x"})] * 1_000
                 assert stopped.wait(5)
-                fake.refuse = []
+                fake.refusals = []
 
         with pytest.raises(LockLost):
             work()

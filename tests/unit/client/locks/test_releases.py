@@ -44,7 +44,7 @@ def test_release_still_in_flight__causes_no_false_deadlock() -> None:
                 waiting.append(asyncio.create_task(other()))
                 await entered.wait()
                 await until(lambda: fake.machine.waiting)
-                fake.refuse = [NO_QUORUM]
+                fake.refusals = [NO_QUORUM]
                 limit.reschedule(asyncio.get_running_loop().time() + 0.005)
 
         entered = asyncio.Event()
@@ -67,10 +67,10 @@ def test_cancelled_during_release__locks_are_freed_and_the_session_continues() -
 
             async def work() -> None:
                 async with client.locks(["a", "b", "c"]):
-                    fake.refuse = [NO_QUORUM] * 3
+                    fake.refusals = [NO_QUORUM] * 3
 
             working = asyncio.create_task(work())
-            await until(lambda: not fake.refuse and fake.machine.held == 4)
+            await until(lambda: not fake.refusals and fake.machine.held == 4)
             working.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await working
@@ -89,11 +89,11 @@ def test_release_times_out_without_quorum__completes_when_quorum_returns(
         async with client.session() as session, client.lock("stays", session=session):
             held = client.lock("a", session=session)
             await held.acquire()
-            fake.refuse = [NO_QUORUM] * 1_000
+            fake.refusals = [NO_QUORUM] * 1_000
             with pytest.raises(NoQuorum):
                 await held.release()
             assert fake.machine.held == 2
-            fake.refuse = []
+            fake.refusals = []
             await until(lambda: fake.machine.held == 1)
 
     run_with_fake_cluster(scenario)
@@ -116,36 +116,36 @@ def test_one_of_several_locks_was_lost__the_others_are_still_released() -> None:
 # --- leaving a block whose lock was lost ---
 
 
-def lose(fake: FakeCluster, how: str, held: Any) -> None:
-    if how == "not_holder":
+def lose(fake: FakeCluster, code: str, held: Any) -> None:
+    if code == "not_holder":
         fake.apply([fake.command("break", {"name": held.name})])
     else:
         session = held.session.id if hasattr(held, "session") else held.session_id
         fake.apply([fake.command("session.end", {"session": session})])
 
 
-@pytest.mark.parametrize("how", ["not_holder", "session_expired"])
-def test_lock_lost_and_block_ends_normally__raises_lock_lost_with_the_nodes_code(how: str) -> None:
+@pytest.mark.parametrize("code", ["not_holder", "session_expired"])
+def test_lock_lost_and_block_ends_normally__raises_lock_lost_with_the_nodes_code(code: str) -> None:
     fake = FakeCluster()
 
     async def scenario(fake: FakeCluster, client: Client) -> None:
         async def work(error: Exception | None) -> None:
             async with client.lock("a") as held:
-                lose(fake, how, held)
+                lose(fake, code, held)
                 if error is not None:
                     raise error
 
         with pytest.raises(LockLost) as lost:
             await work(None)
         assert isinstance(lost.value, Conflict)
-        assert lost.value.code == how
+        assert lost.value.code == code
         with pytest.raises(ValueError, match="the body's own"):
             await work(ValueError("the body's own"))
 
     def blocking(client: sync.Client) -> None:
         with pytest.raises(LockLost) as lost, client.lock("a") as held:
-            lose(fake, how, held)
-        assert lost.value.code == how
+            lose(fake, code, held)
+        assert lost.value.code == code
 
     run_with_fake_cluster(scenario)
     in_thread(fake, blocking)
@@ -159,13 +159,13 @@ def test_lease_not_confirmed_in_time__the_block_raises_lock_lost(
     async def scenario(fake: FakeCluster, client: Client) -> None:
         async def work() -> None:
             async with client.lock("a", ttl=0.3) as held:
-                fake.refuse = [NO_QUORUM] * 1_000
+                fake.refusals = [NO_QUORUM] * 1_000
                 await held.until_lost()
 
         with pytest.raises(LockLost, match="no lock node has confirmed") as lost:
             await work()
         assert isinstance(lost.value.__cause__, NoQuorum)
-        fake.refuse = []
+        fake.refusals = []
 
     run_with_fake_cluster(scenario)
 

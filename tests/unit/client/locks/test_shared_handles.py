@@ -164,16 +164,16 @@ def test_pool_threads_shared_between_requests__no_false_deadlock() -> None:
             call(one, first.__enter__).result()
             call(two, second.__enter__).result()
             third, fourth = client.lock("b"), client.lock("a")
-            asking = [call(one, third.__enter__), call(two, fourth.__enter__)]
+            requesting = [call(one, third.__enter__), call(two, fourth.__enter__)]
             wait_until(
                 "both wait, or one is refused",
-                lambda: fake.machine.waiting >= 2 or any(each.done() for each in asking),
+                lambda: fake.machine.waiting >= 2 or any(each.done() for each in requesting),
             )
             with ThreadPoolExecutor(1) as three:
                 call(three, first.__exit__, None, None, None).result()
                 call(three, second.__exit__, None, None, None).result()
-                for asked in asking:
-                    asked.result()
+                for pending in requesting:
+                    pending.result()
                 call(three, third.__exit__, None, None, None).result()
                 call(three, fourth.__exit__, None, None, None).result()
 

@@ -11,7 +11,7 @@ from fake_cluster import FakeCluster, run_with_fake_cluster
 from dss.base.errors import NoQuorum
 from dss.client import Client, DeadlockError, LockTimeout, connect
 
-SHORT = (503, {"code": "stopping", "message": "this node stops", "retry_after_ms": 20})
+STOPPING = (503, {"code": "stopping", "message": "this node stops", "retry_after_ms": 20})
 
 
 @pytest.fixture
@@ -66,13 +66,13 @@ def test_wait_renewed_just_as_it_is_granted__counts_once(short_waits: None) -> N
         holder = await client.lock("a").acquire()
         waiting = asyncio.create_task(client.lock("a", wait=5).acquire())
         await asyncio.sleep(0.1)
-        fake.swallow_answers = True  # the grant's response is late
+        fake.delay_responses = True  # the grant's response is late
         release = {"session": holder.session.id, "name": "a", "token": holder.token,
                    "owner": holder.owner}  # fmt: skip
         fake.apply([fake.command("release", release)])
         await fake.wake()
         await asyncio.sleep(0.3)  # the renewed wait briefly holds the lock a second time
-        await fake.give_swallowed()
+        await fake.send_delayed_responses()
         held = await waiting
         assert [hold["token"] for hold in fake.machine.describe("a", 0)["holders"]] == [held.token]
         async with client.lock("b"):
@@ -120,7 +120,7 @@ def test_node_shuts_down__its_waiters_retry_and_are_granted() -> None:
     async def scenario(fake: FakeCluster, client: Client) -> None:
         holder = client.lock("a")
         await holder.acquire()
-        fake.refuse = [SHORT] * 3
+        fake.refusals = [STOPPING] * 3
         waiting = asyncio.create_task(client.lock("a", wait=5).acquire())
         await asyncio.sleep(0.3)
         assert fake.machine.waiting == 1
@@ -134,7 +134,7 @@ def test_wait_times_out_without_quorum__leaves_no_waiter_behind() -> None:
     async def scenario(fake: FakeCluster, client: Client) -> None:
         holder = client.lock("a")
         await holder.acquire()
-        fake.refuse = [(503, {"code": "no_quorum", "message": "x", "retry_after_ms": 100})] * 8
+        fake.refusals = [(503, {"code": "no_quorum", "message": "x", "retry_after_ms": 100})] * 8
         with pytest.raises(NoQuorum):
             await client.lock("a", wait=0.3).acquire()
         await asyncio.sleep(2)

@@ -30,11 +30,13 @@ class Server:
         self.floor = 0
         self.inbox: deque[int] = deque()
         self.waiting: set[int] = set()
-        self.asked_again = 0
+        self.renewals = 0
 
     def send(self, seq: int) -> None:
         self.floor = max(self.floor, self.window.floor)
-        assert self.floor < seq <= self.floor + SEQUENCE_WINDOW, "refused for want of room"
+        assert self.floor < seq <= self.floor + SEQUENCE_WINDOW, (
+            "the sequence number is outside the window"
+        )
         self.inbox.append(seq)
 
     async def short(self, is_release: bool) -> None:
@@ -44,13 +46,13 @@ class Server:
     async def acquire(self, busy: bool = True) -> None:
         """Request a lock. If it is `busy`, the request waits indefinitely; else it is granted."""
 
-        def again() -> None:
-            self.asked_again += 1
+        def renew() -> None:
+            self.renewals += 1
             self.waiting.remove(seq)  # superseded
             self.inbox.append(seq)
-            stand(self.window.follow(again))
+            submit(self.window.follow(renew))
 
-        def stand(number: int) -> None:
+        def submit(number: int) -> None:
             nonlocal seq
             seq = number
             self.send(seq)
@@ -58,11 +60,11 @@ class Server:
                 self.waiting.add(seq)
 
         seq = 0
-        stand(
-            self.window.take(False, again) or await self.window.wait_for_number(False, again, 0.0)
+        submit(
+            self.window.take(False, renew) or await self.window.wait_for_number(False, renew, 0.0)
         )
 
-    def answer(self, count: int) -> None:
+    def respond(self, count: int) -> None:
         for _ in range(min(count, len(self.inbox))):
             seq = self.inbox.popleft()
             if seq not in self.waiting:
@@ -82,17 +84,17 @@ def test_long_waits_and_short_commands__no_number_is_refused_and_none_is_stuck(w
             for _ in range(chance.choice((1, 1, 5, 100))):
                 tasks.add(asyncio.create_task(server.short(is_release)))
             await asyncio.sleep(0)
-            server.answer(chance.choice((0, 1, 50, 1_000)))
+            server.respond(chance.choice((0, 1, 50, 1_000)))
         for _ in range(10_000):
             await asyncio.sleep(0)
-            server.answer(SEQUENCE_WINDOW)
+            server.respond(SEQUENCE_WINDOW)
             if all(task.done() for task in tasks):
                 break
         for task in tasks:
             task.result()
         assert server.window.newest > 10 * SEQUENCE_WINDOW
         # Each wait is renewed at most once per half window.
-        assert server.asked_again <= waits * server.window.newest / (SEQUENCE_WINDOW // 2)
+        assert server.renewals <= waits * server.window.newest / (SEQUENCE_WINDOW // 2)
 
     asyncio.run(scenario())
 
@@ -100,11 +102,11 @@ def test_long_waits_and_short_commands__no_number_is_refused_and_none_is_stuck(w
 def test_burst_of_pending_responses__nothing_is_renewed() -> None:
     async def scenario() -> None:
         server = Server()
-        asked = [asyncio.create_task(server.acquire(busy=False)) for _ in range(1_500)]
-        while not all(task.done() for task in asked):
+        pending = [asyncio.create_task(server.acquire(busy=False)) for _ in range(1_500)]
+        while not all(task.done() for task in pending):
             await asyncio.sleep(0)
-            server.answer(100)
-        assert server.asked_again == 0
+            server.respond(100)
+        assert server.renewals == 0
 
     asyncio.run(scenario())
 
@@ -121,18 +123,18 @@ def test_window_full__releases_go_first() -> None:
         fill(window)
         order: list[str] = []
 
-        async def ask(what: str, is_release: bool) -> None:
+        async def take_number(what: str, is_release: bool) -> None:
             await window.wait_for_number(is_release, None, 0.0)
             order.append(what)
 
-        others = [asyncio.create_task(ask("other", False)) for _ in range(2)]
+        others = [asyncio.create_task(take_number("other", False)) for _ in range(2)]
         await asyncio.sleep(0)
-        backs = [asyncio.create_task(ask("back", True)) for _ in range(100)]
+        releases = [asyncio.create_task(take_number("back", True)) for _ in range(100)]
         await asyncio.sleep(0.01)
         assert order == ["back"] * (window_module.RELEASES_MAX - window_module.COMMANDS_MAX)
         while window.floor < 102:
             window.done(window.floor + 1)
-        await asyncio.gather(*others, *backs)
+        await asyncio.gather(*others, *releases)
         assert order == ["back"] * 100 + ["other"] * 2
 
     asyncio.run(scenario())

@@ -24,13 +24,13 @@ NEVER_S = 60.0
 def with_client(scenario: Callable[[Client, Queue], Awaitable[None]], **settings: Any) -> None:
     """Run `scenario` with a client and a new queue that has `settings`."""
 
-    async def whole(setting: Setting) -> None:
+    async def main(setting: Setting) -> None:
         async with connect(setting.urls) as client:
             queue = client.queue("jobs")
             await queue.create(**settings)
             await scenario(client, queue)
 
-    run_with_queue_servers(whole)
+    run_with_queue_servers(main)
 
 
 async def tries(queue: Queue, count: int) -> dict[Any, int]:
@@ -130,7 +130,7 @@ def test_poison_message__does_not_dead_letter_other_messages(
             await counts(queue, leased=0)
         assert [letter.body async for letter in queue.dead_letters()] == [2]
         assert sorted(done) == [0, 1, *range(3, 12)]
-        assert max(done.values()) <= consumer.ALONE_FROM_TRY
+        assert max(done.values()) <= consumer.ALONE_FROM_ATTEMPT
 
     with_client(scenario, max_deliveries=max_deliveries)
 
@@ -171,10 +171,10 @@ def test_cancelled_while_releasing_others__nothing_stays_leased(monkeypatch) -> 
         await queue.send_many(range(5))
         await queue.nack(*await queue.receive(5))
         async with queue.consume() as messages:
-            asking = asyncio.ensure_future(anext(messages))
+            requesting = asyncio.ensure_future(anext(messages))
             await releasing.wait()
-            asking.cancel()
-            await asyncio.wait([asking])
+            requesting.cancel()
+            await asyncio.wait([requesting])
         stats = await queue.stats()
         assert (stats["leased"], stats["ready"]) == (0, 5)
 
@@ -194,14 +194,14 @@ def test_loop_left_while_the_consumer_is_referenced__its_messages_are_requeued()
     with_client(scenario)
 
 
-@pytest.mark.parametrize("how", ["raise", "break", "cancel"])
-def test_bare_loop_left_and_the_client_closed__nothing_stays_leased(how: str) -> None:
+@pytest.mark.parametrize("variant", ["raise", "break", "cancel"])
+def test_bare_loop_left_and_the_client_closed__nothing_stays_leased(variant: str) -> None:
     async def work(urls: list[str]) -> None:
         async with connect(urls) as client:
             async for _ in client.queue("jobs").consume():
-                if how == "raise":
+                if variant == "raise":
                     raise KeyError
-                if how == "break":
+                if variant == "break":
                     break
                 working.set()
                 await asyncio.sleep(NEVER_S)
@@ -212,7 +212,7 @@ def test_bare_loop_left_and_the_client_closed__nothing_stays_leased(how: str) ->
             await queue.create()
             await queue.send_many([1, 2, 3])
             task = asyncio.create_task(work(setting.urls))
-            if how == "cancel":
+            if variant == "cancel":
                 await working.wait()
                 task.cancel()
             await asyncio.wait([task])
@@ -371,7 +371,7 @@ def test_event_loop_blocked__messages_with_expired_leases_are_not_yielded(
 ) -> None:
     monkeypatch.setattr(leases, "LEASE_S", 0.5)
 
-    began, go_on = threading.Event(), threading.Event()
+    began, proceed = threading.Event(), threading.Event()
 
     async def consume(urls: list[str]) -> list[int]:
         async with connect(urls) as client:
@@ -379,7 +379,7 @@ def test_event_loop_blocked__messages_with_expired_leases_are_not_yielded(
             async for message in client.queue("jobs").consume(idle=0):
                 seen.append(message.body)
                 began.set()
-                go_on.wait()  # blocks this event loop
+                proceed.wait()  # blocks this event loop
             return seen
 
     async def scenario(setting: Setting) -> None:
@@ -391,7 +391,7 @@ def test_event_loop_blocked__messages_with_expired_leases_are_not_yielded(
             consuming = asyncio.create_task(consuming)
             await asyncio.to_thread(began.wait)
             assert await tries(queue, 3) == {1: 2, 2: 2, 3: 2}
-            go_on.set()
+            proceed.set()
             assert await consuming == [1]
             await counts(queue, acked=0, leased=3)
 

@@ -15,10 +15,10 @@ OLD = {"name": "q", "visibility_ms": 5, "max_deliveries": 20, "max_length": 6, "
 
 def test_create__falls_back_to_read_modify_write() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
-        node.answers = [UNKNOWN, (200, OLD), (200, {})]
+        node.responses = [UNKNOWN, (200, OLD), (200, {})]
         await Queue(channel, "q").create(max_deliveries=7)
         settings = {"visibility_ms": 5, "max_deliveries": 7, "max_length": 6}
-        assert node.asked[1:] == [
+        assert node.requests[1:] == [
             ("queue.get", {"queue": "q"}),
             ("queue.put", {"queue": "q", "settings": settings}),
         ]
@@ -28,9 +28,9 @@ def test_create__falls_back_to_read_modify_write() -> None:
 
 def test_create_without_a_change__writes_nothing() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
-        node.answers = [UNKNOWN, (200, OLD)]
+        node.responses = [UNKNOWN, (200, OLD)]
         await Queue(channel, "q").create(max_length=6)
-        assert [op for op, _ in node.asked] == ["queue.change", "queue.get"]
+        assert [op for op, _ in node.requests] == ["queue.change", "queue.get"]
 
     run_with_fake_node(scenario)
 
@@ -38,16 +38,16 @@ def test_create_without_a_change__writes_nothing() -> None:
 def test_create_of_a_new_queue__sends_only_the_given_settings() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
         missing = (404, {"code": "unknown_queue", "message": "no"})
-        node.answers = [UNKNOWN, missing, (201, {})]
+        node.responses = [UNKNOWN, missing, (201, {})]
         await Queue(channel, "q").create(max_length=6)
-        assert node.asked[2] == ("queue.put", {"queue": "q", "settings": {"max_length": 6}})
+        assert node.requests[2] == ("queue.put", {"queue": "q", "settings": {"max_length": 6}})
 
     run_with_fake_node(scenario)
 
 
 def test_wrong_setting__is_the_callers_error() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
-        node.answers = [(422, {"code": "invalid", "message": "field 'x': no", "field": "x"})]
+        node.responses = [(422, {"code": "invalid", "message": "field 'x': no", "field": "x"})]
         with pytest.raises(Invalid, match="field 'x'"):
             await Queue(channel, "q").create(x=6)
 
@@ -57,20 +57,20 @@ def test_wrong_setting__is_the_callers_error() -> None:
 def test_release__is_a_nack() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
         stale = {"ok": False, "status": 409, "code": "stale_receipt", "message": "over"}
-        node.answers = [UNKNOWN, (200, {"results": [{"ok": True}]}), (200, {"results": [stale]})]
+        node.responses = [UNKNOWN, (200, {"results": [{"ok": True}]}), (200, {"results": [stale]})]
         await Queue(channel, "q").release("1-1-1")
-        assert [op for op, _ in node.asked] == ["release", "nack"]
+        assert [op for op, _ in node.requests] == ["release", "nack"]
         with pytest.raises(Conflict, match="over"):
             await Queue(channel, "q").release("1-1-1")
-        assert len(node.asked) == 3
+        assert len(node.requests) == 3
 
     run_with_fake_node(scenario)
 
 
 def test_release_over_http__is_a_nack_where_there_is_no_such_route() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
-        node.refuse = 400
-        node.answers = [(404, {"code": "not_found", "detail": "no route"}), (200, {})]
+        node.handshake_status = 400
+        node.responses = [(404, {"code": "not_found", "detail": "no route"}), (200, {})]
         await Queue(channel, "q").release("1-1-1")
         assert [path for path, _ in node.posted] == ["/v1/queues/q/release", "/v1/queues/q/nack"]
 
@@ -80,9 +80,9 @@ def test_release_over_http__is_a_nack_where_there_is_no_such_route() -> None:
 def test_record_batch__falls_back_to_plain_messages() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
         unknown = {"code": "invalid", "message": "unknown field", "field": "bodies_json"}
-        node.answers = [(422, unknown), (200, {"results": [{"ok": True, "id": "1-1"}]})]
+        node.responses = [(422, unknown), (200, {"results": [{"ok": True, "id": "1-1"}]})]
         assert [one.id for one in await Queue(channel, "q").send_many([7])] == ["1-1"]
-        assert node.asked[1] == ("send", {"queue": "q", "messages": [{"body_json": b"7"}]})
+        assert node.requests[1] == ("send", {"queue": "q", "messages": [{"body_json": b"7"}]})
 
     run_with_fake_node(scenario)
 
@@ -92,7 +92,7 @@ def test_record_batch_retried_on_an_older_node__falls_back_to_plain_messages() -
         away = {"ok": False, "status": 503, "code": "unavailable", "message": "an election"}
         unknown = {"code": "invalid", "message": "unknown field", "field": "bodies_json"}
         done = {"ok": True, "id": "1-1"}
-        node.answers = [(200, {"results": [away]}), (422, unknown), (200, {"results": [done]})]
+        node.responses = [(200, {"results": [away]}), (422, unknown), (200, {"results": [done]})]
         assert [one.id for one in await Queue(channel, "q").send_many([7], check=False)] == ["1-1"]
 
     run_with_fake_node(scenario)
@@ -107,14 +107,14 @@ def test_consumer_with_last_attempts__releases_none_since_a_nack_would_dead_lett
             {"id": f"1-{at}", "receipt": f"1-{at}-{each}", "deliveries": each}
             for at, each in enumerate(tries)
         ]
-        node.answers = [
+        node.responses = [
             (200, OLD | {"max_deliveries": max_deliveries}),
             (200, {"messages": messages}),
             *[(200, {"done": 1})] * 2,
         ]
         async with Queue(channel, "q").consume(idle=0) as consumer:
             await anext(consumer)
-            assert [op for op, _ in node.asked] == ["queue.get", "receive"]
-            assert node.asked[1][1]["max"] == wanted
+            assert [op for op, _ in node.requests] == ["queue.get", "receive"]
+            assert node.requests[1][1]["max"] == wanted
 
     run_with_fake_node(scenario)

@@ -21,13 +21,13 @@ LONG_S = LONG_MS / 1_000
 def with_queue(scenario: Callable[[Queue], Awaitable[None]], **settings: Any) -> None:
     """Run `scenario` with a new queue that has `settings`."""
 
-    async def whole(setting: Setting) -> None:
+    async def main(setting: Setting) -> None:
         async with connect(setting.urls) as client:
             queue = client.queue("jobs")
             await queue.create(**{"visibility": LONG_S, **settings})
             await scenario(queue)
 
-    run_with_queue_servers(whole)
+    run_with_queue_servers(main)
 
 
 async def take(queue: Queue, count: int) -> list[Message]:
@@ -246,16 +246,16 @@ def test_blocking_queue__behaves_like_the_async_one() -> None:
             queue.resume()
             assert (queue.purge(), queue.stats()["withdrawn"], queue.delete()) == (1, 2, True)
 
-    async def whole(setting: Setting) -> None:
+    async def main(setting: Setting) -> None:
         await asyncio.to_thread(work, setting.urls[0])
 
-    run_with_queue_servers(whole)
+    run_with_queue_servers(main)
 
 
 def test_http_fallback__behaves_like_the_stream() -> None:
     """The client uses HTTP behind a proxy that blocks WebSockets."""
 
-    async def whole(setting: Setting) -> None:
+    async def main(setting: Setting) -> None:
         async with connect(setting.urls) as client:
             client._queues._http_until_s = float("inf")
             queue = client.queue("a/b")
@@ -272,4 +272,4 @@ def test_http_fallback__behaves_like_the_stream() -> None:
             assert [await queue.delete(), await queue.delete()] == [True, False]
         assert setting.routes_used()
 
-    run_with_queue_servers(whole)
+    run_with_queue_servers(main)

@@ -8,6 +8,7 @@ from threading import Thread
 from typing import Any
 
 import pytest
+from free_ports import free_port
 
 from dss.base.bearer import authorization
 from dss.base.errors import Invalid
@@ -34,11 +35,11 @@ def test_token_invalid_in_a_header__is_refused_and_not_shown(
     assert TOKEN not in str(refused.value)
     if "\x00" not in text:  # an environment variable cannot contain NUL
         monkeypatch.setenv("DSS_TOKEN", text)
-        assert main(["status", "--endpoints", "http://127.0.0.1:9"]) != 0
-        said = capsys.readouterr().err
-        assert "DSS_TOKEN" in said
-        assert TOKEN not in said
-        assert "Traceback" not in said
+        assert main(["status", "--endpoints", f"http://127.0.0.1:{free_port()}"]) != 0
+        output = capsys.readouterr().err
+        assert "DSS_TOKEN" in output
+        assert TOKEN not in output
+        assert "Traceback" not in output
 
 
 class Server(HTTPServer):
@@ -49,7 +50,7 @@ class Server(HTTPServer):
         self.to = ""
 
         class Handler(BaseHTTPRequestHandler):
-            def answer(handler) -> None:
+            def respond(handler) -> None:
                 self.seen.append(handler.headers)
                 handler.send_response(302 if self.to else 200)
                 if self.to:
@@ -58,7 +59,7 @@ class Server(HTTPServer):
                 handler.end_headers()
                 handler.wfile.write(b"{}")
 
-            do_GET = do_POST = answer
+            do_GET = do_POST = respond
 
             def log_message(handler, *_: Any) -> None:
                 """Suppress the access log."""
@@ -94,10 +95,10 @@ def test_endpoints_all_https__discovered_http_addresses_are_skipped() -> None:
     async def urls(*given: str) -> tuple[list[str], dict[str, str]]:
         found = sdk_nodes.Nodes(None, given)  # type: ignore[arg-type]
 
-        async def ask(urls: Any, path: str) -> dict[str, Any]:
+        async def get_all(urls: Any, path: str) -> dict[str, Any]:
             return {given[0]: {"node_id": "lock-1", "nodes": listed}}
 
-        found._get_all = ask  # type: ignore[method-assign]
+        found._get_all = get_all  # type: ignore[method-assign]
         return [*await found.of_role("lock"), *await found.of_role("queue")], found.skipped("queue")
 
     safe, passed_over = asyncio.run(urls("https://a.example"))
@@ -106,4 +107,7 @@ def test_endpoints_all_https__discovered_http_addresses_are_skipped() -> None:
     plain, none = asyncio.run(urls("http://a.example"))
     assert "http://10.0.0.2:8000" in plain
     assert none == {}
-    assert HttpClient(["https://a.example"]).get_from("http://127.0.0.1:9", "/healthz") is None
+    assert (
+        HttpClient(["https://a.example"]).get_from(f"http://127.0.0.1:{free_port()}", "/healthz")
+        is None
+    )

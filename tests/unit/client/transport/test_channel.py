@@ -21,7 +21,7 @@ MESSAGE = {"queue": "a", "body_json": b'{"n":1}'}
 def test_responses__success_and_accepted_statuses_are_returned_and_others_raise() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
         missing = (404, {"code": "unknown_queue", "message": "no"})
-        node.answers = [(201, {"id": "1"}), missing, missing]
+        node.responses = [(201, {"id": "1"}), missing, missing]
         assert await channel.call("send", {}) == (201, {"id": "1"})
         assert await channel.call("queue.get", {}, accept=(404,)) == missing
         with pytest.raises(NotFound, match="no"):
@@ -33,22 +33,22 @@ def test_responses__success_and_accepted_statuses_are_returned_and_others_raise(
 def test_request_not_applied__retried_after_the_nodes_retry_after() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
         busy = {"code": "no_quorum", "message": "x", "retry_after_ms": 30}
-        node.answers = [(503, busy), (429, {**busy, "code": "overloaded"}), (200, {})]
+        node.responses = [(503, busy), (429, {**busy, "code": "overloaded"}), (200, {})]
         started_s = asyncio.get_running_loop().time()
         assert await channel.call("send", {"n": 1}) == (200, {})
         assert asyncio.get_running_loop().time() - started_s >= 0.06
-        assert node.asked == [("send", {"n": 1})] * 3
+        assert node.requests == [("send", {"n": 1})] * 3
 
     run_with_fake_node(scenario)
 
 
 def test_connection_breaks__a_read_is_retried_and_a_write_is_indeterminate() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
-        node.answers = [None, (200, {}), None]
+        node.responses = [None, (200, {}), None]
         assert await channel.call("queue.get", {}) == (200, {})
         with pytest.raises(Indeterminate):
             await channel.call("send", {})
-        assert len(node.asked) == 3
+        assert len(node.requests) == 3
 
     run_with_fake_node(scenario)
 
@@ -57,24 +57,28 @@ def test_retried_ack__a_stale_receipt_is_no_error() -> None:
     stale = {"ok": False, "status": 409, "code": "stale_receipt", "message": "x"}
 
     async def scenario(node: FakeNode, channel: Channel) -> None:
-        node.answers = [None, (200, {"results": [dict(stale)]}), (200, {"results": [dict(stale)]})]
+        node.responses = [
+            None,
+            (200, {"results": [dict(stale)]}),
+            (200, {"results": [dict(stale)]}),
+        ]
         _, body = await channel.call("ack", {"receipts": ["1"]})
         assert body["results"][0]["ok"]
         _, body = await channel.call("ack", {"receipts": ["1"]})
-        assert body["results"] == [stale], "the first try of another one: it says what is true"
+        assert body["results"] == [stale], "a first attempt reports the stale receipt"
 
     run_with_fake_node(scenario)
 
 
 def test_connection_breaks_during_a_long_poll__the_retry_waits_the_remaining_time() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
-        node.answers = [(), (200, {"messages": []})]
+        node.responses = [(), (200, {"messages": []})]
         polling = asyncio.ensure_future(channel.call("receive", {"max": 1, "wait_ms": 3_000}))
-        await until(lambda: node.asked)
+        await until(lambda: node.requests)
         await asyncio.sleep(0.1)
         await node.sockets[0].close()
         await polling
-        first, second = (args["wait_ms"] for _, args in node.asked)
+        first, second = (args["wait_ms"] for _, args in node.requests)
         assert first == 3_000
         assert 0 < second <= 2_900
 
@@ -88,8 +92,8 @@ def test_stream_unsupported__http_is_used_and_the_stream_is_retried_later(
     monkeypatch.setattr(channel_module, "HTTP_FALLBACK_S", 0.2)
 
     async def scenario(node: FakeNode, channel: Channel) -> None:
-        node.refuse = status
-        node.answers = [(201, {"id": "1"}), (201, {"id": "2"})]
+        node.handshake_status = status
+        node.responses = [(201, {"id": "1"}), (201, {"id": "2"})]
         assert await channel.call("send", MESSAGE) == (201, {"id": "1"})
         assert await channel.call("send", {**MESSAGE, "queue": "c d/e"}) == (201, {"id": "2"})
         assert node.posted == [
@@ -97,7 +101,7 @@ def test_stream_unsupported__http_is_used_and_the_stream_is_retried_later(
             ("/v1/queues/c d/e/messages", {"body": {"n": 1}}),
         ]
         assert node.handshakes == 1
-        node.refuse, node.answers = 0, [(200, {})]
+        node.handshake_status, node.responses = 0, [(200, {})]
         await asyncio.sleep(0.25)
         assert await channel.call("send", {}) == (200, {})
         assert node.handshakes == 2
@@ -107,7 +111,7 @@ def test_stream_unsupported__http_is_used_and_the_stream_is_retried_later(
 
 def test_refused_token__is_not_hidden_by_http() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
-        node.refuse = 403
+        node.handshake_status = 403
         with pytest.raises(Forbidden):
             await channel.call("send", {})
 
@@ -116,32 +120,32 @@ def test_refused_token__is_not_hidden_by_http() -> None:
 
 def test_cancelled_caller__late_success_is_passed_to_the_callback() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
-        unwanted: list[Any] = []
+        late_responses: list[Any] = []
         for number, (status, body) in enumerate(((200, {"messages": [1]}), (409, {}))):
-            node.answers = [(), ()]
+            node.responses = [(), ()]
             task = asyncio.ensure_future(
-                channel.call("receive", {}, on_late_response=unwanted.append)
+                channel.call("receive", {}, on_late_response=late_responses.append)
             )
-            await until(lambda wanted=number + 1: len(node.asked) == wanted)
+            await until(lambda wanted=number + 1: len(node.requests) == wanted)
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)
-            answer = msgspec.msgpack.encode([(number + 1, status, body)])
-            await node.sockets[0].send_bytes(answer)
+            response = msgspec.msgpack.encode([(number + 1, status, body)])
+            await node.sockets[0].send_bytes(response)
             await asyncio.sleep(0.05)
-        assert unwanted == [{"messages": [1]}]
+        assert late_responses == [{"messages": [1]}]
 
     run_with_fake_node(scenario)
 
 
 def test_closed__requests_are_refused_and_notifications_are_dropped() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
-        node.answers = [(), (200, {})]
+        node.responses = [(), (200, {})]
         channel.stream.notify("nack", {})
-        await until(lambda: node.asked)
+        await until(lambda: node.requests)
         await channel.close()
         channel.stream.notify("nack", {})
         with pytest.raises(Closed):
             await channel.call("send", {})
-        assert len(node.asked) == 1
+        assert len(node.requests) == 1
 
     run_with_fake_node(scenario)

@@ -157,17 +157,17 @@ def test_stream_is_back_after_a_fallback__batching_and_fast_path_resume(
 
     async def scenario(node: FakeNode, channel: Channel) -> None:
         queue = Queue(channel, "q")
-        node.refuse, node.answers = 426, [(201, {"id": "0-1"})]
+        node.handshake_status, node.responses = 426, [(201, {"id": "0-1"})]
         await queue.send(1)
         assert channel.submit_to_stream("queue.get", {}) is None
         monkeypatch.setattr(channel_module, "clock_s", lambda: clock_s() + 600)
-        node.refuse, node.answers = 0, [(200, {})]
+        node.handshake_status, node.responses = 0, [(200, {})]
         first = channel.submit_to_stream("queue.get", {})  # the near cache depends on this
         assert first is not None
         await first
-        node.answers = [(201, {"results": [{"ok": True, "id": "0-2"}] * 20})]
+        node.responses = [(201, {"results": [{"ok": True, "id": "0-2"}] * 20})]
         await asyncio.gather(*map(queue.send, range(20)))
-        assert len(node.asked[-1][1]["bodies_json"]) == 20
+        assert len(node.requests[-1][1]["bodies_json"]) == 20
 
     run_with_fake_node(scenario)
 

@@ -16,20 +16,20 @@ from dss.client.transport.channel import Channel
 
 TEN = [b"%d" % number for number in range(10)]
 IDS = [f"3-{number}" for number in range(7, 17)]
-BRIEF = (200, {"done": 10, "partition": 3, "first": 7})
-ALONE = [(201, {"id": each}) for each in IDS]
+BATCH_RESPONSE = (200, {"done": 10, "partition": 3, "first": 7})
+SINGLE_RESPONSES = [(201, {"id": each}) for each in IDS]
 FULL = (429, {"code": "queue_full", "message": "full", "retry_after_ms": 60_000})
 
 
 def connected(scenario):
-    async def whole(node: FakeNode, channel: Channel) -> None:
-        node.answers = [(200, {})]
+    async def main(node: FakeNode, channel: Channel) -> None:
+        node.responses = [(200, {})]
         queue = Queue(channel, "q")
         await queue.stats()
-        node.asked.clear()
+        node.requests.clear()
         await scenario(node, queue)
 
-    run_with_fake_node(whole)
+    run_with_fake_node(main)
 
 
 async def send_all(queue: Queue, bodies=TEN) -> list:
@@ -37,25 +37,25 @@ async def send_all(queue: Queue, bodies=TEN) -> list:
 
 
 @pytest.mark.parametrize(
-    "answer", [BRIEF, (200, {"results": [{"ok": True, "id": each} for each in IDS]})]
+    "response", [BATCH_RESPONSE, (200, {"results": [{"ok": True, "id": each} for each in IDS]})]
 )
 @pytest.mark.parametrize(("bodies", "field"), [(TEN, "bodies_bytes"), (range(10), "bodies_json")])
-def test_ten_tasks__one_request_and_each_has_its_id(answer, bodies, field) -> None:
+def test_ten_tasks__one_request_and_each_has_its_id(response, bodies, field) -> None:
     async def scenario(node: FakeNode, queue: Queue) -> None:
-        node.answers = [answer]
+        node.responses = [response]
         assert await send_all(queue, bodies) == IDS
-        assert node.asked == [("send", {"queue": "q", field: TEN})]
+        assert node.requests == [("send", {"queue": "q", field: TEN})]
 
     connected(scenario)
 
 
 def test_other_sends_in_between__order_is_preserved() -> None:
     async def scenario(node: FakeNode, queue: Queue) -> None:
-        node.answers = [BRIEF, *ALONE[:4], BRIEF]
+        node.responses = [BATCH_RESPONSE, *SINGLE_RESPONSES[:4], BATCH_RESPONSE]
         other = Queue(queue._channel, "other")
         last = [queue.send(b"a", key="k"), queue.send(b"b"), queue.send(1), other.send(2)]
         await asyncio.gather(*map(queue.send, TEN), *last, queue.send_many(TEN))
-        assert [args for _, args in node.asked] == [
+        assert [args for _, args in node.requests] == [
             {"queue": "q", "bodies_bytes": TEN},
             {"queue": "q", "body_bytes": b"a", "key": "k"},
             {"queue": "q", "body_bytes": b"b"},
@@ -72,16 +72,16 @@ def test_other_sends_in_between__order_is_preserved() -> None:
 )
 def test_batch_exceeds_the_request_limits__is_split(size: int, each: int) -> None:
     async def scenario(node: FakeNode, queue: Queue) -> None:
-        node.answers = [BRIEF, BRIEF]
+        node.responses = [BATCH_RESPONSE, BATCH_RESPONSE]
         await asyncio.gather(*(queue.send(bytes(size)) for _ in range(2 * each)))
-        assert [len(args["bodies_bytes"]) for _, args in node.asked] == [each, each]
+        assert [len(args["bodies_bytes"]) for _, args in node.requests] == [each, each]
 
     connected(scenario)
 
 
 def test_queue_has_capacity_for_some__those_are_sent_and_the_others_refused() -> None:
     async def scenario(node: FakeNode, queue: Queue) -> None:
-        node.answers = [FULL, *ALONE[:4], *[FULL] * 6]
+        node.responses = [FULL, *SINGLE_RESPONSES[:4], *[FULL] * 6]
         ends = await send_all(queue)
         assert ends[:4] == IDS[:4]
         assert [type(end) for end in ends[4:]] == [Overloaded] * 6
@@ -91,18 +91,21 @@ def test_queue_has_capacity_for_some__those_are_sent_and_the_others_refused() ->
 
 def test_batch_not_applied__each_send_is_retried() -> None:
     async def scenario(node: FakeNode, queue: Queue) -> None:
-        node.answers = [(503, {"code": "unavailable", "message": "an election"}), *ALONE]
+        node.responses = [
+            (503, {"code": "unavailable", "message": "an election"}),
+            *SINGLE_RESPONSES,
+        ]
         assert sorted(await send_all(queue)) == sorted(IDS)
 
     connected(scenario)
 
 
-@pytest.mark.parametrize("answer", [None, (504, {"code": "indeterminate", "message": "unknown"})])
-def test_outcome_unknown__each_send_is_indeterminate_and_none_is_retried(answer) -> None:
+@pytest.mark.parametrize("response", [None, (504, {"code": "indeterminate", "message": "unknown"})])
+def test_outcome_unknown__each_send_is_indeterminate_and_none_is_retried(response) -> None:
     async def scenario(node: FakeNode, queue: Queue) -> None:
-        node.answers = [answer]
+        node.responses = [response]
         assert [type(end) for end in await send_all(queue)] == [Indeterminate] * 10
-        assert len(node.asked) == 1
+        assert len(node.requests) == 1
 
     connected(scenario)
 
@@ -110,26 +113,28 @@ def test_outcome_unknown__each_send_is_indeterminate_and_none_is_retried(answer)
 def test_older_node__batching_is_disabled_for_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(node: FakeNode, queue: Queue) -> None:
         unknown = {"code": "invalid", "message": "unknown field", "field": "bodies_bytes"}
-        node.answers = [(422, unknown), *ALONE, *ALONE, BRIEF]
+        node.responses = [(422, unknown), *SINGLE_RESPONSES, *SINGLE_RESPONSES, BATCH_RESPONSE]
         assert [await send_all(queue), await send_all(queue)] == [IDS, IDS]
         later_s = send_batcher.clock_s() + send_batcher.DISABLED_S
         monkeypatch.setattr(send_batcher, "clock_s", lambda: later_s)
         assert await send_all(queue) == IDS
-        assert len(node.asked) == 22
+        assert len(node.requests) == 22
 
     connected(scenario)
 
 
-@pytest.mark.parametrize(("turns", "sent"), [(1, TEN[1:]), (2, TEN)])
-def test_one_send_is_cancelled__is_omitted_if_possible_and_the_others_proceed(turns, sent) -> None:
+@pytest.mark.parametrize(("iterations", "sent"), [(1, TEN[1:]), (2, TEN)])
+def test_one_send_is_cancelled__is_omitted_if_possible_and_the_others_proceed(
+    iterations, sent
+) -> None:
     async def scenario(node: FakeNode, queue: Queue) -> None:
-        node.answers = [BRIEF]
+        node.responses = [BATCH_RESPONSE]
         first, *others = [asyncio.create_task(queue.send(body)) for body in TEN]
-        for _ in range(turns):
+        for _ in range(iterations):
             await asyncio.sleep(0)
         first.cancel()
         assert await asyncio.gather(*others) == IDS[len(sent) - 9 : len(sent)]
-        assert node.asked[0][1]["bodies_bytes"] == sent
+        assert node.requests[0][1]["bodies_bytes"] == sent
 
     connected(scenario)
 

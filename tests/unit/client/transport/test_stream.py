@@ -10,6 +10,7 @@ from typing import Any
 import msgspec
 import pytest
 from aiohttp import WSMsgType, web
+from free_ports import free_port
 
 from dss.base.errors import Forbidden, Indeterminate, Unauthenticated, Unavailable
 from dss.base.limits import STREAM_IN_FLIGHT_MAX
@@ -102,8 +103,8 @@ def test_responses_out_of_order__reach_their_callers() -> None:
     async def scenario() -> None:
         async with running(FakeNode(backwards)) as url:
             stream = Stream([url])
-            answers = await asyncio.gather(*(stream.request("x", n) for n in range(5)))
-            assert [status for status, _ in answers] == [200, 201, 202, 203, 204]
+            responses = await asyncio.gather(*(stream.request("x", n) for n in range(5)))
+            assert [status for status, _ in responses] == [200, 201, 202, 203, 204]
             await stream.close()
 
     asyncio.run(scenario())
@@ -181,7 +182,7 @@ def test_dead_first_endpoint__the_second_serves() -> None:
     async def scenario() -> None:
         node = FakeNode(echo)
         async with running(node) as url:
-            stream = Stream(["http://127.0.0.1:9", url])
+            stream = Stream([f"http://127.0.0.1:{free_port()}", url])
             assert await stream.request("acquire", 1) == (200, 1)
             await stream.close()
 
@@ -194,8 +195,8 @@ def test_too_many_in_flight__the_rest_waits_and_is_served() -> None:
         async with running(node) as url:
             stream = Stream([url])
             total = STREAM_IN_FLIGHT_MAX + 10
-            answers = await asyncio.gather(*(stream.request("x", n) for n in range(total)))
-            assert [body for _, body in answers] == list(range(total))
+            responses = await asyncio.gather(*(stream.request("x", n) for n in range(total)))
+            assert [body for _, body in responses] == list(range(total))
             await stream.close()
         assert max(len(items) for items in node.messages) <= STREAM_IN_FLIGHT_MAX
 

@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from free_ports import free_port
 from waiting import run
 
 from dss.base.errors import Indeterminate, TooLarge, Unavailable
@@ -27,10 +28,10 @@ pack = msgspec.msgpack.encode
 def accept(head: bytes) -> bytes:
     """Return the 101 response to a WebSocket handshake request."""
     lines = dict(line.split(b": ", 1) for line in head.split(b"\r\n")[1:] if b": " in line)
-    answer = base64.b64encode(hashlib.sha1(lines[b"Sec-WebSocket-Key"] + GUID).digest())
+    accept_key = base64.b64encode(hashlib.sha1(lines[b"Sec-WebSocket-Key"] + GUID).digest())
     return (
         b"HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
-        b"Sec-WebSocket-Accept: " + answer + b"\r\n\r\n"
+        b"Sec-WebSocket-Accept: " + accept_key + b"\r\n\r\n"
     )
 
 
@@ -66,7 +67,7 @@ async def read_requests(reader: asyncio.StreamReader) -> list[list[Any]]:
     return list(msgspec.msgpack.decode(plain))
 
 
-def answers(items: list[list[Any]]) -> bytes:
+def responses(items: list[list[Any]]) -> bytes:
     return frame(BINARY, pack([[number, 200, args] for number, _, args in items]))
 
 
@@ -78,7 +79,7 @@ def test_frames_in_one_segment_with_the_handshake__are_received() -> None:
         early = frame(BINARY, pack([[0, 200, "early"]]))
         writer.write(accept(head) + early + early[:3])
         items = await read_requests(reader)
-        writer.write(early[3:] + answers(items))
+        writer.write(early[3:] + responses(items))
 
     async def scenario() -> None:
         async with raw_server(serve) as url:
@@ -144,7 +145,7 @@ def test_node_that_does_not_speak_the_protocol__sent_requests_are_indeterminate(
 
 
 def test_push_listener_raises__connection_is_closed_and_the_error_is_reported() -> None:
-    told: list[str] = []
+    errors: list[str] = []
 
     def listener(kind: Any, body: Any) -> None:
         raise KeyError(body)
@@ -156,7 +157,7 @@ def test_push_listener_raises__connection_is_closed_and_the_error_is_reported() 
 
     async def scenario() -> None:
         loop = asyncio.get_running_loop()
-        loop.set_exception_handler(lambda _, context: told.append(repr(context["exception"])))
+        loop.set_exception_handler(lambda _, context: errors.append(repr(context["exception"])))
         async with raw_server(serve) as url:
             stream = Stream([url], on_push=listener)
             with pytest.raises(Indeterminate):
@@ -164,13 +165,13 @@ def test_push_listener_raises__connection_is_closed_and_the_error_is_reported() 
             await stream.close()
 
     run(scenario())
-    assert told == ["KeyError('strange')"]
+    assert errors == ["KeyError('strange')"]
 
 
 def test_node_falls_silent__drop_if_silent_closes_only_a_silent_connection() -> None:
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(accept(await reader.readuntil(b"\r\n\r\n")))
-        writer.write(answers(await read_requests(reader)))
+        writer.write(responses(await read_requests(reader)))
         await read_requests(reader)
 
     async def scenario() -> None:
@@ -198,12 +199,12 @@ def test_node_does_not_read__requests_are_queued_until_it_does(
     """Queued requests have not been sent, so they could still go to another node."""
     monkeypatch.setattr(stream_module, "UNSENT_BYTES_MAX", 100_000)
     body = b"x" * 900_000
-    go_on = asyncio.Event()
+    proceed = asyncio.Event()
     seen: list[int] = []
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(accept(await reader.readuntil(b"\r\n\r\n")))
-        await go_on.wait()
+        await proceed.wait()
         while len(seen) < 60:
             items = await read_requests_fast(reader)
             seen.extend(number for number, _, _ in items)
@@ -218,7 +219,7 @@ def test_node_does_not_read__requests_are_queued_until_it_does(
             assert 0 < waiting < 60
             assert stream._end is not None
             assert stream._end.unsent_bytes < 2 * STREAM_MESSAGE_BYTES_MAX
-            go_on.set()
+            proceed.set()
             await asyncio.gather(*pending)
             assert sorted(seen) == list(range(1, 61))
             await stream.close()
@@ -254,7 +255,7 @@ async def read_requests_fast(reader: asyncio.StreamReader) -> list[Any]:
 
 def test_request_larger_than_a_message__refused_before_it_is_sent() -> None:
     async def scenario() -> None:
-        stream = Stream(["http://127.0.0.1:9"])
+        stream = Stream([f"http://127.0.0.1:{free_port()}"])
         with pytest.raises(TooLarge):
             stream.request("x", b"x" * STREAM_MESSAGE_BYTES_MAX)
         await stream.close()

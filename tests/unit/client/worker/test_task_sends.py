@@ -12,13 +12,13 @@ from typing import Any
 
 import pytest
 from queue_stats import counts
-from worker_scenarios import letters, running, with_worker
+from worker_scenarios import dead_letter_reasons, running, with_worker
 
 from dss.client import Invalid, Queue, Worker
 
 
-@pytest.mark.parametrize("how", ["called", "returned", "from a pool", "handed to the loop"])
-def test_send_in_a_def_task__sends_once(how: str) -> None:
+@pytest.mark.parametrize("variant", ["called", "returned", "from a pool", "handed to the loop"])
+def test_send_in_a_def_task__sends_once(variant: str) -> None:
     async def scenario(worker: Worker, queue: Queue) -> None:
         loop, sent, received = asyncio.get_running_loop(), [], []
 
@@ -30,14 +30,14 @@ def test_send_in_a_def_task__sends_once(how: str) -> None:
 
         @worker.task("newsletter", retries=0)
         def newsletter() -> Any:
-            if how == "from a pool":
+            if variant == "from a pool":
                 with ThreadPoolExecutor() as pool:
                     sent.extend(pool.map(send, [7]))
-            elif how == "handed to the loop":
+            elif variant == "handed to the loop":
                 sent.append(asyncio.run_coroutine_threadsafe(send(7), loop).result())
             else:
                 sent.append(send(7))
-            return sent[0] if how == "returned" else None
+            return sent[0] if variant == "returned" else None
 
         await newsletter.send()
         async with running(worker):
@@ -60,7 +60,7 @@ def test_send_in_a_def_task_is_refused__the_task_fails() -> None:
         async with running(worker):
             await counts(queue, dead=1)
         await counts(worker.connected().queue("other"), ready=2)
-        assert "missing a required argument" in (await letters(queue))["newsletter"]
+        assert "missing a required argument" in (await dead_letter_reasons(queue))["newsletter"]
 
     with_worker(scenario)
 
@@ -101,7 +101,7 @@ def test_convert__arguments_arrive_with_their_annotated_types() -> None:
         async with running(worker):
             await counts(queue, acked=1, dead=1)
         assert received == [(line, [1], (line.due,), {1: 2}, {"vat": Decimal("0.2")})]
-        assert "argument 'line'" in (await letters(queue))["bill"]
+        assert "argument 'line'" in (await dead_letter_reasons(queue))["bill"]
 
     with_worker(scenario, unknown_retries=0)
 

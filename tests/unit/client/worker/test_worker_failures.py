@@ -12,7 +12,7 @@ import uvloop
 from queue_servers import Setting, run_with_queue_servers
 from queue_stats import counter, counts
 from waiting import run, until
-from worker_scenarios import letters, running, with_worker
+from worker_scenarios import dead_letter_reasons, running, with_worker
 
 from dss.client import Queue, Worker, connect
 from dss.client.queues import leases, poison
@@ -48,7 +48,7 @@ def test_base_exception__is_retried_and_then_a_dead_letter(kind: type[BaseExcept
         await on_loop.send()
         async with running(worker):
             await counts(queue, nacked=2, dead=2, leased=0)
-        assert set((await letters(queue)).values()) == {f"{kind.__name__}: boom"}
+        assert set((await dead_letter_reasons(queue)).values()) == {f"{kind.__name__}: boom"}
 
     with_worker(scenario)
 

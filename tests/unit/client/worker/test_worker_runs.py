@@ -14,7 +14,7 @@ from free_ports import free_port
 from queue_servers import Setting, run_with_queue_servers
 from queue_stats import counter, counts
 from waiting import until
-from worker_scenarios import letters, with_worker
+from worker_scenarios import dead_letter_reasons, with_worker
 
 from dss.base.errors import Invalid, NotFound
 from dss.client import Queue, Worker, connect, sync
@@ -82,7 +82,7 @@ def test_task_that_fails__retried_and_finally_dead_lettered_with_its_reason() ->
         worker.stop()
         await working
         assert (tries["once"], tries["ever"]) == ([1, 2], [1, 2, 3])
-        assert await letters(queue) == {
+        assert await dead_letter_reasons(queue) == {
             "ever": "ValueError: disk is full",
             "exits": "SystemExit: 3",
             "slow": "it took longer than its timeout of 0.01 s",
@@ -119,7 +119,9 @@ def test_function_returns_a_coroutine_or_generator__is_awaited_or_the_attempt_fa
         worker.stop()
         await working
         assert ran == [1]
-        assert all("remove `yield`" in reason for reason in (await letters(queue)).values())
+        assert all(
+            "remove `yield`" in reason for reason in (await dead_letter_reasons(queue)).values()
+        )
 
     with_worker(scenario)
 
@@ -158,7 +160,7 @@ def test_exception_with_unusual_text__still_becomes_the_reason(error, reason) ->
         await counts(queue, nacked=1, dead=1)
         worker.stop()
         await working
-        assert await letters(queue) == {"odd": reason}
+        assert await dead_letter_reasons(queue) == {"odd": reason}
 
     with_worker(scenario)
 
@@ -197,7 +199,7 @@ def test_message_that_cannot_be_run__dead_lettered_with_the_reason() -> None:
         await counts(queue, dead=3)
         worker.stop()
         await working
-        found = await letters(queue)
+        found = await dead_letter_reasons(queue)
         assert found["mail"].startswith("no task 'mail' in this worker, which has resize.")
         assert "dss queue redrive tasks" in found["mail"]
         assert "missing a required argument: 'path'" in found["resize"]
@@ -221,20 +223,23 @@ def test_worker_died_in_the_last_attempt__the_task_is_not_run_again() -> None:
         await counts(queue, dead=1)
         worker.stop()
         await working
-        assert "lost the lease in the last of 2 attempts" in (await letters(queue))["crash"]
+        assert (
+            "lost the lease in the last of 2 attempts"
+            in (await dead_letter_reasons(queue))["crash"]
+        )
 
     with_worker(scenario)
 
 
-@pytest.mark.parametrize("how", ["grace is over", "second stop", "cancelled"])
-def test_stop__finishes_what_it_can_and_requeues_the_rest(how: str) -> None:
+@pytest.mark.parametrize("variant", ["grace is over", "second stop", "cancelled"])
+def test_stop__finishes_what_it_can_and_requeues_the_rest(variant: str) -> None:
     async def scenario(worker: Worker, queue: Queue) -> None:
-        both, go_on = asyncio.Barrier(3), asyncio.Event()
+        both, proceed = asyncio.Barrier(3), asyncio.Event()
 
         @worker.task("short")
         async def short() -> None:
             await both.wait()
-            await go_on.wait()
+            await proceed.wait()
 
         @worker.task("long")
         async def long() -> None:
@@ -246,20 +251,20 @@ def test_stop__finishes_what_it_can_and_requeues_the_rest(how: str) -> None:
         await queue.send_many([{"task": "short"}] * 3)  # beyond the worker's concurrency
         working = asyncio.create_task(worker.run())
         await both.wait()
-        if how == "cancelled":
+        if variant == "cancelled":
             working.cancel()
             await asyncio.wait([working])
             await counts(queue, leased=0, ready=5, acked=0, nacked=2)
             return
         worker.stop()
-        go_on.set()
+        proceed.set()
         await counts(queue, acked=1)
-        if how == "second stop":
+        if variant == "second stop":
             worker.stop()
         await working
         await counts(queue, leased=0, ready=4, acked=1, nacked=1)
 
-    grace = 0.5 if how == "grace is over" else NEVER_S
+    grace = 0.5 if variant == "grace is over" else NEVER_S
     with_worker(scenario, concurrency=2, grace=grace)
 
 
@@ -278,21 +283,21 @@ def test_stop_while_no_node_responds__ends_a_worker_that_is_still_starting() -> 
 def test_concurrency__is_not_exceeded_and_a_busy_worker_does_not_prefetch() -> None:
     async def scenario(worker: Worker, queue: Queue) -> None:
         running, most = 0, 0
-        go_on = asyncio.Event()
+        proceed = asyncio.Event()
 
         @worker.task("work")
         async def work() -> None:
             nonlocal running, most
             running += 1
             most = max(most, running)
-            await go_on.wait()
+            await proceed.wait()
             running -= 1
 
         await work.send()
         await queue.send_many([{"task": "work"}] * 9)
         working = asyncio.create_task(worker.run())
         await counts(queue, leased=3, ready=7)
-        go_on.set()
+        proceed.set()
         await counts(queue, acked=10)
         worker.stop()
         await working
@@ -355,7 +360,7 @@ def test_many_at_once__the_event_loop_runs_between_task_starts() -> None:
 
 def test_stop_before_a_batch_has_started__unstarted_messages_are_released_at_once() -> None:
     async def scenario(worker: Worker, queue: Queue) -> None:
-        called, go_on = 0, asyncio.Event()
+        called, proceed = 0, asyncio.Event()
 
         @worker.task("work")
         async def work() -> None:
@@ -363,13 +368,13 @@ def test_stop_before_a_batch_has_started__unstarted_messages_are_released_at_onc
             called += 1
             if called == 1:
                 worker.stop()
-            await go_on.wait()
+            await proceed.wait()
 
         await queue.create()
         await queue.send_many([{"task": "work"}] * 200)
         working = asyncio.create_task(worker.run())
         await until(lambda: counter(queue, "released"))
-        go_on.set()
+        proceed.set()
         await working
         await counts(queue, acked=called, ready=200 - called, nacked=0)
 
@@ -380,7 +385,7 @@ def test_task_blocks_for_longer_than_a_lease__expired_messages_are_not_started(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(leases, "LEASE_S", 0.5)
-    began, go_on = threading.Event(), threading.Event()
+    began, proceed = threading.Event(), threading.Event()
     called: list[int] = []
 
     async def work(urls: list[str]) -> None:
@@ -391,7 +396,7 @@ def test_task_blocks_for_longer_than_a_lease__expired_messages_are_not_started(
             async def block(number: int) -> None:
                 called.append(number)
                 began.set()
-                go_on.wait()
+                proceed.wait()
                 worker.stop()
 
             await worker.run()
@@ -408,7 +413,7 @@ def test_task_blocks_for_longer_than_a_lease__expired_messages_are_not_started(
             others = 0
             while others < 3:
                 others += len(await queue.receive(3, wait=NEVER_S))
-            go_on.set()
+            proceed.set()
             await working
             assert len(called) == 1
 
@@ -455,7 +460,7 @@ def test_blocking_worker__behaves_like_the_async_one() -> None:
 
 
 @pytest.mark.parametrize(
-    ("make", "says"),
+    ("make", "message"),
     [
         (lambda: Worker(concurrency=0), "concurrency is 1 to 1000"),
         (lambda: Worker(grace=-1), "grace"),
@@ -469,8 +474,8 @@ def test_blocking_worker__behaves_like_the_async_one() -> None:
         (lambda: Worker().connected(), "no client yet"),
     ],
 )
-def test_programming_error__is_reported_with_the_next_step(make: Any, says: str) -> None:
-    with pytest.raises(Invalid, match=says):
+def test_programming_error__is_reported_with_the_next_step(make: Any, message: str) -> None:
+    with pytest.raises(Invalid, match=message):
         make()
 
 

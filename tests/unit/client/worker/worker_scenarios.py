@@ -27,13 +27,13 @@ async def running(worker: Worker) -> AsyncIterator[asyncio.Task[None]]:
 def with_worker(scenario: Callable[[Worker, Queue], Awaitable[None]], **options: Any) -> None:
     """Run `scenario` with a new worker, which is not started, and the worker's queue."""
 
-    async def whole(setting: Setting) -> None:
+    async def main(setting: Setting) -> None:
         async with connect(setting.urls) as client:
             await scenario(Worker(client, **options), client.queue("tasks"))
 
-    run_with_queue_servers(whole)
+    run_with_queue_servers(main)
 
 
-async def letters(queue: Queue) -> dict[str, str]:
+async def dead_letter_reasons(queue: Queue) -> dict[str, str]:
     """Return the reason of each dead letter, by task name."""
     return {str(one.body["task"]): str(one.reason) async for one in queue.dead_letters()}

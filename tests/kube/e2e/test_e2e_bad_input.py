@@ -7,7 +7,7 @@ import time
 import pytest
 from e2e_dss import NAMESPACE, Cluster, manifest
 from e2e_faults import AuditLog, full
-from e2e_kubectl import Kubectl, KubectlFailed, holds, say
+from e2e_kubectl import Kubectl, KubectlFailed, assert_holds, log
 from e2e_operator import TICK_S, USER
 from waiting import wait_until
 
@@ -17,7 +17,7 @@ CALM_S = TICK_S + 5
 """Long enough for one periodic reconcile, which must not change anything."""
 
 
-def running(cluster: Cluster) -> dict[str, str]:
+def identities(cluster: Cluster) -> dict[str, str]:
     """Return the UIDs of the pods and StatefulSets, and the generations of the StatefulSets."""
     found = {name: pod["metadata"]["uid"] for name, pod in cluster.pods().items()}
     for (_, name), obj in cluster.owned("statefulset").items():
@@ -25,19 +25,23 @@ def running(cluster: Cluster) -> dict[str, str]:
     return found
 
 
-def no_fight(calm: AuditLog, name: str) -> None:
+def assert_no_fight(calm: AuditLog, name: str) -> None:
     """Assert that the operator does not fight another field manager over object `name`.
 
     A reconcile may try one unforced patch. Fighting would add a second, forced patch.
     """
     calls = calm.since(USER)
-    looks = [c for c in calls if (c.verb, c.resource, c.name) == ("get", "dssclusters", "demo")]
-    writes = [call.line for call in calls if call.name == name and call.verb == "patch"]
-    assert len(writes) <= max(2, len(looks)), f"a fight in {len(looks)} looks: {writes}"
+    reconciles = [
+        c for c in calls if (c.verb, c.resource, c.name) == ("get", "dssclusters", "demo")
+    ]
+    writes = [call.summary for call in calls if call.name == name and call.verb == "patch"]
+    assert len(writes) <= max(2, len(reconciles)), (
+        f"too many patches in {len(reconciles)} reconciles: {writes}"
+    )
 
 
 def test_unknown_field__refused_with_its_name_and_changes_nothing(demo: Cluster) -> None:
-    before, generation = running(demo), demo.resource()["metadata"]["generation"]
+    before, generation = identities(demo), demo.resource()["metadata"]["generation"]
     body = manifest("demo", NAMESPACE, {"lock": {"replicaz": 5}})
     with pytest.raises(KubectlFailed, match="replicaz"):
         demo.kubectl.apply(body)
@@ -45,11 +49,11 @@ def test_unknown_field__refused_with_its_name_and_changes_nothing(demo: Cluster)
     demo.kubectl.patch(NAMESPACE, "dss", "demo", {"spec": {"lok": 1}})
     assert "lok" not in demo.resource()["spec"]
     assert demo.resource()["metadata"]["generation"] == generation
-    assert running(demo) == before
+    assert identities(demo) == before
 
 
 @pytest.mark.parametrize(
-    ("spec", "said"),
+    ("spec", "message"),
     [
         ({"lock": {"replicas": 2}}, "odd"),
         ({"tls": {"enabled": True}}, "tls"),
@@ -58,21 +62,22 @@ def test_unknown_field__refused_with_its_name_and_changes_nothing(demo: Cluster)
     ],
 )
 def test_impossible_value__refused_by_the_api_server_and_changes_nothing(
-    demo: Cluster, spec: dict[str, object], said: str
+    demo: Cluster, spec: dict[str, object], message: str
 ) -> None:
-    before = running(demo)
-    with pytest.raises(KubectlFailed, match=said):
+    before = identities(demo)
+    with pytest.raises(KubectlFailed, match=message):
         demo.patch(spec)
-    assert running(demo) == before
+    assert identities(demo) == before
 
 
 def test_missing_image_or_lower_feature_level__reported_and_no_node_is_touched(
     demo: Cluster,
 ) -> None:
-    before, spec = running(demo), demo.resource()["spec"]
+    before, spec = identities(demo), demo.resource()["spec"]
     demo.patch({"image": "dss-node:9.9.9", "queue": {"replicas": 5}})
     wait_until(
-        "the kubelet's words", lambda: "ImagePull" in demo.condition("Progressing", "message")
+        "the image pull error is reported",
+        lambda: "ImagePull" in demo.condition("Progressing", "message"),
     )
     assert "to 5 queue nodes: waiting for the upgrade to finish" in demo.condition(
         "Progressing", "message"
@@ -84,7 +89,7 @@ def test_missing_image_or_lower_feature_level__reported_and_no_node_is_touched(
     assert demo.condition("Ready") == "True"
     demo.patch({"featureLevelMax": 0})
     demo.wait_settled()
-    assert running(demo) == before
+    assert identities(demo) == before
 
 
 def test_another_managers_edits__reported_and_not_fought_over(
@@ -107,7 +112,7 @@ def test_another_managers_edits__reported_and_not_fought_over(
         return found
 
     insist()
-    wait_until("the first edit is put back, as any drift", lambda: value() == 1)
+    wait_until("the first edit is reverted as drift", lambda: value() == 1)
     insist()
 
     def reported() -> bool:
@@ -125,18 +130,18 @@ def test_another_managers_edits__reported_and_not_fought_over(
     assert "demo-queue" in message
     assert "gitops" in message
     wait_until(
-        "an Event tells of it", lambda: "FieldConflict" in {e["reason"] for e in demo.events()}
+        "an Event reports it", lambda: "FieldConflict" in {e["reason"] for e in demo.events()}
     )
     calm = audit.settle()
-    holds("the other manager's value stays", lambda: value() == 2, CALM_S, every_s=3)
-    no_fight(calm, "demo-queue")
+    assert_holds("the other manager's value stays", lambda: value() == 2, CALM_S, every_s=3)
+    assert_no_fight(calm, "demo-queue")
     total = [c for c in audit.since(USER) if c.name == "demo-queue" and c.verb == "patch"]
-    say(f"conflict reported after {len(total)} patches, then left alone")
+    log(f"conflict reported after {len(total)} patches, then left alone")
     # Once the other manager releases the field, the operator restores it and clears the condition.
     del budget["spec"]
     kubectl.apply(budget, args=("--server-side", "--field-manager=gitops"))
     wait_until("the operator's value is back", lambda: value() == 1)
-    wait_until("the report ends", lambda: demo.condition("Degraded") == "False")
+    wait_until("Degraded is cleared", lambda: demo.condition("Degraded") == "False")
     demo.wait_settled()
 
 
@@ -158,12 +163,12 @@ def test_key_added_repeatedly__reported_and_not_fought_over(
         return False
 
     add()
-    wait_until("the first one is taken away", lambda: not added())
+    wait_until("the added key is removed", lambda: not added())
     wait_until("the conflict is reported", add_until_reported)
     assert "demo-peers" in demo.condition("Degraded", "message")
     calm = audit.settle()
-    holds("the key stays", added, CALM_S, every_s=3)
-    no_fight(calm, "demo-peers")
+    assert_holds("the key stays", added, CALM_S, every_s=3)
+    assert_no_fight(calm, "demo-peers")
     kubectl.patch(NAMESPACE, "configmap", "demo-peers", {"data": {"added": None}})
-    wait_until("the report ends", lambda: demo.condition("Degraded") == "False")
+    wait_until("Degraded is cleared", lambda: demo.condition("Degraded") == "False")
     demo.wait_settled()

@@ -69,13 +69,13 @@ def test_more_waits_than_slots__short_locks_proceed_and_all_are_granted() -> Non
 
 
 @pytest.fixture
-def few_places(monkeypatch: pytest.MonkeyPatch) -> None:
+def few_wait_slots(monkeypatch: pytest.MonkeyPatch) -> None:
     """Allow a session three waits that could move to another session, and five waits in total."""
     monkeypatch.setattr(slots_module, "MOVABLE_WAITS", 3)
     monkeypatch.setattr(slots_module, "SESSION_WAITS", 5)
 
 
-def test_no_free_wait_slot__the_wait_uses_another_session(few_places: None) -> None:
+def test_no_free_wait_slot__the_wait_uses_another_session(few_wait_slots: None) -> None:
     async def scenario(fake: FakeCluster, client: Client) -> None:
         async with connect(fake.urls[0], name="other") as other:
             async with other.lock("a"):
@@ -92,13 +92,13 @@ def test_no_free_wait_slot__the_wait_uses_another_session(few_places: None) -> N
     run_with_fake_cluster(scenario)
 
 
-def test_no_free_wait_slot__deadlocks_are_still_detected(few_places: None) -> None:
+def test_no_free_wait_slot__deadlocks_are_still_detected(few_wait_slots: None) -> None:
     """A task waits in the session that holds its locks, so the nodes can see the cycle."""
 
     async def scenario(fake: FakeCluster, client: Client) -> None:
         async with connect(fake.urls[0], name="other") as other, other.lock("busy"):
-            stand_bys = [client.lock("busy", wait=None) for _ in range(3)]
-            waiting = [asyncio.create_task(each.acquire()) for each in stand_bys]
+            standbys = [client.lock("busy", wait=None) for _ in range(3)]
+            waiting = [asyncio.create_task(each.acquire()) for each in standbys]
             await until(lambda: fake.machine.waiting == 3)
             both = asyncio.Barrier(2)
 
@@ -118,12 +118,12 @@ def test_no_free_wait_slot__deadlocks_are_still_detected(few_places: None) -> No
 
 
 def test_no_free_wait_slot_in_an_explicit_session__polls_until_the_lock_is_free(
-    few_places: None,
+    few_wait_slots: None,
 ) -> None:
     async def scenario(fake: FakeCluster, client: Client) -> None:
         async with connect(fake.urls[0], name="other") as other, client.session() as session:
             async with other.lock("busy"):
-                stand_bys = [
+                standbys = [
                     asyncio.create_task(client.lock("busy", wait=None, session=session).acquire())
                     for _ in range(5)
                 ]
@@ -138,8 +138,8 @@ def test_no_free_wait_slot_in_an_explicit_session__polls_until_the_lock_is_free(
                     assert fake.machine.waiting == 5
                 assert (await last).is_safe
             assert fake.machine.sessions == 2
-            for each in stand_bys:
+            for each in standbys:
                 each.cancel()
-            await asyncio.gather(*stand_bys, return_exceptions=True)
+            await asyncio.gather(*standbys, return_exceptions=True)
 
     run_with_fake_cluster(scenario)
