@@ -379,5 +379,5 @@ def test_remediation__reported_in_metrics_and_events(
     assert taken.get("restart", 0) >= 1, taken
     events = clusters["stubborn"].events() + clusters["split"].events()
     reported = " ".join(event["message"] for event in events)
-    assert "backoff" in reported.lower() or "back off" in reported.lower()
+    assert "RemediationBackoff" in {event["reason"] for event in events}
     assert "evict" in reported.lower() or "restart" in reported.lower()
