@@ -51,7 +51,7 @@ def leaves_before_removal_commits() -> Iterator[None]:
     def broken(self: Raft, peer: str) -> int:
         return 0 if peer in self.membership.members else self.commit_index
 
-    with mock.patch.object(Raft, "outside", broken):
+    with mock.patch.object(Raft, "non_member_at", broken):
         yield
 
 
@@ -62,7 +62,7 @@ def old_members_count_again() -> Iterator[None]:
     def broken(before: Configuration, index: int, found: Configuration) -> Configuration:
         return found
 
-    with mock.patch.object(membership, "known", broken):
+    with mock.patch.object(membership, "effective_configuration", broken):
         yield
 
 

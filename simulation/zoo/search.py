@@ -20,7 +20,7 @@ SECONDS: Final = 20.0
 """The simulated duration of each seed."""
 SEEDS: Final = 500
 """How many seeds are tried before a bug is reported as not found."""
-BROKEN_PATCH_ERRORS: Final = (AttributeError, ImportError, NameError, TypeError)
+BROKEN_PATCH_ERRORS: Final = (AttributeError, ImportError, NameError)
 """Errors that mean that a planted bug no longer fits the code. They do not count as a find."""
 
 ZOO: dict[str, Callable[[], contextlib.AbstractContextManager[None]]] = {

@@ -17,7 +17,6 @@ from pathlib import Path
 from urllib.parse import quote
 
 import pytest
-from asking import http
 from compose_stack import (
     BUILD_S,
     COMPOSE_FILE,
@@ -30,6 +29,7 @@ from compose_stack import (
     taken_ports,
 )
 from grafana_schema import check_grafana_files
+from http_requests import http
 from waiting import wait_until
 
 pytestmark = pytest.mark.compose

@@ -15,7 +15,6 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from asking import http
 from cluster_process import dss
 from compose_stack import (
     BUILD_S,
@@ -26,6 +25,7 @@ from compose_stack import (
     services,
     taken_ports,
 )
+from http_requests import http
 from waiting import wait_until
 
 from dss.client import DssError, NewMessage, connect, sync

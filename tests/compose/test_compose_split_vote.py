@@ -17,7 +17,6 @@ from typing import Any
 
 import pytest
 import yaml
-from asking import http
 from compose_stack import (
     BUILD_S,
     COMPOSE_FILE,
@@ -27,6 +26,7 @@ from compose_stack import (
     run_command,
     taken_ports,
 )
+from http_requests import http
 from waiting import wait_until
 
 pytestmark = pytest.mark.compose

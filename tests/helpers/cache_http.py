@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 
 from aiohttp import ClientSession
 from cache_cluster import Cluster
-from declared import declared
+from declared_statuses import check_declared_statuses
 from yarl import URL
 
 from dss.api import cache as cache_api
@@ -36,7 +36,9 @@ async def http(cache_nodes: Cluster) -> AsyncIterator[tuple[ClientSession, Call,
         host, port = runner.addresses[0][:2]
         urls.append(f"http://{host}:{port}")
     try:
-        trace = declared(cache_api.routes(next(iter(cache_nodes.nodes.values())).service))
+        trace = check_declared_statuses(
+            cache_api.routes(next(iter(cache_nodes.nodes.values())).service)
+        )
         async with ClientSession(trace_configs=[trace]) as client:
             yield (
                 client,

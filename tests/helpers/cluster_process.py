@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import psutil
-from asking import http
 from free_ports import free_base_port
+from http_requests import http
 from waiting import wait_until
 
 ROLE_OFFSET = {"lock": 0, "queue": 10, "cache": 20}

@@ -10,9 +10,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from asking import HttpResponse, http
 from e2e_faults import ingress_url
 from e2e_kubectl import Kubectl, KubectlFailed, Object, PortForward, condition, log, pod_ready
+from http_requests import HttpResponse, http
 from waiting import wait_until
 
 NAMESPACE: Final = "dss-e2e"

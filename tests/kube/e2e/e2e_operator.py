@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any, Final
 
 import yaml
-from asking import http
 from e2e_kubectl import Kubectl, Object, forwarded, log, pod_ready
+from http_requests import http
 from waiting import wait_until
 
 SYSTEM: Final = "dss-system"

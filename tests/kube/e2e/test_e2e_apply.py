@@ -6,10 +6,10 @@ import json
 
 import pytest
 import yaml
-from asking import http
 from e2e_dss import HTTP_PORT, NAMESPACE, ROLES, Cluster
 from e2e_kubectl import ROOT, Kubectl, forwarded, pod_ready
 from e2e_operator import NODE_IMAGE
+from http_requests import http
 from waiting import wait_until
 
 pytestmark = pytest.mark.kube

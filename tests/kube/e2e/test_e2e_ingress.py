@@ -17,10 +17,10 @@ from typing import Any
 import aiohttp
 import msgspec
 import pytest
-from asking import http
 from e2e_dss import HOST, NAMESPACE, Cluster, retry_until_ok
 from e2e_faults import require_env
 from e2e_kubectl import ROOT, log
+from http_requests import http
 
 pytestmark = pytest.mark.kube
 

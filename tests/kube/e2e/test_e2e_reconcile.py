@@ -8,12 +8,12 @@ import time
 from typing import Any
 
 import pytest
-from asking import HttpResponse
 from e2e_dss import NAMESPACE, Cluster, Ledger, Traffic, retry_until_ok
 from e2e_faults import WRITES, AuditLog
 from e2e_kubectl import Kubectl, Object, assert_holds, log, pod_ready
 from e2e_objects import KINDS, managed_fields
 from e2e_operator import TICK_S, USER
+from http_requests import HttpResponse
 from waiting import wait_until
 
 pytestmark = pytest.mark.kube

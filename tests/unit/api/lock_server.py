@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 import aiohttp
 import msgspec
 from aiohttp import WSMsgType
-from declared import declared
+from declared_statuses import check_declared_statuses
 from lock_fakes import FakeConsensus, FakeTransport
 from machine_world import sid
 from waiting import run, until
@@ -45,7 +45,7 @@ async def server(guard=None):
     runner = await serve(app, "127.0.0.1", 0)
     port = runner.addresses[0][1]
     try:
-        trace = declared(routes(service), tokens=guard is not None)
+        trace = check_declared_statuses(routes(service), tokens=guard is not None)
         async with aiohttp.ClientSession(f"http://127.0.0.1:{port}", trace_configs=[trace]) as http:
             yield consensus, http, app
     finally:

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestClient, TestServer
-from declared import declared
+from declared_statuses import check_declared_statuses
 from queue_world import World
 from waiting import run
 
@@ -43,7 +43,7 @@ def run_with_routes(scenario: Callable[[Call], Awaitable[None]]) -> None:
             app = web.Application(middlewares=[problems])
             for route in routes(service):
                 app.router.add_route(route.method, route.path, route.handler)
-            trace = declared(routes(service))
+            trace = check_declared_statuses(routes(service))
             client = TestClient(TestServer(app), trace_configs=[trace])
             await client.start_server()
             clients.append(client)

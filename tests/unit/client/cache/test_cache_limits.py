@@ -164,3 +164,15 @@ def test_invalid_ttl__error_states_the_range_in_seconds(ttl: Any) -> None:
         assert not node.requests
 
     run_with_fake_node(scenario, "cache")
+
+
+def test_retried_write_is_lost__later_calls_fail_fast() -> None:
+    async def scenario(node: FakeNode, channel: Channel) -> None:
+        cache = Cache(channel)
+        node.responses = [UNAVAILABLE, None, UNAVAILABLE, FOUND]
+        with pytest.raises(Indeterminate):
+            await cache.set("a", 1)
+        with pytest.raises(Unavailable):
+            await cache.get("b")
+
+    run_with_fake_node(scenario, "cache")

@@ -100,7 +100,7 @@ class TagWorld(World):
     """A world that also has homes for the tags and the tagged keys."""
 
     def __init__(self, seed: int) -> None:
-        super().__init__(seed, takes_over=seed % 2 == 0)
+        super().__init__(seed, takeover_enabled=seed % 2 == 0)
         for key in (*TAGGED_KEYS, *(TAG_KEY_PREFIX + tag for tag in TAG_NAMES)):
             self.keys.append(key)
             self._homes[key] = self.random.choice(self.names)

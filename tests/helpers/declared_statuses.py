@@ -13,7 +13,7 @@ from dss.api import openapi
 from dss.api.routes import Route
 
 
-def declared(routes: Sequence[Route], *, tokens: bool = False) -> TraceConfig:
+def check_declared_statuses(routes: Sequence[Route], *, tokens: bool = False) -> TraceConfig:
     """Return a ClientSession trace that fails a request if its response status is not declared.
 
     Requests that match no route are not checked.
