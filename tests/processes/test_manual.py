@@ -1,8 +1,8 @@
-"""The examples of README.md and docs/, as a reader of each page alone would type them.
+"""Run the examples of README.md and docs/, one page at a time.
 
-A page has one shell, one folder that looks like a checkout, and one Python in which `client` is
-connected. Everything goes to the cluster that all tests here share; what cannot run here says so
-(tests/helpers/manual.py). What must not live here: what a page may say.
+Each page gets one shell, one directory that looks like a checkout, and one Python namespace with a
+connected `client`. All pages use the shared test cluster. tests/helpers/manual.py explains how an
+example declares that it cannot run here.
 """
 
 from __future__ import annotations
@@ -29,17 +29,17 @@ from manual import PAGES, ROOT, RUN, Example, commands, examples
 from dss.client import connect, sync
 
 DONE = "-- done --"
-LIMIT_S = 60
+TIMEOUT_S = 60
 PORTS = re.compile(r"127\.0\.0\.1:8(\d\d\d)|localhost:8(\d\d\d)")
 
 
-def moved(text: str, base_port: int) -> str:
-    """What a page says of `make up`'s ports, for this cluster."""
+def rewrite_ports(text: str, base_port: int) -> str:
+    """Replace the default ports of `dss up` with those of the test cluster."""
     return PORTS.sub(lambda port: f"127.0.0.1:{base_port + int(port[1] or port[2])}", text)
 
 
 class Shell:
-    """One bash for a page. `make` has been called already: the tests run in what it installs."""
+    """The bash process of one page. `make` is a no-op, because DSS is already installed."""
 
     def __init__(self, cluster: Cluster, folder: Path) -> None:
         for each in ROOT.iterdir():
@@ -63,8 +63,8 @@ class Shell:
         self.process.stdin.write(text)
 
     def run(self, typed: str, *, strict: bool = False) -> tuple[int, str]:
-        """Exit code and output of what a reader has pasted. `strict`: the first failure ends it."""
-        typed = moved(typed, self.base_port)
+        """Run commands and return their exit code and output. `strict` stops at a failure."""
+        typed = rewrite_ports(typed, self.base_port)
         self.script.write_text(f"set -e\n{typed}\nset +e\n" if strict else typed)
         self._write(f". {shlex.quote(str(self.script))} </dev/null; echo; echo '{DONE}' $?\n")
         lines: list[str] = []
@@ -80,73 +80,80 @@ class Shell:
         self.process.communicate()
 
 
-def outline(text: str) -> str:
-    """Without what differs from run to run: numbers, ids, units, widths, the machine's name."""
+def normalize(text: str) -> str:
+    """Mask what differs between runs: numbers, ids, units, column widths and the host name."""
     text = text.replace(socket.gethostname(), "vm")
     text = re.sub(r"\b[0-9a-f]{8,}\b", "1", text)
     text = re.sub(r"\d+(?:[.,]\d+)*(?: (?:ms|s)\b)?", "1", text)
     return re.sub(r"[ \t]+", " ", re.sub(r"[ \t]+$", "", text, flags=re.MULTILINE)).strip()
 
 
-def assert_printed(shown: str, got: str, place: str) -> None:
-    """`…` stands for anything."""
-    parts = [re.escape(part.strip(" ")) for part in outline(shown).split("…")]
-    found = re.fullmatch(r"[ ]?.*[ ]?".join(parts), outline(got), re.DOTALL)
-    assert found, f"{place} shows\n{shown}\nand this came:\n{got}"
+def assert_printed(shown: str, got: str, location: str) -> None:
+    """Compare a command's output with the output on the page, where `…` matches any text."""
+    parts = [re.escape(part.strip(" ")) for part in normalize(shown).split("…")]
+    found = re.fullmatch(r"[ ]?.*[ ]?".join(parts), normalize(got), re.DOTALL)
+    assert found, f"{location} shows\n{shown}\nbut the output was:\n{got}"
 
 
-def type_in(shell: Shell, example: Example) -> None:
+def run_shell(shell: Shell, example: Example) -> None:
     if example.language == "sh":
         code, got = shell.run(example.text, strict=True)
-        assert code == 0, f"{example.place} ends with {code}:\n{got}"
+        assert code == 0, f"{example.location} exited with {code}:\n{got}"
         return
     for command in commands(example):
         _, got = shell.run(command.text)
-        assert_printed(command.shown, got, f"{example.place}: {command.text}")
+        assert_printed(command.shown, got, f"{example.location}: {command.text}")
 
 
 async def run_python(example: Example, names: dict[str, Any], base_port: int) -> None:
     flags = ast.PyCF_ALLOW_TOP_LEVEL_AWAIT
-    text = "\n" * example.line + moved(example.text, base_port)
+    text = "\n" * example.line + rewrite_ports(example.text, base_port)
     code = compile(text, str(example.page), "exec", flags=flags)
     result = types.FunctionType(code, names)()
     if inspect.iscoroutine(result):
-        await asyncio.wait_for(result, LIMIT_S)
+        await asyncio.wait_for(result, TIMEOUT_S)
 
 
-def is_missing(example: Example) -> bool:
-    """Whether it cannot run here. What a package can bring runs where that is installed."""
+def cannot_run(example: Example) -> bool:
+    """Return True if a requirement is unmet. A Python example runs if its package is installed."""
     if not example.needs:
         return False
     return example.language != "python" or importlib.util.find_spec(example.needs) is None
 
 
-async def follow(page: Path, cluster: Cluster, folder: Path) -> None:
+def save(example: Example, folder: Path) -> None:
+    """Write an example to its file, but never through a symlink into the checkout."""
+    path = folder / example.file
+    assert path.resolve().is_relative_to(folder.resolve()), f"{example.location}: name is in use"
+    path.write_text(example.text)
+
+
+async def run_page(page: Path, cluster: Cluster, folder: Path) -> None:
     shell = Shell(cluster, folder)
     try:
         async with connect(cluster.endpoints()) as client:
             names: dict[str, Any] = {"client": client}
             for example in examples(page):
-                if example.language == "python" and (example.file or is_missing(example)):
-                    compile(example.text, example.place, "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
+                if example.language == "python" and (example.file or cannot_run(example)):
+                    compile(example.text, example.location, "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
                 if example.file:
-                    (folder / example.file).write_text(example.text)
-                elif is_missing(example):
+                    save(example, folder)
+                elif cannot_run(example):
                     continue
                 elif example.language == "python":
                     await run_python(example, names, cluster.base_port)
                     names["client"] = client  # an example may have made and closed its own
                 elif example.language in RUN:
-                    await asyncio.wait_for(asyncio.to_thread(type_in, shell, example), LIMIT_S)
+                    await asyncio.wait_for(asyncio.to_thread(run_shell, shell, example), TIMEOUT_S)
     finally:
         shell.close()
 
 
-FOLLOWED = [page for page in PAGES if any(each.language in RUN for each in examples(page))]
+RUNNABLE = [page for page in PAGES if any(each.language in RUN for each in examples(page))]
 
 
-@pytest.mark.parametrize("page", FOLLOWED, ids=lambda page: str(page.relative_to(ROOT)))
-def test_page__its_examples_do_what_they_say(
+@pytest.mark.parametrize("page", RUNNABLE, ids=lambda page: str(page.relative_to(ROOT)))
+def test_page__examples_run_and_print_what_is_shown(
     page: Path, cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("DSS_ENDPOINTS", cluster.endpoints())
@@ -157,10 +164,10 @@ def test_page__its_examples_do_what_they_say(
         monkeypatch.setattr(
             sync, "connect", lambda *args, **named: clients.enter_context(opened(*args, **named))
         )
-        asyncio.run(follow(page, cluster, tmp_path))
+        asyncio.run(run_page(page, cluster, tmp_path))
 
 
-def test_http_page__has_every_route(cluster: Cluster) -> None:
+def test_http_page__lists_every_route(cluster: Cluster) -> None:
     routes = {
         (method.upper(), path)
         for name in ("lock-1", "queue-1", "cache-1")
@@ -182,7 +189,7 @@ def test_http_page__has_every_route(cluster: Cluster) -> None:
     assert listed - unlisted_by_nodes == routes
 
 
-def test_printed__tells_other_words_but_not_other_numbers() -> None:
+def test_assert_printed__compares_words_and_ignores_numbers() -> None:
     assert_printed("token 1\n…\nvm:2  151 ms", f"token 831\nx\ny\n{socket.gethostname()}:7 2 s", "")
-    with pytest.raises(AssertionError, match="and this came"):
+    with pytest.raises(AssertionError, match="but the output was"):
         assert_printed("token 1", "session 1", "")

@@ -1,7 +1,7 @@
-"""Every command of README.md and docs/ is one that the reader of that page alone can type.
+"""Check the manual's shell commands without running them.
 
-A page that uses `dss` has said before how to get it, its options exist, and so do the files and the
-make targets that it names. tests/processes/test_manual.py runs them.
+Every program must be a known tool, every `dss` option must exist, and so must the files and make
+targets that a command names. tests/processes/test_manual.py runs the commands.
 """
 
 from __future__ import annotations
@@ -19,16 +19,19 @@ TARGETS = set(re.findall(r"^([a-z][a-z0-9-]*):", (ROOT / "Makefile").read_text()
 TOOLS = {
     "base64", "cat", "cd", "cp", "curl", "cut", "date", "docker", "echo", "export", "git", "grep",
     "helm", "iconv", "kill", "kubectl", "openssl", "pip", "printf", "rm", "sed", "seq", "sh",
-    "sha256sum", "sleep", "ss", "tail", "tr", "wait", "chmod", "mktemp",
+    "sha256sum", "sleep", "ss", "tail", "tr", "wait", "chmod", "mktemp", "systemctl", "journalctl",
+    "sudo", "useradd", "install", "mkdir", "python3",
 }  # fmt: skip
-"""Of every machine, or named by the page as what it needs."""
-ENVIRONMENT = {"dss", "locust", "python", "pytest"}
-"""There after `. .venv/bin/activate`."""
+"""Programs that every machine has, or that the page lists as prerequisites."""
+INSTALLED = {"dss", "python", "pytest"}
+"""Programs that every page may assume. The quick start explains the installation."""
+DEVELOPMENT = {"locust"}
+"""Programs that are available after `. .venv/bin/activate`."""
 KEYWORDS = {"if", "then", "else", "fi", "for", "do", "done", "while", "!", "{", "}"}
 
 
-def typed(example: Example) -> list[str]:
-    """The lines of an example that a reader types."""
+def command_lines(example: Example) -> list[str]:
+    """Return the lines of an example that a reader types."""
     if example.language == "console":
         text = "".join(command.text for command in commands(example))
     else:
@@ -36,8 +39,8 @@ def typed(example: Example) -> list[str]:
     return [line for line in text.replace("\\\n", " ").splitlines() if line.strip()]
 
 
-def words(line: str) -> list[list[str]]:
-    """The simple commands of a line, without assignments, redirections and comments."""
+def simple_commands(line: str) -> list[list[str]]:
+    """Split a line into simple commands, without assignments, redirections and comments."""
     lexer = shlex.shlex(line, posix=True, punctuation_chars="();|&")
     lexer.whitespace_split = True
     commands: list[list[str]] = [[]]
@@ -49,20 +52,22 @@ def words(line: str) -> list[list[str]]:
     return [command for command in commands if command]
 
 
-def check(command: list[str], has: set[str]) -> None:
-    """One command, for a reader who has `has`; it may add to that."""
+def check(command: list[str], available: set[str]) -> None:
+    """Check one command, and add the programs and files that it provides to `available`."""
     name, rest = command[0], command[1:]
     if rest[:1] == ["in"]:  # the head of a loop
         return
-    if name == "make":
+    if name in ("python", "python3") and rest[:2] == ["-m", "venv"]:
+        available.add(f"{rest[-1]}/bin/activate")
+    elif name == "make":
         targets = [word for word in rest if re.fullmatch(r"[a-z][a-z0-9-]*", word)]
         assert set(targets) <= TARGETS, f"no such target: {command}"
-        has |= {".venv/bin/dss", ".venv/bin/locust", ".venv/bin/python", ".venv/bin/activate"}
+        available |= {f".venv/bin/{file}" for file in ("dss", "locust", "python", "activate")}
     elif name == ".":
-        assert rest[0] in has, f"nothing has made {rest[0]}"
-        has |= ENVIRONMENT
+        assert rest[0] in available, f"no earlier example creates {rest[0]}"
+        available |= DEVELOPMENT
     else:
-        assert name in has | TOOLS, f"the reader of this page has no {name}: {' '.join(command)}"
+        assert name in available | TOOLS | INSTALLED, f"unknown program {name}: {' '.join(command)}"
     if name.endswith("dss"):
         typed = rest[: rest.index("--")] if "--" in rest else rest
         if not any("[" in word for word in typed):  # a synopsis
@@ -74,35 +79,39 @@ def check(command: list[str], has: set[str]) -> None:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
-def test_commands__can_be_typed_by_who_has_read_only_this_page(page: Path) -> None:
-    has: set[str] = set()
+def test_commands__use_known_programs_options_and_files(page: Path) -> None:
+    available: set[str] = set()
     for example in examples(page):
-        has |= {example.file} - {""}
-        for line in typed(example):
-            for command in words(line):
+        available |= {example.file} - {""}
+        for line in command_lines(example):
+            for command in simple_commands(line):
                 try:
-                    check(command, has)
+                    check(command, available)
                 except SystemExit:
-                    pytest.fail(f"{example.place}: dss does not take {command}")
+                    pytest.fail(f"{example.location}: dss rejects {command}")
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
-def test_examples__say_what_they_are_and_what_they_need(page: Path) -> None:
+def test_examples__declare_their_language_and_requirements(page: Path) -> None:
     for example in examples(page):
-        assert example.language in RUN + READ, example.place
+        assert example.language in RUN + READ, example.location
         if example.needs:
-            assert example.needs in NEEDS, f"{example.place}: known needs are {', '.join(NEEDS)}"
+            assert example.needs in NEEDS, f"{example.location}: known needs are {', '.join(NEEDS)}"
             named = re.search(NEEDS[example.needs], example.text)
-            assert named, f"{example.place} does not need {example.needs}"
+            assert named, f"{example.location} does not need {example.needs}"
         if example.file:
             before = page.read_text().splitlines()[max(0, example.line - 6) : example.line - 1]
-            assert example.file in "\n".join(before), f"{example.place}: {example.file} is unsaid"
+            assert example.file in "\n".join(before), (
+                f"{example.location}: name {example.file} first"
+            )
 
 
-def test_commands__are_found() -> None:
-    found = [line for page in PAGES for example in examples(page) for line in typed(example)]
+def test_check__rejects_unknown_programs_and_options() -> None:
+    found = [
+        line for page in PAGES for example in examples(page) for line in command_lines(example)
+    ]
     assert sum("dss " in line for line in found) > 20
-    with pytest.raises(AssertionError, match="has no dss"):
-        check(["dss", "status"], set())
+    with pytest.raises(AssertionError, match="unknown program locust"):
+        check(["locust"], set())
     with pytest.raises(SystemExit):
-        check(["dss", "status", "--no-such-option"], {"dss"})
+        check(["dss", "status", "--no-such-option"], set())

@@ -1,4 +1,4 @@
-"""What the manual and the code's comments point to is there: pages, headings, files."""
+"""Check that links in the manual and in comments lead to existing pages, headings and files."""
 
 from __future__ import annotations
 
@@ -12,22 +12,22 @@ from manual import PAGES, ROOT
 
 CODE = re.compile(r"```.*?```", re.DOTALL)
 FILE = re.compile(r"`((?:[\w-]+/)+(?:[\w.-]+\.(?:py|md|yaml|yml))?)`")
-"""A folder or a file between backquotes, from the root or from a package's own folder."""
+"""A path in backticks, relative to one of BASES."""
 BASES = ("", "nodes/dss", "simulation", "operator")
-OTHERS = {"crds/", "shop/locks.py"}
-"""Helm's folder, and a reader's program."""
+EXTERNAL = {"crds/", "shop/locks.py"}
+"""Paths outside the repository: a folder that Helm defines, and a file that the reader writes."""
 
 
 @cache
 def headings(page: Path) -> list[str]:
-    """As GitHub makes anchors of them."""
+    """Return the anchors that GitHub generates for the headings of a page."""
     lines = re.findall(r"^#+ (.*)$", CODE.sub("", page.read_text()), re.MULTILINE)
     anchors: list[str] = []
     for line in lines:
         text = re.sub(r"\[([^\]]*)\]\([^)]*\)", r"\1", line).strip().lower()
         text = re.sub(r"[^\w\- ]", "", text).replace(" ", "-")
-        again = sum(1 for anchor in anchors if anchor == text)
-        anchors.append(f"{text}-{again}" if again else text)
+        duplicates = sum(1 for anchor in anchors if anchor == text)
+        anchors.append(f"{text}-{duplicates}" if duplicates else text)
     return anchors
 
 
@@ -45,17 +45,17 @@ def test_links__lead_to_pages_and_headings_that_exist(page: Path) -> None:
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 def test_files__that_a_page_names_exist(page: Path) -> None:
-    for name in set(FILE.findall(CODE.sub("", page.read_text()))) - OTHERS:
+    for name in set(FILE.findall(CODE.sub("", page.read_text()))) - EXTERNAL:
         assert any((ROOT / base / name).exists() for base in BASES), f"no such file: {name}"
 
 
-def test_index__has_every_page() -> None:
+def test_index__links_to_every_page() -> None:
     index = ROOT / "docs/README.md"
     linked = {
         (index.parent / target.partition("#")[0]).resolve()
         for target in re.findall(r"\]\(([^)\s]+)\)", index.read_text())
     }
-    pages = {page for page in PAGES if page.parent == index.parent} - {index}
+    pages = {page for page in PAGES if page.is_relative_to(index.parent)} - {index}
     assert pages - linked == set()
 
 
