@@ -12,7 +12,7 @@ from django.urls import path
 
 manual = (Path(__file__).parents[2] / "docs/guides/client.md").read_text()
 documented = {}
-exec(re.search(r"## Settings\n\n```python\n(.*?)```", manual, re.DOTALL)[1], {}, documented)
+exec(re.search(r"## Django\n.*?```python\n(.*?)```", manual, re.DOTALL)[1], {}, documented)
 documented["CACHES"]["default"]["LOCATION"] = os.environ["DSS_ENDPOINTS"]
 settings.configure(
     SECRET_KEY="only for tests",
