@@ -1,5 +1,7 @@
-"""The tables in docs/internals/cache-protocol.md match the code. A failure shows what to
-paste there."""
+"""The state tables in docs/internals/cache-protocol.md match the code.
+
+A failure prints the table to paste into the page.
+"""
 
 from __future__ import annotations
 
@@ -12,47 +14,50 @@ from manual import ROOT
 from dss.core.mesi import agent, directory
 from dss.core.mesi.states import Phase, State
 
+PAGE = "docs/internals/cache-protocol.md"
 
-def step_name(handler: Any) -> str:
-    """As the page calls it."""
+
+def handler_name(handler: Any) -> str:
+    """Return a handler's name as the page spells it, or "" if there is no handler."""
     return handler.__name__.strip("_").replace("_", " ") if handler else ""
 
 
-def copies() -> str:
-    """States with the same steps share a row."""
+def copy_table() -> str:
+    """Render the agent's transitions. States with the same handlers share a row."""
     events = list(dict.fromkeys(event for _, event in agent.TABLE))
     rows: dict[tuple[str, ...], list[str]] = {}
     for state in State:
-        steps = tuple(step_name(agent.TABLE.get((state, event))) for event in events)
-        rows.setdefault(steps, []).append(f"`{state.name}`")
-    head = "| copy | " + " | ".join(f"`{event.__name__}`" for event in events) + " |"
+        names = tuple(handler_name(agent.TABLE.get((state, event))) for event in events)
+        rows.setdefault(names, []).append(f"`{state.name}`")
+    head = "| State | " + " | ".join(f"`{event.__name__}`" for event in events) + " |"
     lines = [head, "|---" * (len(events) + 1) + "|"]
-    for steps, states in rows.items():
-        lines.append(f"| {', '.join(states)} |" + "".join(f" {s} |" if s else " |" for s in steps))
+    for names, states in rows.items():
+        lines.append(f"| {', '.join(states)} |" + "".join(f" {n} |" if n else " |" for n in names))
     return "\n".join(lines)
 
 
-def transactions() -> str:
-    """Few events can come in a phase, so they stand in its row."""
-    lines = ["| transaction | event: step |", "|---|---|"]
+def transaction_table() -> str:
+    """Render the directory's transitions. A phase has few events, so they share one cell."""
+    lines = ["| Phase | Event: handler |", "|---|---|"]
     for phase in Phase:
-        steps = [
-            f"`{event.__name__}`: {step_name(handler)}"
+        transitions = [
+            f"`{event.__name__}`: {handler_name(handler)}"
             for (at, event), handler in directory.TABLE.items()
             if at is phase
         ]
-        if steps:
-            lines.append(f"| `{phase.name}` | {'; '.join(steps)} |")
+        if transitions:
+            lines.append(f"| `{phase.name}` | {'; '.join(transitions)} |")
     return "\n".join(lines)
 
 
-@pytest.mark.parametrize("table", [copies, transactions])
-def test_page__draws_the_tables_of_the_code(table: Callable[[], str]) -> None:
-    page = (ROOT / "docs/internals/cache-protocol.md").read_text()
-    assert table() in page, f"docs/internals/cache-protocol.md lacks:\n\n{table()}\n"
+@pytest.mark.parametrize("table", [copy_table, transaction_table])
+def test_page__has_the_transition_tables_of_the_code(table: Callable[[], str]) -> None:
+    page = (ROOT / PAGE).read_text()
+    assert table() in page, f"{PAGE} lacks:\n\n{table()}\n"
 
 
-def test_page__says_what_each_step_does() -> None:
-    page = (ROOT / "docs/internals/cache-protocol.md").read_text()
-    steps = {step_name(step) for table in (agent.TABLE, directory.TABLE) for step in table.values()}
-    assert [step for step in sorted(steps) if f"\n* *{step}*: " not in page] == []
+def test_page__explains_every_handler() -> None:
+    page = (ROOT / PAGE).read_text()
+    handlers = [*agent.TABLE.values(), *directory.TABLE.values()]
+    names = {handler_name(handler) for handler in handlers}
+    assert [name for name in sorted(names) if f"\n* *{name}*: " not in page] == []

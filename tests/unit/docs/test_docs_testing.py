@@ -1,4 +1,4 @@
-"""The page about testing names every target of make that tests or measures."""
+"""docs/internals/testing.md names every test target and every variable of the Kubernetes tests."""
 
 from __future__ import annotations
 
@@ -6,10 +6,20 @@ import re
 
 from manual import ROOT
 
+PAGE = ROOT / "docs/internals/testing.md"
 
-def test_page__names_every_make_target_that_tests_or_measures() -> None:
-    page = (ROOT / "docs/internals/testing.md").read_text()
+
+def test_page__names_every_test_and_benchmark_target() -> None:
+    page = PAGE.read_text()
     makefile = (ROOT / "Makefile").read_text()
     targets = set(re.findall(r"^((?:test|sim|zoo|fuzz|faults|bench|e2e)[a-z-]*):", makefile, re.M))
     assert len(targets) > 5
     assert [target for target in targets if f"`make {target}`" not in page] == []
+
+
+def test_page__names_exactly_the_variables_of_the_kubernetes_tests() -> None:
+    variable = re.compile(r"\bE2E_[A-Z0-9_]+")
+    code = "".join(path.read_text() for path in (ROOT / "tests/kube").rglob("*.py"))
+    used = set(variable.findall(code))
+    assert len(used) > 5
+    assert set(variable.findall(PAGE.read_text())) == used
