@@ -1,0 +1,181 @@
+"""Run the applications in examples/ as real processes against the shared cluster."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import sqlite3
+import subprocess
+import sys
+import threading
+import uuid
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from pathlib import Path
+from typing import Any
+
+import pytest
+from cluster_process import Cluster, environment, request
+from free_ports import free_port
+from manual import ROOT
+from waiting import wait_until
+
+from dss.client import sync
+from dss.guards import StaleToken
+from examples import scheduler
+
+TIMEOUT_S = 30
+
+
+class Examples:
+    """Starts examples in a temporary directory, where each writes its output to a log file."""
+
+    def __init__(self, cluster: Cluster, folder: Path) -> None:
+        self.folder = folder
+        self.env = environment() | {"DSS_ENDPOINTS": cluster.endpoints()}
+        self.logs: dict[subprocess.Popen[bytes], Path] = {}
+
+    def start(self, name: str, *arguments: str) -> subprocess.Popen[bytes]:
+        log = self.folder / f"{name}-{len(self.logs)}.log"
+        with log.open("wb") as output:
+            process = subprocess.Popen(
+                [sys.executable, "-u", ROOT / f"examples/{name}.py", *arguments],
+                cwd=self.folder, env=self.env, stdout=output, stderr=output,
+            )  # fmt: skip
+        self.logs[process] = log
+        return process
+
+    def run(self, name: str, *arguments: str) -> str:
+        """Run an example to completion, and return its output."""
+        process = self.start(name, *arguments)
+        assert process.wait(TIMEOUT_S) == 0, self.output(process)
+        return self.output(process)
+
+    def output(self, process: subprocess.Popen[bytes]) -> str:
+        return self.logs[process].read_text()
+
+    def wait_for(self, process: subprocess.Popen[bytes], text: str) -> None:
+        def printed() -> bool:
+            assert process.poll() is None, self.output(process)
+            return text in self.output(process)
+
+        wait_until(f"the example prints {text!r}", printed, TIMEOUT_S)
+
+
+@pytest.fixture
+def examples(cluster: Cluster, tmp_path: Path) -> Iterator[Examples]:
+    started = Examples(cluster, tmp_path)
+    yield started
+    for process in started.logs:
+        process.kill()
+        process.wait()
+
+
+class Receiver(HTTPServer):
+    """A webhook receiver that records each request and responds with `status`."""
+
+    def __init__(self) -> None:
+        super().__init__(("127.0.0.1", free_port()), ReceiverHandler)
+        self.status = 500
+        self.requests: list[tuple[str, Any]] = []
+
+
+class ReceiverHandler(BaseHTTPRequestHandler):
+    server: Receiver
+
+    def do_POST(self) -> None:
+        event = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+        self.server.requests.append((self.headers["Idempotency-Key"], event))
+        self.send_response(self.server.status)
+        self.end_headers()
+
+
+@pytest.fixture
+def receiver() -> Iterator[Receiver]:
+    with Receiver() as server:
+        thread = threading.Thread(target=server.serve_forever, args=(0.05,))
+        thread.start()
+        yield server
+        server.shutdown()
+        thread.join()
+
+
+def runs(database: Path) -> list[tuple[str, int]]:
+    with closing(sqlite3.connect(database)) as connection:
+        return connection.execute("SELECT leader, token FROM runs ORDER BY period").fetchall()
+
+
+def test_scheduler__paused_leader_is_replaced_and_cannot_write(examples: Examples) -> None:
+    database, election = examples.folder / "scheduler.db", f"scheduler-{uuid.uuid4().hex}"
+    options = ("--election", election, "--interval", "0.2", "--ttl", "2")
+    first = examples.start("scheduler", "first", *options)
+    examples.wait_for(first, "ran the job")
+    second = examples.start("scheduler", "second", *options)
+    examples.wait_for(second, "waiting for the leadership")
+
+    # Holding SQLite's lock ensures that the leader is not paused inside a transaction.
+    with closing(sqlite3.connect(database, timeout=TIMEOUT_S)) as connection:
+        connection.execute("BEGIN EXCLUSIVE")
+        first.send_signal(signal.SIGSTOP)
+        os.waitpid(first.pid, os.WUNTRACED)
+    examples.wait_for(second, "ran the job")
+    first.send_signal(signal.SIGCONT)
+    examples.wait_for(first, "not the leader")
+
+    recorded = runs(database)
+    tokens = [token for _, token in recorded]
+    assert {leader for leader, _ in recorded} == {"first", "second"}
+    assert tokens == sorted(tokens)
+    with pytest.raises(StaleToken):
+        scheduler.run_job(database, election, tokens[0], "first", period=0)
+    second.send_signal(signal.SIGINT)
+    assert second.wait(TIMEOUT_S) == 0
+
+
+def test_webhooks__failed_delivery_is_retried_dead_lettered_and_redriven(
+    examples: Examples, receiver: Receiver, cluster: Cluster
+) -> None:
+    name = f"webhooks-{uuid.uuid4().hex}"
+    examples.env |= {"WEBHOOK_QUEUE": name, "WEBHOOK_BACKOFF_S": "0.05"}
+    url = f"http://127.0.0.1:{receiver.server_port}/hook"
+    worker = examples.start("webhooks", "work")
+    message_id = examples.run("webhooks", "send", url, '{"order": 42}').split()[-1]
+    with sync.connect(cluster.endpoints()) as client:
+        queue = client.queue(name)
+        wait_until("the message is a dead letter", lambda: list(queue.dead_letters()), TIMEOUT_S)
+    assert receiver.requests == [(message_id, {"order": 42})] * 3
+    assert examples.run("webhooks", "dead").startswith(f"{message_id} ClientResponseError: 500")
+
+    receiver.status = 200
+    assert examples.run("webhooks", "redrive") == "sent again: 1\n"
+    examples.wait_for(worker, f"delivered {message_id}")
+    worker.terminate()
+    assert worker.wait(TIMEOUT_S) == 0
+
+
+def test_catalog__instances_share_one_load_until_the_tag_is_invalidated(examples: Examples) -> None:
+    ports = [free_port(), free_port()]
+    servers = [examples.start("catalog", "--port", str(port)) for port in ports]
+    for server in servers:
+        examples.wait_for(server, "Running on")
+    first, second = (f"http://127.0.0.1:{port}/products" for port in ports)
+
+    def cents(url: str) -> int:
+        return request("GET", url).body["cents"]
+
+    def queries(product: str) -> int:
+        return sum(examples.output(server).count(f"for {product}") for server in servers)
+
+    with ThreadPoolExecutor(10) as pool:
+        assert set(pool.map(cents, [f"{first}/tea/green", f"{second}/tea/green"] * 5)) == {500}
+    assert queries("tea/green") == 1
+    assert (cents(f"{first}/tea/black"), cents(f"{first}/coffee/espresso")) == (400, 900)
+
+    assert request("POST", f"{second}/tea/discount/10").status == 204
+    assert (cents(f"{first}/tea/green"), cents(f"{first}/tea/black")) == (450, 360)
+    assert cents(f"{second}/coffee/espresso") == 900
+    assert (queries("tea/green"), queries("coffee/espresso")) == (2, 1)
+    assert request("GET", f"{first}/tea/unknown").status == 404
