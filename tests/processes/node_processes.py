@@ -45,6 +45,10 @@ class NodeProcesses(Cluster):
         """Return the environment for the node's next start."""
         raise NotImplementedError
 
+    def command_of(self, name: str) -> list[str]:
+        """Return the command that starts a node."""
+        return [self.python, "-m", "dss.cli.main", "node"]
+
     def start(self, *, wait: bool = True) -> None:
         for name in self.all_names():
             self.start_node(name)
@@ -59,7 +63,7 @@ class NodeProcesses(Cluster):
         assert threading.current_thread() is threading.main_thread()
         assert not self.pid(name), f"{name} is already running"
         process = self.nodes[name] = subprocess.Popen(
-            [self.python, "-m", "dss.cli.main", "node"],
+            self.command_of(name),
             stdin=subprocess.DEVNULL,
             # Use a pipe, not a file, so that a node that cannot write files can still log the
             # error.
