@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+from dss_operator.backup.report import ALARMING, GOOD
 from dss_operator.remediator import REASONS
 from dss_operator.settings import VARIABLES
 from dss_operator.status import CONDITIONS
@@ -19,8 +20,8 @@ def _found(pattern: str, *files: str) -> set[str]:
     }
 
 
-def _missing(words: set[str]) -> list[str]:
-    return sorted(word for word in words if not re.search(rf"\b{word}\b", PAGE))
+def _missing(words: set[str], page: str = PAGE) -> list[str]:
+    return sorted(word for word in words if not re.search(rf"\b{word}\b", page))
 
 
 def test_page__has_every_reason_of_a_condition() -> None:
@@ -52,7 +53,14 @@ def test_page__has_every_reason_of_a_change() -> None:
     assert _missing(reasons) == []
 
 
-def test_page__has_every_setting_that_people_may_want() -> None:
+def test_backup_page__has_every_reason_of_a_dssbackup() -> None:
+    files = map(str, (ROOT / "operator/dss_operator/backup").glob("*.py"))
+    reasons = _found(r'State\(\s*"(\w+)"', *files) | {*GOOD, *ALARMING}
+    assert {"Running", "Suspended", "PreviousCluster"} <= reasons
+    assert _missing(reasons, (ROOT / "docs/operations/backup.md").read_text()) == []
+
+
+def test_page__has_every_user_facing_setting() -> None:
     plumbing = {
         "POD_NAMESPACE",
         "POD_ID",
