@@ -239,9 +239,9 @@ class Node:
         )
         app.on_shutdown.append(close_streams)
         if self._host is not None:
-            cut_off = IsolationMonitor(self._host, lambda: evict_streams(app))
-            self._services += [cut_off, BridgeMonitor(self._host)]
-            app[ADMISSION_CHECK] = cut_off.refusal
+            isolation = IsolationMonitor(self._host, lambda: evict_streams(app))
+            self._services += [isolation, BridgeMonitor(self._host)]
+            app[ADMISSION_CHECK] = isolation.refusal
         try:
             await links.start()
             runner = await web_app.serve(app, config.bind_host, config.me.port)
@@ -366,14 +366,14 @@ class Node:
             META_GROUP: MetaMachine,
             LOCK_GROUP: LockMachine,
         }
-        founding = Bootstrap(self.config, host, links, machines, self._seeding)
+        bootstrap = Bootstrap(self.config, host, links, machines, self._seeding)
         metadata = MetadataService(host, links, self.config)
         self._nodes = metadata.nodes
         locks = LockService(host, links)
         register_metrics(self.registry, locks)
         self._locks = locks
         self._members = RaftMembers(self.config, host, links)
-        self._services += [founding, metadata, locks, self._members, LevelUpgrader(host)]
+        self._services += [bootstrap, metadata, locks, self._members, LevelUpgrader(host)]
         self._routes += locks_api.routes(locks)
         self._routes += queue_nodes.routes(QueueNodes(host, links, self.config))
 

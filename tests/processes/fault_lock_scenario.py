@@ -15,7 +15,7 @@ from fault_monitor import AvailabilityMonitor
 from fault_report import Row, report
 
 CONVERGED_S = 15.0
-"""The recovery time that reliability.md promises after a heal. Tests allow twice as long, because
+"""The recovery time expected after a heal. Tests allow twice as long, because
 the machine may be busy.
 """
 _numbers = itertools.count(1)

@@ -371,4 +371,4 @@ class Bootstrap:
 
 def _log_task_failure(task: asyncio.Task[None]) -> None:
     if not task.cancelled() and (error := task.exception()) is not None:
-        log_unexpected(log, "founding", error)
+        log_unexpected(log, "bootstrap", error)

@@ -19,7 +19,7 @@ GAVE_UP: Final = "gave_up"
 """Event type: a wait ended without a grant."""
 LAPSED: Final = "lapsed"
 """Event type: a reserved wait queue position expired."""
-NOT_ASKED_AGAIN: Final = "not_asked_again"
+NOT_RENEWED: Final = "not_asked_again"
 
 WaitEvent = tuple[str, str, str, str, str, str, int]
 """An event about a waiter: (type, lock name, session id, session name, owner, detail, log_ms).

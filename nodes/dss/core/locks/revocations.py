@@ -10,7 +10,7 @@ from dss.core.locks import rejections
 from dss.core.locks.acquires import LockAcquires
 from dss.core.locks.commands import Break, Cancel, ExpireGrants, ExpireWaits, Withdraw
 from dss.core.locks.history import BROKEN, UNCONFIRMED, Hold
-from dss.core.locks.journal import LAPSED, NOT_ASKED_AGAIN
+from dss.core.locks.journal import LAPSED, NOT_RENEWED
 from dss.core.locks.rejections import OK, problem, session_expired
 from dss.core.locks.state import Lock
 from dss.core.locks.waiters import Reservation, Waiter
@@ -110,7 +110,7 @@ class LockRevocations(LockAcquires):
         for name in reservation.names:
             self.journal.record(
                 (
-                    LAPSED, name, session.id, session.name, reservation.owner, NOT_ASKED_AGAIN,
+                    LAPSED, name, session.id, session.name, reservation.owner, NOT_RENEWED,
                     self._now_ms,
                 )
             )  # fmt: skip
