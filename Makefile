@@ -14,7 +14,7 @@ PARALLEL := -n $(JOBS) --dist loadgroup
 OWN_TARGET := sim or fuzz or faults or compose or kube or lowest
 
 .DEFAULT_GOAL := help
-.PHONY: help up install test test-slow test-lowest test-all lint generate sim sim-long zoo fuzz faults bench bench-locks bench-queues bench-cache e2e-compose e2e-kube e2e-kube-full clean
+.PHONY: help up install test test-slow test-lowest test-all lint generate docs sim sim-long zoo fuzz faults bench bench-locks bench-queues bench-cache e2e-compose e2e-kube e2e-kube-full clean
 
 help:
 	@echo "make up            start a cluster on this machine: 3 lock, 3 queue, 2 cache nodes"
@@ -27,6 +27,7 @@ help:
 	@echo "make test-all      test, test-slow, test-lowest, sim, faults and fuzz"
 	@echo "make lint          ruff, mypy, import contracts, and a check for stale generated files"
 	@echo "make generate      regenerate the Compose files, manifests, Helm chart and reference pages"
+	@echo "make docs          build the manual as a searchable site in build/site"
 	@echo "make sim           run the deterministic simulation with many seeds"
 	@echo "make bench         benchmark DSS against etcd"
 	@echo "make bench-locks   benchmark the locks against etcd and PySyncObj"
@@ -78,8 +79,13 @@ lint: $(VENV)/.installed-dev
 	$(BIN)/lint-imports
 	$(BIN)/python -m tools.generate --check
 
-generate: $(VENV)/.installed
+generate: $(VENV)/.installed-dev
 	$(BIN)/python -m tools.generate
+
+# Fails on a broken link or anchor. To preview the site while editing: $(BIN)/mkdocs serve
+docs: $(VENV)/.installed-docs
+	NO_MKDOCS_2_WARNING=1 $(BIN)/python -m mkdocs build $(ARGS)
+	@echo "the site is in build/site; to read it: $(BIN)/mkdocs serve"
 
 sim: $(VENV)/.installed-dev
 	$(BIN)/python -m simulation --seeds 200 --seconds 60 --jobs 2 $(ARGS)
@@ -144,13 +150,15 @@ if [ -z "$$py" ]; then \
 "$$py" tools/install.py $(VENV)
 endef
 
-.PHONY: $(VENV)/.installed $(VENV)/.installed-load $(VENV)/.installed-dev $(VENV)/.installed-bench $(VENV)/.installed-kube
+.PHONY: $(VENV)/.installed $(VENV)/.installed-load $(VENV)/.installed-dev $(VENV)/.installed-docs $(VENV)/.installed-bench $(VENV)/.installed-kube
 $(VENV)/.installed:
 	$(INSTALL)
 $(VENV)/.installed-load:
 	$(INSTALL) load
 $(VENV)/.installed-dev:
 	$(INSTALL) load dev
+$(VENV)/.installed-docs:
+	$(INSTALL) docs
 $(VENV)/.installed-bench:
 	$(INSTALL) load dev bench
 # If kubectl or helm is not on PATH, install it from conda-forge with micromamba.

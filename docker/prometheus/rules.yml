@@ -10,7 +10,7 @@ groups:
     annotations:
       summary: '{{ $labels.node }} is down'
       description: 'Prometheus cannot scrape the node: it is stopped, unreachable or overloaded.'
-      runbook: docs/reference/alerts.md#dssnodedown
+      runbook: docs/reference/metrics.md#dssnodedown
   - alert: DssLockQuorumLost
     expr: (sum(up{job="dss-lock"}) or vector(0)) < 2
     for: 10s
@@ -19,7 +19,7 @@ groups:
     annotations:
       summary: fewer than 2 lock nodes are up
       description: Without a quorum, no locks are granted and metadata cannot change. Writes get 503.
-      runbook: docs/reference/alerts.md#dsslockquorumlost
+      runbook: docs/reference/metrics.md#dsslockquorumlost
   - alert: DssNoLeader
     expr: sum by (job, group) (dss_raft_is_leader) == 0
     for: 15s
@@ -28,7 +28,7 @@ groups:
     annotations:
       summary: Raft group {{ $labels.group }} has no leader
       description: 'No member of the group won an election for 15 s: its requests get 503. Group 0 is metadata, 1 is locks, 16 and up are queue partitions.'
-      runbook: docs/reference/alerts.md#dssnoleader
+      runbook: docs/reference/metrics.md#dssnoleader
   - alert: DssElectionsOften
     expr: max by (job, group) (changes(dss_raft_term[5m])) > 5
     for: 1m
@@ -37,7 +37,7 @@ groups:
     annotations:
       summary: Raft group {{ $labels.group }} has frequent elections
       description: 'Leadership is unstable: nodes are restarting, the network is slow, or fsync or event loop delays exceed the election timeout.'
-      runbook: docs/reference/alerts.md#dsselectionsoften
+      runbook: docs/reference/metrics.md#dsselectionsoften
   - alert: DssFsyncSlow
     expr: histogram_quantile(0.99, sum by (node, le) (rate(dss_raft_fsync_seconds_bucket[5m]))) > 0.1
     for: 5m
@@ -46,7 +46,7 @@ groups:
     annotations:
       summary: fsync on {{ $labels.node }} takes over 100 ms
       description: Every write waits for an fsync on a quorum. The disk is too slow, or another workload is saturating it.
-      runbook: docs/reference/alerts.md#dssfsyncslow
+      runbook: docs/reference/metrics.md#dssfsyncslow
   - alert: DssLoopLag
     expr: histogram_quantile(0.99, sum by (node, le) (rate(dss_event_loop_lag_seconds_bucket[5m]))) > 0.25
     for: 5m
@@ -55,7 +55,7 @@ groups:
     annotations:
       summary: the event loop of {{ $labels.node }} lags by over 250 ms
       description: The process is short of CPU, or something blocks its event loop. Late heartbeats can cause elections.
-      runbook: docs/reference/alerts.md#dsslooplag
+      runbook: docs/reference/metrics.md#dsslooplag
   - alert: DssServerErrors
     expr: sum by (node) (rate(dss_http_request_duration_seconds_count{status=~"50[04]"}[5m])) > 0.1
     for: 2m
@@ -64,7 +64,7 @@ groups:
     annotations:
       summary: '{{ $labels.node }} responds with 500 or 504'
       description: 500 indicates a bug or corrupt data. 504 is a write whose outcome is unknown.
-      runbook: docs/reference/alerts.md#dssservererrors
+      runbook: docs/reference/metrics.md#dssservererrors
   - alert: DssDeadLetters
     expr: sum by (queue) (dss_queue_messages{state="dead"}) > 0
     for: 1m
@@ -73,7 +73,7 @@ groups:
     annotations:
       summary: queue {{ $labels.queue }} has dead letters
       description: Messages reached the queue's delivery limit without being acknowledged.
-      runbook: docs/reference/alerts.md#dssdeadletters
+      runbook: docs/reference/metrics.md#dssdeadletters
   - alert: DssQueueNodeFilling
     expr: dss_queue_used_bytes >= 0.6 * dss_queue_capacity_bytes
     for: 1m
@@ -82,7 +82,7 @@ groups:
     annotations:
       summary: '{{ $labels.node }} has used 60% of its {{ $labels.resource }} for messages'
       description: A backlog is growing, or the node's disk is filling up. At about 90% the node refuses sends to the largest queue with 429 `queue_full`.
-      runbook: docs/reference/alerts.md#dssqueuenodefilling
+      runbook: docs/reference/metrics.md#dssqueuenodefilling
   - alert: DssQueueSendsRefused
     expr: sum by (resource) (increase(dss_queue_refused_total[5m])) > 0
     for: 0s
@@ -91,7 +91,7 @@ groups:
     annotations:
       summary: sends are refused because a queue node lacks {{ $labels.resource }}
       description: Producers get 429 `queue_full`. No message is lost, and consumers still work.
-      runbook: docs/reference/alerts.md#dssqueuesendsrefused
+      runbook: docs/reference/metrics.md#dssqueuesendsrefused
   - alert: DssPartitionsShort
     expr: sum(dss_queue_partitions_short) > 0
     for: 15m
@@ -100,7 +100,7 @@ groups:
     annotations:
       summary: queue partitions are under-replicated
       description: A queue node is down, lost its disk, or is still receiving data. The partitions stay available while a majority of their replicas is up, but tolerate fewer failures.
-      runbook: docs/reference/alerts.md#dsspartitionsshort
+      runbook: docs/reference/metrics.md#dsspartitionsshort
   - alert: DssDiskReplaced
     expr: increase(dss_raft_mismatched_incarnations_total[5m]) > 0
     for: 0s
@@ -109,4 +109,4 @@ groups:
     annotations:
       summary: '{{ $labels.node }} rejects a member whose disk was replaced'
       description: A node restarted with a known id, but with an empty or different DATA_DIR. It must not vote, so the group has one voter fewer.
-      runbook: docs/reference/alerts.md#dssdiskreplaced
+      runbook: docs/reference/metrics.md#dssdiskreplaced

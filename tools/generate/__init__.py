@@ -1,4 +1,4 @@
-"""Generate the repository's derived files from `dss.topology`. Run it with `make generate`.
+"""Generate the repository's derived files from the code. Run it with `make generate`.
 
 * `main.py`: the command, and the list of all generated files
 * `render_compose.py`: docker/docker-compose.yml
@@ -8,7 +8,9 @@
   objects to templates in `chart_text.py`
 * `render_fields.py`: docs/reference/dsscluster.md
 * `render_limits.py`: docs/reference/limits.md
-* `render_alerts.py`: docs/reference/alerts.md
+* `render_metrics.py`: docs/reference/metrics.md
+* `render_cli.py`: docs/reference/cli.md
+* `render_python.py`: docs/reference/python.md
 
 The Prometheus and Grafana files are rendered in `dss.topology`, because the operator needs them at
 run time.

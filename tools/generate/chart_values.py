@@ -152,7 +152,7 @@ def chart_values(container: Schema, pod: Schema, settings: dict[str, str]) -> tu
         Value(
             path="monitoring.prometheusRule", default=False, schema=_BOOLEAN,
             description="Create a PrometheusRule with the alerts in "
-            "docs/reference/alerts.md. Requires the "
+            "docs/reference/metrics.md. Requires the "
             "Prometheus Operator.",
         ),
         Value(

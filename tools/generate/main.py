@@ -20,13 +20,15 @@ from dss.topology.render_prometheus import (
     render_prometheus,
     render_rules,
 )
-from tools.generate.render_alerts import render_alerts_page
 from tools.generate.render_chart import chart_files
+from tools.generate.render_cli import render_cli_page
 from tools.generate.render_compose import render_compose
 from tools.generate.render_env import render_configuration_page, render_env
 from tools.generate.render_fields import render_fields_page
 from tools.generate.render_limits import render_limits_page
 from tools.generate.render_manifests import manifest_files
+from tools.generate.render_metrics import render_metrics_page
+from tools.generate.render_python import render_python_page
 
 
 def generated_files(cluster: DSSCluster) -> dict[str, str]:
@@ -40,10 +42,12 @@ def generated_files(cluster: DSSCluster) -> dict[str, str]:
             "docker/grafana/provisioning/datasources/prometheus.yml": render_datasource(),
             "docker/grafana/provisioning/dashboards/dss.yml": render_dashboard_provider(),
             "docker/grafana/dashboards/dss.json": render_dashboard(),
-            "docs/reference/alerts.md": render_alerts_page(cluster),
+            "docs/reference/cli.md": render_cli_page(),
             "docs/reference/configuration.md": render_configuration_page(),
             "docs/reference/dsscluster.md": render_fields_page(),
             "docs/reference/limits.md": render_limits_page(),
+            "docs/reference/metrics.md": render_metrics_page(cluster),
+            "docs/reference/python.md": render_python_page(),
         }
         | manifest_files()
         | chart_files()

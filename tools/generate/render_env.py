@@ -73,18 +73,17 @@ A node (`dss node`, the images' entry point) reads all its settings from environ
 * With an invalid value, the node prints one line per problem and exits with code 78.
 * Keywords such as `info` are case-insensitive, and `warn` is an alias of `warning`.
 * `dss config check` validates one node's environment, and `dss config check --env-file .env`
-  validates the Compose stack's. (`make install` puts `dss` into `.venv/bin`.) Both report all
-  problems at once, in this form:
+  validates the Compose stack's. Both report all problems at once, in this form:
 
-```
+```text
 {problem}
 ```
 
 Peer lists are JSON arrays of `{{"id", "host", "port", "peer_port"}}`, and every node needs all
 three. Other nodes connect to `host`; a node listens on `BIND_HOST` at the two ports of its own
 entry. The lists are for bootstrap: running nodes learn about new
-[lock nodes](operations.md#other-lock-nodes) and [queue nodes](queue-nodes.md) from the lock nodes.
-Only `CACHE_PEERS` must be [the same on all cache nodes](operations.md#other-cache-nodes).
+[lock and queue nodes](../operations/maintenance.md#scaling) from the lock nodes. Only
+`CACHE_PEERS` must be the same on all cache nodes.
 """
 
 

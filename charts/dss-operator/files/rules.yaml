@@ -10,7 +10,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: {{ $labels.node }} is down'
       description: 'Prometheus cannot scrape the node: it is stopped, unreachable or overloaded.'
-      runbook: docs/reference/alerts.md#dssnodedown
+      runbook: docs/reference/metrics.md#dssnodedown
   - alert: DssLockQuorumLost
     expr: (sum by (namespace, cluster) (up{job="dss-lock"}) or max by (namespace, cluster) (dss_operator_lock_nodes) * 0) <= (max by (namespace, cluster) (dss_operator_lock_nodes) or count by (namespace, cluster) (up{job="dss-lock"})) / 2
     for: 10s
@@ -19,7 +19,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: fewer than a quorum of the lock nodes are up'
       description: Without a quorum, no locks are granted and metadata cannot change. Writes get 503.
-      runbook: docs/reference/alerts.md#dsslockquorumlost
+      runbook: docs/reference/metrics.md#dsslockquorumlost
   - alert: DssNoLeader
     expr: sum by (namespace, cluster, job, group) (dss_raft_is_leader) == 0
     for: 15s
@@ -28,7 +28,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: Raft group {{ $labels.group }} has no leader'
       description: 'No member of the group won an election for 15 s: its requests get 503. Group 0 is metadata, 1 is locks, 16 and up are queue partitions.'
-      runbook: docs/reference/alerts.md#dssnoleader
+      runbook: docs/reference/metrics.md#dssnoleader
   - alert: DssElectionsOften
     expr: max by (namespace, cluster, job, group) (changes(dss_raft_term[5m])) > 5
     for: 1m
@@ -37,7 +37,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: Raft group {{ $labels.group }} has frequent elections'
       description: 'Leadership is unstable: nodes are restarting, the network is slow, or fsync or event loop delays exceed the election timeout.'
-      runbook: docs/reference/alerts.md#dsselectionsoften
+      runbook: docs/reference/metrics.md#dsselectionsoften
   - alert: DssFsyncSlow
     expr: histogram_quantile(0.99, sum by (namespace, cluster, node, le) (rate(dss_raft_fsync_seconds_bucket[5m]))) > 0.1
     for: 5m
@@ -46,7 +46,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: fsync on {{ $labels.node }} takes over 100 ms'
       description: Every write waits for an fsync on a quorum. The disk is too slow, or another workload is saturating it.
-      runbook: docs/reference/alerts.md#dssfsyncslow
+      runbook: docs/reference/metrics.md#dssfsyncslow
   - alert: DssLoopLag
     expr: histogram_quantile(0.99, sum by (namespace, cluster, node, le) (rate(dss_event_loop_lag_seconds_bucket[5m]))) > 0.25
     for: 5m
@@ -55,7 +55,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: the event loop of {{ $labels.node }} lags by over 250 ms'
       description: The process is short of CPU, or something blocks its event loop. Late heartbeats can cause elections.
-      runbook: docs/reference/alerts.md#dsslooplag
+      runbook: docs/reference/metrics.md#dsslooplag
   - alert: DssServerErrors
     expr: sum by (namespace, cluster, node) (rate(dss_http_request_duration_seconds_count{status=~"50[04]"}[5m])) > 0.1
     for: 2m
@@ -64,7 +64,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: {{ $labels.node }} responds with 500 or 504'
       description: 500 indicates a bug or corrupt data. 504 is a write whose outcome is unknown.
-      runbook: docs/reference/alerts.md#dssservererrors
+      runbook: docs/reference/metrics.md#dssservererrors
   - alert: DssDeadLetters
     expr: sum by (namespace, cluster, queue) (dss_queue_messages{state="dead"}) > 0
     for: 1m
@@ -73,7 +73,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: queue {{ $labels.queue }} has dead letters'
       description: Messages reached the queue's delivery limit without being acknowledged.
-      runbook: docs/reference/alerts.md#dssdeadletters
+      runbook: docs/reference/metrics.md#dssdeadletters
   - alert: DssQueueNodeFilling
     expr: dss_queue_used_bytes >= 0.6 * dss_queue_capacity_bytes
     for: 1m
@@ -82,7 +82,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: {{ $labels.node }} has used 60% of its {{ $labels.resource }} for messages'
       description: A backlog is growing, or the node's disk is filling up. At about 90% the node refuses sends to the largest queue with 429 `queue_full`.
-      runbook: docs/reference/alerts.md#dssqueuenodefilling
+      runbook: docs/reference/metrics.md#dssqueuenodefilling
   - alert: DssQueueSendsRefused
     expr: sum by (namespace, cluster, resource) (increase(dss_queue_refused_total[5m])) > 0
     for: 0s
@@ -91,7 +91,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: sends are refused because a queue node lacks {{ $labels.resource }}'
       description: Producers get 429 `queue_full`. No message is lost, and consumers still work.
-      runbook: docs/reference/alerts.md#dssqueuesendsrefused
+      runbook: docs/reference/metrics.md#dssqueuesendsrefused
   - alert: DssPartitionsShort
     expr: sum by (namespace, cluster) (dss_queue_partitions_short) > 0
     for: 15m
@@ -100,7 +100,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: queue partitions are under-replicated'
       description: A queue node is down, lost its disk, or is still receiving data. The partitions stay available while a majority of their replicas is up, but tolerate fewer failures.
-      runbook: docs/reference/alerts.md#dsspartitionsshort
+      runbook: docs/reference/metrics.md#dsspartitionsshort
   - alert: DssDiskReplaced
     expr: increase(dss_raft_mismatched_incarnations_total[5m]) > 0
     for: 0s
@@ -109,7 +109,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: {{ $labels.node }} rejects a member whose disk was replaced'
       description: A node restarted with a known id, but with an empty or different DATA_DIR. It must not vote, so the group has one voter fewer.
-      runbook: docs/reference/alerts.md#dssdiskreplaced
+      runbook: docs/reference/metrics.md#dssdiskreplaced
   - alert: DssElectionStuck
     expr: dss_operator_election_stuck > 0
     for: 1m
@@ -118,7 +118,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: an election of the lock nodes is stuck'
       description: Candidates keep splitting the vote. The operator is resolving this, unless `spec.remediation.mode` prevents it.
-      runbook: docs/reference/alerts.md#dsselectionstuck
+      runbook: docs/reference/metrics.md#dsselectionstuck
   - alert: DssRemediationGaveUp
     expr: sum by (namespace, cluster) (dss_operator_remediation_decisions_total{action="alert"}) - (sum by (namespace, cluster) (dss_operator_remediation_decisions_total{action="alert"} offset 10m) or sum by (namespace, cluster) (dss_operator_remediation_decisions_total{action="alert"}) * 0) > 0
     for: 0s
@@ -127,7 +127,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: the operator cannot resolve a stuck election'
       description: All remediation steps failed, or the hourly limit was reached. The operator takes no further action.
-      runbook: docs/reference/alerts.md#dssremediationgaveup
+      runbook: docs/reference/metrics.md#dssremediationgaveup
   - alert: DssClusterNotReady
     expr: dss_operator_cluster_ready == 0
     for: 2m
@@ -136,7 +136,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: the cluster is not ready'
       description: The lock, queue or cache service has too few ready nodes, or a new cluster has not started.
-      runbook: docs/reference/alerts.md#dssclusternotready
+      runbook: docs/reference/metrics.md#dssclusternotready
   - alert: DssBackupOld
     expr: dss_operator_backup_due_timestamp_seconds < time()
     for: 5m
@@ -145,4 +145,4 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: the DSSBackup {{ $labels.backup }} has no recent backup'
       description: The schedule has had no successful backup for longer than `spec.maxAgeHours`.
-      runbook: docs/reference/alerts.md#dssbackupold
+      runbook: docs/reference/metrics.md#dssbackupold

@@ -240,6 +240,17 @@ def _unmatched_access_check(guard: Guard | None, hosts: HostAllowlist) -> Check:
     return check_access
 
 
+def latency_histogram(registry: Registry, route: str, method: str, status: int) -> Histogram:
+    """Return the histogram for the requests to one route that end with `status`."""
+    return registry.histogram(
+        "dss_http_request_duration_seconds",
+        "The latency of HTTP requests (long polls include their wait).",
+        route=route,
+        method=method,
+        status=str(status),
+    )
+
+
 def _instrumented(
     handler: Handler,
     route: str,
@@ -252,13 +263,7 @@ def _instrumented(
     histograms: dict[int, Histogram] = {}
 
     def add_histogram(status: int) -> Histogram:
-        histogram = histograms[status] = registry.histogram(
-            "dss_http_request_duration_seconds",
-            "The latency of HTTP requests (long polls include their wait).",
-            route=route,
-            method=method,
-            status=str(status),
-        )
+        histogram = histograms[status] = latency_histogram(registry, route, method, status)
         return histogram
 
     async def handle(request: web.Request) -> web.StreamResponse:

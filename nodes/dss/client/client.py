@@ -55,6 +55,9 @@ class Client:
 
     A client belongs to the event loop that connected it, and raises Closed in any other loop.
 
+    Attributes:
+        cache: the cluster's `Cache`.
+
     Example:
         async with connect() as client, client.lock("orders/42") as held:
             print(held.token)

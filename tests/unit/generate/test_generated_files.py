@@ -201,8 +201,8 @@ def test_alerts__each_has_a_rule_and_a_runbook() -> None:
     assert [rule["alert"] for rule in rules] == [alert.name for alert in alerts(CLUSTER)]
     for rule in rules:
         page, _, anchor = rule["annotations"]["runbook"].partition("#")
-        heading = next(line for line in FILES[page].splitlines() if line.lower() == f"## {anchor}")
-        assert heading == f"## {rule['alert']}"
+        assert anchor == rule["alert"].lower()
+        assert f"### {rule['alert']}" in FILES[page].splitlines()
 
 
 def test_alerts__query_only_metrics_that_exist() -> None:

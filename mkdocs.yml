@@ -1,0 +1,81 @@
+# `make docs` builds docs/ as a searchable site in build/site. The pages stay plain GitHub Markdown.
+site_name: DSS
+site_description: Distributed locks, durable queues and a coherent cache
+site_dir: build/site
+strict: true
+
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+
+theme:
+  name: material
+  font: false # use system fonts instead of loading Google's
+  features: [content.code.copy, navigation.footer, navigation.sections, search.highlight]
+  palette:
+    - media: "(prefers-color-scheme: light)"
+      scheme: default
+    - media: "(prefers-color-scheme: dark)"
+      scheme: slate
+
+plugins: [search]
+hooks: [tools/mkdocs_hooks.py]
+
+markdown_extensions:
+  - tables
+  - toc:
+      permalink: true
+      toc_depth: 3
+      # The same anchors as on GitHub.
+      slugify: !!python/object/apply:pymdownx.slugs.slugify { kwds: { case: lower } }
+  - pymdownx.highlight
+  - pymdownx.superfences:
+      custom_fences:
+        # On pages with a diagram, the theme loads Mermaid's script from its CDN.
+        - name: mermaid
+          class: mermaid
+          format: !!python/name:pymdownx.superfences.fence_code_format
+
+nav:
+  - Overview: README.md
+  - Getting started:
+      - start/quickstart.md
+      - start/concepts.md
+  - Developing applications:
+      - guides/client.md
+      - guides/locks.md
+      - guides/queues.md
+      - guides/workers.md
+      - guides/cache.md
+      - guides/http.md
+      - guides/testing.md
+      - guides/guarantees.md
+  - Running a cluster:
+      - operations/production.md
+      - operations/compose.md
+      - operations/systemd.md
+      - operations/kubernetes.md
+      - operations/maintenance.md
+      - operations/backup.md
+      - operations/troubleshooting.md
+  - Reference:
+      - Python API: reference/python.md
+      - Command line: reference/cli.md
+      - reference/http.md
+      - reference/streams.md
+      - Configuration: reference/configuration.md
+      - Limits: reference/limits.md
+      - Metrics and alerts: reference/metrics.md
+      - DSSCluster: reference/dsscluster.md
+      - reference/conditions.md
+      - reference/compatibility.md
+      - reference/performance.md
+  - Contributing:
+      - internals/architecture.md
+      - internals/consensus.md
+      - internals/cache-protocol.md
+      - internals/disk-format.md
+      - internals/decisions.md
+      - internals/testing.md
