@@ -65,7 +65,7 @@ nav:
       - Command line: reference/cli.md
       - reference/http.md
       - reference/streams.md
-      - Configuration: reference/configuration.md
+      - Configuration: configuration.md
       - Limits: reference/limits.md
       - Metrics and alerts: reference/metrics.md
       - DSSCluster: reference/dsscluster.md

@@ -2,7 +2,7 @@
 
 * `main.py`: the command, and the list of all generated files
 * `render_compose.py`: docker/docker-compose.yml
-* `render_env.py`: .env.example and docs/reference/configuration.md
+* `render_env.py`: .env.example and docs/configuration.md
 * `render_manifests.py`: manifests/
 * `render_chart.py`: the Helm chart, with its values in `chart_values.py` and the conversion of
   objects to templates in `chart_text.py`

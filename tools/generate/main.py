@@ -43,7 +43,8 @@ def generated_files(cluster: DSSCluster) -> dict[str, str]:
             "docker/grafana/provisioning/dashboards/dss.yml": render_dashboard_provider(),
             "docker/grafana/dashboards/dss.json": render_dashboard(),
             "docs/reference/cli.md": render_cli_page(),
-            "docs/reference/configuration.md": render_configuration_page(),
+            # The release compatibility check reads the variables from this path.
+            "docs/configuration.md": render_configuration_page(),
             "docs/reference/dsscluster.md": render_fields_page(),
             "docs/reference/limits.md": render_limits_page(),
             "docs/reference/metrics.md": render_metrics_page(cluster),

@@ -1,4 +1,4 @@
-"""Render `.env.example` and docs/reference/configuration.md from the table of variables."""
+"""Render `.env.example` and docs/configuration.md from the table of variables."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ A node (`dss node`, the images' entry point) reads all its settings from environ
 Peer lists are JSON arrays of `{{"id", "host", "port", "peer_port"}}`, and every node needs all
 three. Other nodes connect to `host`; a node listens on `BIND_HOST` at the two ports of its own
 entry. The lists are for bootstrap: running nodes learn about new
-[lock and queue nodes](../operations/maintenance.md#scaling) from the lock nodes. Only
+[lock and queue nodes](operations/maintenance.md#scaling) from the lock nodes. Only
 `CACHE_PEERS` must be the same on all cache nodes.
 """
 
@@ -106,7 +106,7 @@ _SECTIONS = (
 
 
 def render_configuration_page() -> str:
-    """Return the text of docs/reference/configuration.md."""
+    """Return the text of docs/configuration.md."""
     parts = [_DOCUMENT.format(problem=_sample_problem())]
     for scope, title, note in _SECTIONS:
         parts.append(f"\n## {title}\n\n{note}\n\n")

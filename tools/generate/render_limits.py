@@ -18,7 +18,7 @@ _HEAD: Final = """\
 
 A request that exceeds a limit gets an error that names the limit. After 413 or 422, change the
 request; after 429 or 503, retry later. Limits are fixed unless
-[configuration](configuration.md) has a variable for them.
+[configuration](../configuration.md) has a variable for them.
 
 JSON may be nested about 900 levels deep (more from Python 3.12). A deeper body gets 422.
 """

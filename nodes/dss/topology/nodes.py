@@ -30,7 +30,7 @@ class TokenSpec(msgspec.Struct, frozen=True):
 
 
 class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """All settings of `dss node`. docs/reference/configuration.md describes each one."""
+    """All settings of `dss node`. docs/configuration.md describes each one."""
 
     node_id: str
     role: str

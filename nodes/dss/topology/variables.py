@@ -1,6 +1,6 @@
 """The table of environment variables, with their parsers, defaults and descriptions.
 
-Validation, `.env.example` and docs/reference/configuration.md are all derived from this table.
+Validation, `.env.example` and docs/configuration.md are all derived from this table.
 """
 
 from __future__ import annotations
