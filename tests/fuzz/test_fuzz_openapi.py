@@ -5,11 +5,13 @@
 
 from __future__ import annotations
 
+import json
 import os
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+import requests
 from cluster_process import Cluster
 from fuzzing import Fuzzer
 from waiting import wait_until
@@ -61,3 +63,28 @@ def test_full_run__all_responses_conform(large: Cluster, role: str) -> None:
     fuzzer = Fuzzer(large.urls(role), number)
     fuzzer.run(round(int(os.environ.get("FUZZ_CASES", "20000")) * SHARES[role]) + 1)
     assert_no_failures(large, role, fuzzer)
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.parametrize("role", SHARES)
+def test_docs__every_node_shows_the_operations_that_each_role_really_has(
+    small: Cluster, role: str
+) -> None:
+    page = requests.get(f"{small.urls(role)[0]}/docs", timeout=30).text
+    shown = json.loads(page.partition('type="application/json">')[2].partition("</script>")[0])
+    for other in SHARES:
+        own = requests.get(f"{small.urls(other)[0]}/openapi.json", timeout=30).json()
+        served = {
+            (path, method)
+            for path, methods in own["paths"].items()
+            for method in methods
+            # Only lock nodes serve the membership routes. The others respond with 421.
+            if other == "lock" or not path.startswith("/v1/raft/members")
+        }
+        assert served == {
+            (path, method)
+            for path, methods in shown["paths"].items()
+            for method, operation in methods.items()
+            if other in operation["x-roles"]
+        }

@@ -9,6 +9,7 @@ Shared by all roles:
 * `hosts.py`: protection against DNS rebinding
 * `connections.py`: connection limits and timeouts
 * `openapi.py`, `docs.html`: `/openapi.json` and `/docs`
+* `reference/`: their descriptions and examples
 * `cluster.py`: cluster and Raft status, and their administration
 * `backup.py`: the export of a Raft group's state
 * `stream.py`: the stream protocol over a WebSocket

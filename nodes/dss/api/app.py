@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from http import HTTPStatus
 from time import perf_counter
 from typing import Any, Final
@@ -19,7 +19,6 @@ import msgspec
 from aiohttp import web
 from aiohttp.hdrs import AUTHORIZATION
 
-from dss.api import openapi
 from dss.api.auth import ADMIN, GUARDED_PREFIX, Guard, check_origin
 from dss.api.cache_keys import unsafe_path_error
 from dss.api.cluster import ClusterView, node_url
@@ -61,6 +60,15 @@ ROLE_OF_PREFIX: Final = {
 }
 """The role that serves each first path segment after /v1/."""
 
+DOCS_HEADERS: Final = {
+    "Content-Type": "text/html; charset=utf-8",
+    "Server": "dss",
+    "Content-Security-Policy": (
+        "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; "
+        "frame-ancestors 'none'"
+    ),
+}
+
 _log = logging.getLogger("dss.http")
 
 
@@ -76,11 +84,17 @@ class ShutdownFlag:
 
 
 class Ready(msgspec.Struct):
+    """The result of a successful readiness probe."""
+
     ready: bool
+    """Always true. A node that is not ready responds with 503 instead."""
 
 
 class Alive(msgspec.Struct):
+    """The result of a liveness probe."""
+
     alive: bool
+    """Always true."""
 
 
 class _MethodNotAllowed(DssError):
@@ -125,7 +139,8 @@ def build_app(
     """
     shutdown = shutdown or ShutdownFlag()
     hosts = HostAllowlist(config.peers, config.allowed_hosts.split(","))
-    all_routes = [*routes, *_node_routes(readiness, cluster)]
+    node_routes = _node_routes(readiness, cluster)
+    all_routes = [*routes, *node_routes]
     app = web.Application(client_max_size=BODY_BYTES_MAX)
     for route in all_routes:
         handler = _instrumented(
@@ -137,16 +152,18 @@ def build_app(
             _access_check(guard, hosts, route),
         )
         app.router.add_route(route.method, route.path, handler)
-    description = openapi.document(all_routes, config.role, tokens=guard is not None)
+    tokens = guard is not None
+    document = _built_once(lambda: _openapi().document(all_routes, config.role, tokens=tokens))
+    page = _built_once(lambda: _openapi().docs_page(node_routes, tokens=tokens))
 
     async def metrics(request: web.Request) -> web.Response:
         return web.Response(body=registry.render(), headers={"Content-Type": METRICS_TYPE})
 
     async def openapi_json(request: web.Request) -> web.Response:
-        return web.Response(body=description, content_type="application/json")
+        return web.Response(body=await document(), content_type="application/json")
 
     async def docs(request: web.Request) -> web.Response:
-        return web.Response(body=openapi.docs_page(), headers=openapi.DOCS_HEADERS)
+        return web.Response(body=await page(), headers=DOCS_HEADERS)
 
     for path, handler in (("/metrics", metrics), ("/openapi.json", openapi_json), ("/docs", docs)):
         app.router.add_get(path, _instrumented(handler, path, "GET", registry, shutdown))
@@ -160,6 +177,28 @@ def build_app(
     )
     app.router.add_route("*", "/{path:.*}", unmatched)
     return app
+
+
+def _openapi() -> Any:
+    """Import the OpenAPI generator on first use, so that a node does not pay for it at startup."""
+    from dss.api import openapi
+
+    return openapi
+
+
+def _built_once(build: Callable[[], bytes]) -> Callable[[], Awaitable[bytes]]:
+    """Return a function that runs `build` in a thread on first use, and then reuses its result."""
+    lock = asyncio.Lock()
+    body: bytes | None = None
+
+    async def get() -> bytes:
+        nonlocal body
+        async with lock:
+            if body is None:
+                body = await asyncio.to_thread(build)
+            return body
+
+    return get
 
 
 async def serve(app: web.Application, host: str, port: int) -> web.AppRunner:

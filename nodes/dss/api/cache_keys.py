@@ -17,7 +17,9 @@ from dss.base.names import has_dot_segment, size_if_too_long
 
 VALUE_PATH: Final = "/v1/cache:value"
 """The route that takes the key as a query parameter, and therefore accepts any key."""
-KEY_QUERY: Final = {"key": f"The key, percent-encoded: any text of 1 to {NAME_BYTES_MAX} bytes"}
+KEY_QUERY: Final = {
+    "key": f"Required. The key, percent-encoded: any text of 1 to {NAME_BYTES_MAX} bytes"
+}
 
 
 def check_key(key: str) -> str:

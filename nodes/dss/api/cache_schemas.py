@@ -88,34 +88,50 @@ class SetItem(msgspec.Struct, forbid_unknown_fields=True):
     """A value to store, given either as text in `value` or as bytes in `value_base64`."""
 
     key: Key
+    """The key, as any text of up to 256 bytes in UTF-8."""
     value: str | None = None
+    """The value as text, which is stored in UTF-8. Null if `value_base64` is set."""
     value_base64: str | None = None
+    """The value as bytes in standard base64. Null if `value` is set."""
     ttl_ms: Ttl | None = None
+    """The TTL in ms: at least 100, or 0 to expire immediately. If null, the value never expires."""
     tags: Tags = []
+    """The tags by which `POST /v1/cache:forget` can invalidate the value."""
     content_type: ContentType = ""
-    """Defaults to UTF-8 plain text for `value`, and to an octet stream for `value_base64`."""
+    """The media type that reads return. If empty, it is `text/plain; charset=utf-8` for `value`,
+    and `application/octet-stream` for `value_base64`.
+    """
 
 
 class SetMany(msgspec.Struct, forbid_unknown_fields=True):
-    """A batch of values to store over HTTP."""
+    """A batch of values to store."""
 
     items: Annotated[list[SetItem], BATCH]
+    """The values. Each write succeeds or fails on its own."""
 
 
 class GetMany(msgspec.Struct, forbid_unknown_fields=True):
     """A batch of keys to read or delete."""
 
     keys: Annotated[list[Key], BATCH]
+    """The keys, each as any text of up to 256 bytes in UTF-8."""
 
 
 class Increment(msgspec.Struct, forbid_unknown_fields=True):
     """Add `delta` to the integer at `key`. A missing counter starts at 0."""
 
     key: Key
+    """The key of the counter."""
     delta: Int64 = 1
+    """The amount to add. A negative amount subtracts."""
     ttl_ms: Ttl | None = None
+    """The counter's TTL in ms: at least 100, or 0 to expire immediately. If null, a new counter
+    never expires and an existing one keeps its expiry.
+    """
     ttl_from: Literal["now", "created"] = "now"
-    """With `created`, `ttl_ms` applies only to a new counter; an existing one keeps its expiry."""
+    """With `now`, every increment restarts the TTL. With `created`, `ttl_ms` applies only to a new
+    counter, and an existing one keeps its expiry.
+    """
     create: bool = True
     """If false, a missing counter is not created and the response is 404 `not_found`."""
 
@@ -124,26 +140,33 @@ class Touch(msgspec.Struct, forbid_unknown_fields=True):
     """Set a new TTL for the value at `key`. Without `ttl_ms`, the value never expires."""
 
     key: Key
+    """The key of an existing value."""
     ttl_ms: Ttl | None = None
+    """The new TTL in ms, counted from now: at least 100, or 0 to expire immediately. If null, the
+    value never expires.
+    """
 
 
 class Forget(msgspec.Struct, forbid_unknown_fields=True):
     """Invalidate every value that has any of these tags."""
 
     tags: Annotated[list[Tag], msgspec.Meta(min_length=1, max_length=limits.CACHE_TAGS_MAX)]
+    """The tags to invalidate. A tag that no value has is not an error."""
 
 
 class ClaimValue(msgspec.Struct, forbid_unknown_fields=True):
     """Read the value at `key`. If it is missing, one client gets a lease (a claim) to load it."""
 
     key: Key
+    """The key to read."""
     load_ms: LoadMs = 10_000
-    """How long the lease lasts. When it expires, the next waiting client gets the lease."""
+    """How long the lease lasts, in ms. When it expires, the next waiting client gets the lease."""
     wait_ms: Annotated[int, msgspec.Meta(ge=0, le=limits.WAIT_MS_MAX)] = 10_000
-    """How long to wait for a value that another client is loading."""
+    """How long to wait for a value that another client is loading, in ms."""
     stale_ms: Annotated[int, msgspec.Meta(ge=0, le=limits.CACHE_TTL_MS_MAX)] = 0
-    """Refresh-ahead: if the value expires within this time, one client gets a lease to reload it,
-    while all clients still receive the current value."""
+    """Refresh-ahead: if the value expires within this many ms, one client gets a lease to reload
+    it, while all clients still receive the current value. 0 disables this.
+    """
     tags: Tags = []
     """The tags that the loaded value will have."""
 
@@ -170,6 +193,7 @@ class DeletePrefix(msgspec.Struct, forbid_unknown_fields=True):
     """Delete one page of the keys that start with `prefix`. An empty prefix matches every key."""
 
     prefix: Prefix
+    """The text that the keys start with."""
     after: Annotated[
         str, msgspec.Meta(max_length=len(COPIES_CURSOR_PREFIX) + limits.NAME_BYTES_MAX)
     ] = ""
@@ -180,9 +204,10 @@ class DeletePrefix(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class Version(msgspec.Struct):
-    """The version that a write created. Over HTTP, it is also the ETag."""
+    """The version that a write created."""
 
     version: int
+    """The value's version, which is also its ETag. 0 if the key has no value after the write."""
 
 
 class CachedValue(msgspec.Struct, gc=False, omit_defaults=True):
@@ -206,23 +231,29 @@ class ClaimedValue(msgspec.Struct, gc=False):
 
 
 class Claimed(msgspec.Struct):
-    """The value, in `value` if it is UTF-8 or else in `value_base64`. Both are null on a miss."""
+    """The cached value, a lease to load it, or both if the value should be refreshed."""
 
     version: int
+    """The value's version, or 0 on a miss."""
     content_type: str
+    """The value's media type, or "" on a miss."""
     ttl_ms: int | None
-    """The remaining TTL, or null if the value never expires."""
+    """The remaining TTL in ms. Null on a miss, or if the value never expires."""
     claim: str
     """If not empty, the caller holds the load lease and must store the value with `?claim=`."""
     value: str | None = None
+    """The value as text. Null on a miss, or if the value is not valid UTF-8."""
     value_base64: str | None = None
+    """The value in base64 if it is not valid UTF-8, or else null."""
 
 
 class Counted(msgspec.Struct):
     """A counter's value and version after an increment."""
 
     value: int
+    """The counter's new value."""
     version: int
+    """The counter's new version, which is also its ETag."""
 
 
 class Forgotten(msgspec.Struct):
@@ -230,9 +261,13 @@ class Forgotten(msgspec.Struct):
 
 
 class Results(msgspec.Struct):
-    """One result per item, in request order: `{ok: true, …}` or `{ok: false, code, message}`."""
+    """The results of a batch, whose items succeed or fail independently."""
 
     results: list[dict[str, Any]]
+    """One result per item, in request order: `{ok: true, key, version}` or `{ok: false, key, code,
+    message}`. A successful read also has `content_type`, and `value` (text) or `value_base64` (if
+    the value is not valid UTF-8). A missing key has the code `not_found`.
+    """
 
 
 # --- validation ---------------------------------------------------------------------------

@@ -19,34 +19,49 @@ from dss.topology.nodes import NodeConfig, NodeSpec
 
 
 class NodeView(msgspec.Struct, kw_only=True, omit_defaults=True):
-    """One node as the responding node sees it. `up` is true if the peer link to it is connected."""
+    """One node of the cluster, as the responding node sees it."""
 
     id: str
+    """The node's id, such as `lock-1`."""
     role: str
+    """The node's role: `lock`, `queue` or `cache`."""
     url: str
+    """The base URL of the node's HTTP API, as the other nodes reach it."""
     up: bool
+    """True if the responding node is connected to this node, or is this node."""
     since_ms: int = 0
-    """How long the link has been in its current state."""
+    """How long the link has been up or down, in ms. Absent for the responding node."""
     reason: str = ""
-    """The reason why the link is down."""
+    """The reason why the link is down. Absent if there is none."""
 
 
 class ClusterView(msgspec.Struct, kw_only=True):
+    """The nodes of the cluster, as the responding node sees them."""
+
     cluster_id: str
+    """The id of the cluster, which all of its nodes share."""
     node_id: str
     """The id of the responding node."""
     role: str
+    """The role of the responding node: `lock`, `queue` or `cache`."""
     nodes: list[NodeView]
+    """All configured nodes, including the responding node."""
 
 
 class LinkView(msgspec.Struct):
+    """The state of the connection from the responding node to another node."""
+
     up: bool
+    """True if the two nodes are connected."""
     since_ms: int
-    """How long the link has been in its current state."""
+    """How long the link has been up or down, in ms."""
 
 
 class RaftStatus(msgspec.Struct, kw_only=True):
+    """The responding node's own view of its peer links and Raft groups."""
+
     node_id: str
+    """The id of the responding node."""
     boot_id: str
     """A random id that changes with every start of the process."""
     role: str
@@ -70,42 +85,65 @@ WaitMs = Annotated[int, msgspec.Meta(ge=1, le=BACKOFF_MS_MAX)]
 
 
 class BackoffRequest(msgspec.Struct, forbid_unknown_fields=True):
+    """The Raft group in which the node should stop being a candidate."""
+
     group_id: GroupId
+    """The id of the Raft group, as listed by `GET /v1/raft/status`."""
     boot_id: str | None = None
-    """If given, the request fails with 409 `boot_mismatch` unless the process has this boot id."""
+    """If set, the request fails with 409 `boot_mismatch` unless the process has this boot id. Null
+    skips the check.
+    """
     wait_ms: WaitMs | None = None
-    """How long the node must not start an election. Defaults to twice the longest election timeout.
+    """How long the node must not start an election, in ms. Null means twice the longest election
+    timeout.
     """
 
 
 class BackoffAnswer(msgspec.Struct):
+    """Confirms that the node will not start an election for a while."""
+
     group_id: int
+    """The id of the Raft group."""
     role: str
     """The node's Raft role when the request arrived."""
     term: int
+    """The node's current Raft term in this group."""
     wait_ms: int
+    """How long the node will not start an election, in ms."""
 
 
 class TransferRequest(msgspec.Struct, forbid_unknown_fields=True):
+    """The Raft group whose leadership should move, and optionally its next leader."""
+
     group_id: GroupId
+    """The id of the Raft group, as listed by `GET /v1/raft/status`."""
     to: str | None = None
-    """The id of the voter that should lead. Defaults to the voter with the most up-to-date log."""
+    """The id of the voter that should lead. Null selects the one with the most up-to-date log."""
 
 
 class TransferAnswer(msgspec.Struct):
+    """The leadership of a Raft group after a transfer."""
+
     group_id: int
+    """The id of the Raft group."""
     leader: str
+    """The id of the new leader."""
     term: int
+    """The Raft term of the new leader."""
 
 
 class MemberView(msgspec.Struct):
+    """One member of a Raft group, as the group's leader sees it."""
+
     node_id: str
+    """The id of the member's node."""
     incarnation: str
     """The id of the node's data directory. A node that lost its disk returns with a different id.
     """
     role: str
     """`voter`, or `learner` for a member that is catching up and will be promoted automatically."""
     leader: bool
+    """True if this member leads the group."""
     up: bool
     """True if the leader is connected to this member and the member has the listed incarnation."""
     lost_disk: bool
@@ -113,24 +151,38 @@ class MemberView(msgspec.Struct):
     lag: int
     """The number of log entries that the member has not acknowledged yet."""
     last_contact_ms: int
+    """The time since the leader last heard from this member, in ms. 0 for the leader itself."""
     supports_level: int | None = None
     """The highest feature level that the member supports, or null if it is not connected."""
 
 
 class GroupMembersView(msgspec.Struct):
+    """The membership of one Raft group."""
+
     group_id: int
+    """The id of the Raft group."""
     leader: str
+    """The id of the node that leads the group."""
     term: int
+    """The leader's Raft term."""
     change_under_way: bool
+    """True if a membership change has started and is not committed yet."""
     members: list[MemberView]
+    """The group's voters and learners."""
     feature_level: int = BASE_LEVEL
+    """The feature level that the group uses. It rises once all members support a higher one."""
 
 
 class MembersView(msgspec.Struct):
+    """The membership of the Raft groups that run on the lock nodes."""
+
     groups: list[GroupMembersView]
+    """One entry per Raft group."""
 
 
 class AddMemberRequest(msgspec.Struct, forbid_unknown_fields=True):
+    """The lock node to add to the Raft groups."""
+
     node_id: Annotated[str, msgspec.Meta(min_length=1, max_length=NAME_BYTES_MAX)]
     """The id of a running lock node."""
 

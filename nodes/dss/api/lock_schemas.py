@@ -29,11 +29,32 @@ _DESCRIPTIONS: Final = {
         "each other, get the same token, and need one release each. Give each concurrent task a "
         "unique owner, and send it again to release the lock."
     ),
+    "session": "The session's id, as returned by `POST /v1/sessions`.",
+    "token": "The fencing token with which the lock was granted.",
+    "wait_ms": (
+        "How long to wait for the grant, in ms, before failing with 409 `lock_timeout`. 0 does not "
+        "wait."
+    ),
+    "priority": (
+        "The priority in the wait queue. Each level counts as having arrived one second earlier, "
+        "so low priorities do not starve."
+    ),
+    "seq": (
+        "An alternative to `Idempotency-Key`: number the session's writes 1, 2, 3 and so on. A "
+        "retry with the same number gets the original response. 0 disables this."
+    ),
+    "ack": (
+        "Used with `seq`: the client has all responses up to this number, so the server can "
+        "discard them. It keeps at most 1,024 per session, and then responds with 429."
+    ),
 }
+"""The descriptions of the fields that several requests share. Other fields are described by their
+docstrings in the command.
+"""
 
 
 def _request_schema(
-    name: str, command: type[msgspec.Struct], fields: str, text: str | None = None
+    name: str, command: type[msgspec.Struct], fields: str, text: str
 ) -> type[msgspec.Struct]:
     """Build a request schema from the named fields of `command`, with their types and defaults.
 
@@ -50,7 +71,10 @@ def _request_schema(
         for field in map(available.__getitem__, fields.split())
     ]
     return msgspec.defstruct(
-        name, selected, namespace={"__doc__": text}, forbid_unknown_fields=True
+        name,
+        selected,
+        namespace={"__doc__": text, "described_by": command},
+        forbid_unknown_fields=True,
     )
 
 
@@ -61,21 +85,38 @@ _HOLD: Final = _request_schema(
     "Identifies the hold to release or downgrade.",
 )
 REQUESTS: Final[dict[type[msgspec.Struct], type[msgspec.Struct]]] = {
-    SessionCreate: _request_schema("CreateSessionRequest", SessionCreate, "ttl_ms name"),
+    SessionCreate: _request_schema(
+        "CreateSessionRequest", SessionCreate, "ttl_ms name", "The settings of a new session."
+    ),
     Acquire: _request_schema(
         "AcquireRequest",
         Acquire,
         "session owner mode wait_ms permits limit priority confirm_ms seq ack",
+        "The session that acquires the lock, the mode, and how long to wait.",
     ),
     AcquireMany: _request_schema(
-        "AcquireManyRequest", AcquireMany, "session locks owner wait_ms priority seq ack"
+        "AcquireManyRequest",
+        AcquireMany,
+        "session locks owner wait_ms priority seq ack",
+        "The locks to acquire together, and the session that acquires them.",
     ),
     Release: _HOLD,
     Downgrade: _HOLD,
-    Upgrade: _request_schema("UpgradeRequest", Upgrade, "session token owner wait_ms seq ack"),
-    Confirm: _request_schema("TokenRequest", Confirm, "session token owner"),
-    Cancel: _request_schema("CancelRequest", Cancel, "session owner"),
-    VerifyToken: _request_schema("VerifyRequest", VerifyToken, "token"),
+    Upgrade: _request_schema(
+        "UpgradeRequest",
+        Upgrade,
+        "session token owner wait_ms seq ack",
+        "Identifies the shared hold to upgrade.",
+    ),
+    Confirm: _request_schema(
+        "TokenRequest", Confirm, "session token owner", "Identifies the grant to confirm."
+    ),
+    Cancel: _request_schema(
+        "CancelRequest", Cancel, "session owner", "Identifies the waiter whose wait is cancelled."
+    ),
+    VerifyToken: _request_schema(
+        "VerifyRequest", VerifyToken, "token", "The fencing token to check."
+    ),
 }
 """The request body schema for each command type."""
 
@@ -98,36 +139,58 @@ async def read_command(request: web.Request, kind: type[Command]) -> Command:
 
 
 class SessionAnswer(msgspec.Struct):
+    """A live session."""
+
     session: str
+    """The session's id. Keep it secret: any client that knows it can act for the session."""
     ttl_ms: int
+    """The session's TTL in ms. Send a keepalive at least three times per TTL."""
 
 
 class AcquireAnswer(msgspec.Struct):
+    """A granted lock."""
+
     token: int
+    """The fencing token, which is larger than that of every earlier grant of this lock. Send it to
+    release the lock, and pass it to the protected resource so that it can reject older holders.
+    """
     mode: str
+    """The mode in which the lock is held: `exclusive`, `shared` or `semaphore`."""
     expires_in_ms: int
-    """The session's remaining TTL at the time of the grant."""
+    """The session's remaining TTL at the time of the grant, in ms."""
     confirm_in_ms: int | None = None
-    """The time left to confirm the grant. Present only if the request set `confirm_ms`."""
+    """The time left to confirm the grant, in ms. Present only if the request set `confirm_ms`."""
 
 
 class LockToken(msgspec.Struct):
+    """One lock of a grant of several locks."""
+
     name: str
+    """The name of the lock."""
     token: int
+    """The fencing token of this lock. Send it to release the lock."""
 
 
 class AcquireManyAnswer(msgspec.Struct):
+    """A grant of several locks, all in exclusive mode."""
+
     locks: list[LockToken]
+    """The granted locks, each with its own fencing token."""
     expires_in_ms: int
+    """The session's remaining TTL at the time of the grant, in ms."""
 
 
 class CancelAnswer(msgspec.Struct):
+    """The result of cancelling a wait."""
+
     cancelled: bool
     """False if the owner was not waiting for the lock, for example because it was already granted.
     """
 
 
 class VerifyAnswer(msgspec.Struct):
+    """The result of checking a fencing token."""
+
     valid: bool
     """True if the lock is currently held with this fencing token."""
     newest: int | None
@@ -135,62 +198,113 @@ class VerifyAnswer(msgspec.Struct):
 
 
 class SessionDetail(msgspec.Struct):
+    """A session and the locks that it holds."""
+
     session: str
+    """The session's id."""
     ttl_ms: int
+    """The session's TTL in ms."""
     name: str
+    """The name that the session was created with, or "" if it has none."""
     expires_in_ms: int
+    """The time until the session expires unless it gets a keepalive, in ms."""
     held: int
+    """The number of holds that the session has."""
     waiting: int
+    """The number of the session's requests that wait for a lock."""
     locks: list[dict[str, Any]]
+    """The session's holds, each as `{name, owner, token, count}`. `count` is the number of
+    re-entrant acquires that have not been released.
+    """
     kept: list[dict[str, Any]]
-    """Wait queue positions reserved for a retry, each as `{names, owner, lapses_in_ms}`."""
+    """Wait queue positions reserved for a retry, each as `{names, owner, lapses_in_ms}`.
+    `lapses_in_ms` is the time until the reservation ends, or null if no deadline is set.
+    """
 
 
 class LockDetail(msgspec.Struct):
+    """A lock's current holders and waiters."""
+
     name: str
+    """The name of the lock."""
     state: str
     """Either `held` or `free`."""
     holders: list[dict[str, Any]]
+    """The first 100 holders, each as `{session, owner, label, token, count, permits, confirmed,
+    held_ms}`.
+    `label` is a name for display, and `count` is the number of re-entrant acquires. `session` is
+    shortened unless the request has an admin token.
+    """
     waiters: list[dict[str, Any]]
+    """The first 100 waiters in queue order, each with `session`, `owner`, `label`, `mode`,
+    `permits`, `wants`, `priority`, `position` (from 1), `waiting_ms` and `gives_up_in_ms`.
+    """
     waiting: int
+    """The total number of waiters, including those that `waiters` omits."""
     mode: str | None = None
+    """The mode in which the lock is held: `exclusive`, `shared` or `semaphore`. Absent if it is
+    free.
+    """
     token: int | None = None
+    """The largest fencing token among the holders. Absent if the lock is free."""
     limit: int | None = None
+    """The semaphore's total number of permits. Absent in other modes."""
     permits_used: int | None = None
+    """The number of the semaphore's permits that are held. Absent in other modes."""
 
 
 class LockExplanation(LockDetail):
+    """A lock's state, in which each holder also has `waits_for` and each waiter `blocked_by`."""
+
     summary: list[str] = []
     """A human-readable explanation, one line per holder or waiter."""
 
 
 class PastHold(msgspec.Struct):
+    """One current or past hold of a lock."""
+
     token: int
+    """The fencing token of the hold."""
     mode: str
+    """The mode of the hold: `exclusive`, `shared` or `semaphore`."""
     holder: str
+    """The holder's name for display, made of the session's name and the owner."""
     granted_ago_ms: int
+    """The time since the lock was granted, in ms."""
     held_ms: int
+    """How long the hold lasted, or has lasted so far, in ms."""
     ended_ago_ms: int | None
+    """The time since the hold ended, in ms. Null while the lock is held."""
     ended: str | None
     """The reason the hold ended, such as `released` or `session_expired`. Null while it is held."""
 
 
 class LockHistoryAnswer(msgspec.Struct):
+    """A lock's recent holds."""
+
     name: str
+    """The name of the lock."""
     items: list[PastHold]
     """The lock's current and past holds, newest first."""
 
 
 class BreakAnswer(msgspec.Struct):
+    """The result of force-releasing a lock."""
+
     broken: list[dict[str, Any]]
     """The holds that were revoked, each as `{holder, token, held_ms}`."""
 
 
 class LockPage(msgspec.Struct):
+    """One page of held locks."""
+
     items: list[dict[str, Any]]
+    """The locks in name order, each as `{name, mode, token, holder, holders, held_ms, waiting}`.
+    `holder` names one holder; `holders` and `waiting` are counts.
+    """
     next: str | None
     """The `cursor` to pass for the next page, or null if this is the last page."""
 
 
 class Empty(msgspec.Struct):
-    pass
+    """An empty object, which confirms that the request succeeded."""

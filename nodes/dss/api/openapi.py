@@ -1,13 +1,16 @@
-"""Generates `/openapi.json` (OpenAPI 3.1) from the routes, and loads the page that renders it.
+"""Generates `/openapi.json` (OpenAPI 3.1) from the routes, and the `/docs` page that renders it.
 
-The page, docs.html, is self-contained: it loads nothing from a CDN or any other host.
+`/openapi.json` lists the node's own routes. The page, docs.html, embeds a second document with the
+routes of all roles. It makes no further requests, so it works behind any proxy and without a token.
+The descriptions and examples come from the `reference` package.
+
+The functions here read source files and import modules, so call them off the event loop.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from functools import cache
 from http import HTTPStatus
 from importlib.resources import files
 from typing import Any, Final
@@ -17,23 +20,52 @@ import msgspec
 from dss import __version__
 from dss.api.auth import GUARDED_PREFIX
 from dss.api.problem import JSON_TYPE, PROBLEM_TYPE
+from dss.api.reference import cache, cluster, locks, queues
+from dss.api.reference.docstrings import describe_schemas
+from dss.api.reference.model import (
+    ADMIN_NOTE,
+    ERRORS,
+    INTRODUCTION,
+    PATH_PARAMETERS,
+    OperationDoc,
+    Reply,
+)
 from dss.api.routes import Route
 
-_PARAMETER: Final = re.compile(r"{(\w+)}")
+OPERATIONS: Final = locks.OPERATIONS | queues.OPERATIONS | cache.OPERATIONS | cluster.OPERATIONS
+"""The description of each operation, by method and path, such as `GET /v1/locks`."""
+
+_UNDESCRIBED: Final = OperationDoc("", {})
+_PARAMETER: Final = re.compile(r"([^/]*/{(\w+)})")
+"""Matches a path parameter, with the segment before it. The second group is its name."""
 _REF: Final = "#/components/schemas/{name}"
+_DOCUMENT_PLACEHOLDER: Final = b"{{document}}"
 
 
 class Problem(msgspec.Struct, kw_only=True):
     """An error response (RFC 9457). `code` is stable, and determines any additional fields."""
 
     type: str
+    """A URI for the kind of error: `urn:dss:problem:` followed by `code`."""
     title: str
+    """A short, human-readable form of `code`."""
     status: int
+    """The HTTP status of the response."""
     detail: str
     """A human-readable message: what happened, where, and what to do next."""
     code: str
+    """The stable error code for programs to check, such as `lock_timeout`."""
     retry_after_ms: int | None = None
-    """If present, retrying the same request after this time may succeed."""
+    """If present, retrying the same request after this many ms may succeed."""
+
+
+_PROBLEM_EXAMPLE: Final = {
+    "type": "urn:dss:problem:unknown_queue",
+    "title": "Unknown queue",
+    "status": 404,
+    "detail": "queue 'emails' does not exist: create it with PUT /v1/queues/emails",
+    "code": "unknown_queue",
+}
 
 
 def document(routes: Sequence[Route], role: str, *, tokens: bool = False) -> bytes:
@@ -42,6 +74,31 @@ def document(routes: Sequence[Route], role: str, *, tokens: bool = False) -> byt
     Args:
         tokens: True if the routes under /v1 require a bearer token.
     """
+    return msgspec.json.encode(_document(routes, f"DSS {role} node", tokens))
+
+
+def docs_page(node_routes: Sequence[Route], *, tokens: bool = False) -> bytes:
+    """Return the HTML of `/docs`. In its document, `x-roles` has each operation's roles.
+
+    Args:
+        node_routes: the routes that app.py adds on every node.
+        tokens: True if the routes under /v1 require a bearer token.
+    """
+    # Only this page needs the code of the other roles, so `/openapi.json` does not import it.
+    from dss.api.reference.catalog import routes_by_role
+
+    by_role = routes_by_role(node_routes)
+    api = _document([route for routes in by_role.values() for route in routes], "DSS API", tokens)
+    for role, routes in by_role.items():
+        for route in routes:
+            api["paths"][route.path][route.method.lower()].setdefault("x-roles", []).append(role)
+    # Escape "<", so that no text in the document can close the script element that holds it.
+    embedded = msgspec.json.encode(api).replace(b"<", rb"\u003c")
+    page = files("dss.api").joinpath("docs.html").read_bytes()
+    return page.replace(_DOCUMENT_PLACEHOLDER, embedded)
+
+
+def _document(routes: Sequence[Route], title: str, tokens: bool) -> dict[str, Any]:
     body_types = [
         body_type
         for route in routes
@@ -56,58 +113,50 @@ def document(routes: Sequence[Route], role: str, *, tokens: bool = False) -> byt
     unique = list(dict.fromkeys(body_types))
     schemas, components = msgspec.json.schema_components(unique, ref_template=_REF)
     schema_by_type = dict(zip(unique, schemas, strict=True))
+    describe_schemas(unique, components)
     paths: dict[str, dict[str, Any]] = {}
     for route in routes:
         paths.setdefault(route.path, {})[route.method.lower()] = _operation(
             route, schema_by_type, tokens
         )
-    return msgspec.json.encode(
-        {
-            "openapi": "3.1.0",
-            "info": {
-                "title": f"DSS {role} node",
-                "version": __version__,
-                "description": "Names in paths are percent-encoded (a slash is %2F).",
-                "license": {"name": "Apache-2.0", "identifier": "Apache-2.0"},
+    problem = {"schema": schema_by_type[Problem], "example": _PROBLEM_EXAMPLE}
+    return {
+        "openapi": "3.1.0",
+        "info": {
+            "title": title,
+            "version": __version__,
+            "description": INTRODUCTION,
+            "license": {"name": "Apache-2.0", "identifier": "Apache-2.0"},
+        },
+        "paths": paths,
+        "components": {
+            "schemas": components,
+            "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
+            "responses": {
+                "Problem": {
+                    "description": "An error; `code` says which.",
+                    "content": {PROBLEM_TYPE: problem},
+                }
             },
-            "paths": paths,
-            "components": {
-                "schemas": components,
-                "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
-                "responses": {
-                    "Problem": {
-                        "description": "An error; `code` says which.",
-                        "content": {PROBLEM_TYPE: {"schema": schema_by_type[Problem]}},
-                    }
-                },
-            },
-        }
-    )
+        },
+    }
 
 
 def _operation(route: Route, schemas: dict[Any, dict[str, Any]], tokens: bool) -> dict[str, Any]:
+    doc = OPERATIONS.get(f"{route.method} {route.path}", _UNDESCRIBED)
     operation: dict[str, Any] = {
         "operationId": operation_id(route),
         "summary": route.summary,
+        "description": f"{doc.description} {ADMIN_NOTE}" if route.admin else doc.description,
         "tags": [_tag(route.path)],
     }
-    parameters = [
-        {"name": name, "in": "path", "required": True, "schema": {"type": "string"}}
-        for name in _PARAMETER.findall(route.path)
-    ]
-    parameters += [
-        {"name": name, "in": location, "description": text, "schema": {"type": "string"}}
-        for location, described in (("query", route.query), ("header", route.headers))
-        for name, text in described.items()
-    ]
-    if parameters:
+    if parameters := _parameters(route):
         operation["parameters"] = parameters
     if route.request is not None:
         operation["requestBody"] = {
             "required": route.request is not bytes,
-            "content": _content(route.request, schemas, "*/*"),
+            "content": _content(route.request, schemas, doc.request),
         }
-    problem = {"$ref": "#/components/responses/Problem"}
     errors = {500, *route.errors}
     if parameters:
         errors.add(422)
@@ -120,28 +169,45 @@ def _operation(route: Route, schemas: dict[Any, dict[str, Any]], tokens: bool) -
         errors |= {401, 403} if route.admin else {401}
     elif route.writes and route.path.startswith(GUARDED_PREFIX):
         errors.add(403)
-    successes = {route.status: route.response} | route.also
-    operation["responses"] = {
-        str(status): _success(status, body_type, schemas) for status, body_type in successes.items()
-    } | {str(status): problem for status in sorted(errors)}
+    responses = operation["responses"] = {}
+    for status, body_type in ({route.status: route.response} | route.also).items():
+        reply = doc.replies.get(status) or Reply(HTTPStatus(status).phrase)
+        responses[str(status)] = {"description": reply.description}
+        if body_type is not None:
+            responses[str(status)]["content"] = _content(body_type, schemas, reply.example)
+    for status in sorted(errors):
+        responses[str(status)] = {
+            "$ref": "#/components/responses/Problem",
+            "description": (ERRORS | doc.errors).get(status, HTTPStatus(status).phrase),
+        }
     return operation
 
 
-def _success(status: int, body_type: Any, schemas: dict[Any, dict[str, Any]]) -> dict[str, Any]:
-    success: dict[str, Any] = {"description": HTTPStatus(status).phrase}
-    if body_type is not None:
-        success["content"] = _content(body_type, schemas, "*/*")
-    return success
+def _parameters(route: Route) -> list[dict[str, Any]]:
+    in_path = {
+        name: PATH_PARAMETERS.get(segments, "") for segments, name in _PARAMETER.findall(route.path)
+    }
+    return [
+        {"name": name, "in": location, "description": text, "schema": {"type": "string"}}
+        | ({"required": True} if location == "path" else {})
+        for location, texts in (
+            ("path", in_path),
+            ("query", route.query),
+            ("header", route.headers),
+        )
+        for name, text in texts.items()
+    ]
 
 
-def _content(body_type: Any, schemas: dict[Any, dict[str, Any]], raw: str) -> dict[str, Any]:
-    """Return the OpenAPI content map for a body. `bytes` is a raw body of the media type `raw`.
+def _content(body_type: Any, schemas: dict[Any, dict[str, Any]], example: Any) -> dict[str, Any]:
+    """Return the OpenAPI content map for a body. `bytes` is a raw body of any media type.
 
     OpenAPI declares a request's Content-Type here, not as a header parameter.
     """
+    media = {} if example is None else {"example": example}
     if body_type is bytes:
-        return {raw: {}}
-    return {JSON_TYPE: {"schema": schemas[body_type]}}
+        return {"*/*": media}
+    return {JSON_TYPE: {"schema": schemas[body_type], **media}}
 
 
 def operation_id(route: Route) -> str:
@@ -153,19 +219,3 @@ def operation_id(route: Route) -> str:
 def _tag(path: str) -> str:
     parts = re.findall(r"\w+", path)
     return parts[1] if len(parts) > 1 and parts[0] == "v1" else "node"
-
-
-DOCS_HEADERS: Final = {
-    "Content-Type": "text/html; charset=utf-8",
-    "Server": "dss",
-    "Content-Security-Policy": (
-        "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; "
-        "connect-src 'self'; frame-ancestors 'none'"
-    ),
-}
-
-
-@cache
-def docs_page() -> bytes:
-    """Return the HTML of `/docs`."""
-    return files("dss.api").joinpath("docs.html").read_bytes()

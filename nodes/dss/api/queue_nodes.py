@@ -14,10 +14,15 @@ from dss.services.metadata.queue_nodes import Plan, QueueNodes, QueueNodeView
 
 
 class QueueNodesView(msgspec.Struct):
+    """The queue nodes that are registered with the cluster."""
+
     nodes: list[QueueNodeView]
+    """One entry per queue node."""
 
 
 class AddQueueNodeRequest(msgspec.Struct, forbid_unknown_fields=True):
+    """The queue node to add."""
+
     node_id: Annotated[str, msgspec.Meta(min_length=1, max_length=NAME_BYTES_MAX)]
     """The id of a running queue node."""
     dry_run: bool = False
@@ -25,6 +30,8 @@ class AddQueueNodeRequest(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class ChangeQueueNodeRequest(msgspec.Struct, forbid_unknown_fields=True):
+    """The options for removing a queue node."""
+
     dry_run: bool = False
     """If true, report which partitions would move, and change nothing."""
 

@@ -9,7 +9,7 @@ has its own handlers for them.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Annotated, Any, Final
+from typing import Annotated, Any, ClassVar, Final
 
 import msgspec
 
@@ -20,6 +20,7 @@ from dss.api.queue_schemas import (
     QueueItem,
     QueuePage,
     QueueStats,
+    ReceivedMessage,
     RejectRequest,
     ReleaseRequest,
     parse_settings,
@@ -51,7 +52,9 @@ class WithdrawRequest(msgspec.Struct, forbid_unknown_fields=True):
     """The messages to withdraw: either `ids`, with a result per item, or a single `id`."""
 
     ids: Ids | None = None
+    """The ids of several messages. Null if `id` is set."""
     id: Id | None = None
+    """The id of one message. Null if `ids` is set."""
 
 
 class PeekRequest(msgspec.Struct, forbid_unknown_fields=True):
@@ -68,57 +71,82 @@ class DropDeadRequest(msgspec.Struct, forbid_unknown_fields=True):
     """Selects dead letters: either those in `ids`, or `all` of them."""
 
     ids: Ids | None = None
+    """The ids of the dead letters. Null if `all` is true."""
     all: bool = False
+    """If true, select all of the queue's dead letters."""
 
 
 class RedriveRequest(DropDeadRequest, forbid_unknown_fields=True):
+    """Selects the dead letters to send again: either those in `ids`, or `all` of them."""
+
     to: Name | None = None
-    """The destination queue. Defaults to the queue that holds the dead letters."""
+    """The destination queue. Null means the queue that holds the dead letters."""
 
 
 class Count(msgspec.Struct):
+    """The result of an operation on many messages."""
+
     count: int
+    """The number of messages that were deleted or sent again."""
 
 
 class _MessageView(msgspec.Struct, omit_defaults=True, kw_only=True):
     """A stored message as HTTP shows it. On the stream, the body is `body_json` or `body_bytes`."""
 
+    described_by: ClassVar[type] = ReceivedMessage
+
     id: str
+    """The message's id."""
     tries: int
+    """The number of deliveries, excluding released ones. `max_deliveries` limits this number."""
     deliveries: int
+    """The number of deliveries, including released ones."""
     age_ms: int
-    """The time since the message was sent."""
+    """The time since the message was sent, in ms."""
     body: Any = None
     body_base64: str | None = None
     headers: dict[str, str] | None = None
     key: str | None = None
     priority: int = 0
+    """The message's priority, from 0 to 9. Absent if it is 0."""
 
 
 class PeekedMessage(_MessageView, omit_defaults=True, kw_only=True):
+    """A stored message. Peeking does not lease it or count as a delivery."""
+
     state: str
     """`ready`, `leased`, `delayed`, or `behind` if it waits for an earlier message with its key."""
     due_ms: int | None = None
-    """The time until the message's lease or delay ends."""
+    """The time until the message's lease or delay ends, in ms. Absent if it has neither."""
 
 
 class PeekedMessages(msgspec.Struct):
+    """The result of a peek."""
+
     items: list[PeekedMessage]
+    """The oldest messages, or the newest ones if the request set `newest`."""
 
 
 class DeadLetter(_MessageView, omit_defaults=True, kw_only=True):
+    """A message that was rejected or has used up its attempts."""
+
     dead_ms: int | None = None
-    """The time since the message was dead-lettered. This field and `cause` are absent if that
-    happened below feature level 3.
+    """The time since the message was dead-lettered, in ms. This field and `cause` are absent if
+    that happened below feature level 3.
     """
     cause: str | None = None
-    """How the last attempt ended: `nacked`, `rejected`, or `expired` if its lease ran out."""
+    """How the last attempt ended: `nacked`, `rejected`, `expired` if its lease ran out, or `ttl`
+    if the message's `ttl_ms` passed before the next attempt.
+    """
     reason: str | None = None
-    """The reason that the consumer gave with its nack or reject."""
+    """The reason that the consumer gave with its nack or reject. Absent if it gave none."""
 
 
 class DeadPage(msgspec.Struct):
+    """One page of dead letters."""
+
     items: list[DeadLetter]
+    """The dead letters of this page."""
     next: str | None = None
     """The `cursor` for the next page, or null if this is the last page."""
 

@@ -10,7 +10,7 @@ import base64
 import binascii
 from collections.abc import Sequence
 from time import time
-from typing import Annotated, Any
+from typing import Annotated, Any, ClassVar
 
 import msgspec
 
@@ -54,23 +54,29 @@ class MessageFields(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     """The options that a producer can set on a message, besides its body."""
 
     headers: StoredHeaders | None = None
-    """Up to 32 headers. The four dead-letter headers are also accepted, but not stored, so that a
-    message from a `dead_letter_queue` can be forwarded unchanged.
+    """Up to 32 headers with text values, or null for none. The four dead-letter headers are also
+    accepted, but not stored, so that a message from a `dead_letter_queue` can be forwarded
+    unchanged.
     """
     key: Key | None = None
-    """The ordering key. Messages with the same key keep their order."""
+    """The ordering key, or null for none. Messages with the same key go to the same partition. An
+    `ordered` queue delivers them one at a time, in FIFO order.
+    """
     delay_ms: LongDelayMs = 0
+    """How long the message stays invisible to consumers after the send, in ms."""
     at_ms: Annotated[int, msgspec.Meta(ge=0)] | None = None
     """An alternative to `delay_ms`: the Unix time in ms at which the message becomes visible, at
-    most 366 days ahead. A time in the past means now.
+    most 366 days ahead. A time in the past means now. If null, `delay_ms` applies.
     """
     ttl_ms: TtlMs | None = None
-    """The message expires if it is not delivered within this time after the send."""
+    """The message expires if it is not delivered within this many ms after the send. If null, it
+    never expires.
+    """
     priority: Priority = 0
     """Messages with a higher priority are delivered first."""
     dedup_id: DedupId | None = None
     """A deduplication id. Sending it again within the queue's `dedup_window_ms` adds no message and
-    returns the first message's id.
+    returns the first message's id. If null, every send adds a message.
     """
 
 
@@ -78,27 +84,37 @@ class NewMessage(MessageFields, forbid_unknown_fields=True, kw_only=True):
     """A message to send, with either `body` (any JSON value) or `body_base64`."""
 
     body: msgspec.Raw | msgspec.UnsetType = msgspec.UNSET
+    """The payload as any JSON value, including null. Consumers receive the exact bytes sent."""
     body_base64: str | msgspec.UnsetType = msgspec.UNSET
+    """A binary payload in standard base64, instead of `body`."""
 
 
 class SendRequest(NewMessage, forbid_unknown_fields=True, kw_only=True):
     """Either one message, or a batch in `messages` with no other fields."""
 
     messages: Annotated[list[NewMessage], msgspec.Meta(max_length=BATCH_ITEMS_MAX)] | None = None
+    """A batch of messages, each of which succeeds or fails on its own. Null for a single message.
+    """
 
 
 class ReceiveRequest(msgspec.Struct, forbid_unknown_fields=True):
+    """How many messages to receive, how long to wait, and how long to lease them."""
+
     max: BatchSize = 1
+    """The maximum number of messages to return. The response can have fewer."""
     wait_ms: WaitMs = 0
+    """How long to wait if no message is ready (long polling), in ms. 0 responds immediately."""
     visibility_ms: VisibilityMs | None = None
-    """The visibility timeout for these messages. Defaults to the queue's setting."""
+    """The visibility timeout for these messages, in ms. If null, the queue's setting applies."""
 
 
 class AckRequest(msgspec.Struct, forbid_unknown_fields=True):
     """Identifies received messages: either `receipts`, with a result per item, or one `receipt`."""
 
     receipts: Receipts | None = None
+    """The receipts of several received messages. Null if `receipt` is set."""
     receipt: Receipt | None = None
+    """The receipt of one received message. Null if `receipts` is set."""
 
 
 class ReleaseRequest(AckRequest, forbid_unknown_fields=True):
@@ -106,21 +122,33 @@ class ReleaseRequest(AckRequest, forbid_unknown_fields=True):
 
 
 class NackRequest(AckRequest, forbid_unknown_fields=True):
+    """Identifies the received messages that failed: either `receipts` or one `receipt`."""
+
     delay_ms: LongDelayMs = 0
+    """How long to wait before the messages are redelivered, in ms."""
     reason: Reason = ""
     """The failure reason. It is stored with the dead letter if this was the last attempt."""
 
 
 class RejectRequest(AckRequest, forbid_unknown_fields=True):
+    """Identifies the received messages to dead-letter: either `receipts` or one `receipt`."""
+
     reason: Reason = ""
+    """The failure reason, which is stored with the dead letter."""
 
 
 class ExtendRequest(AckRequest, forbid_unknown_fields=True):
+    """Identifies the received messages that need more time: either `receipts` or one `receipt`."""
+
     visibility_ms: VisibilityMs = VISIBILITY_MS_DEFAULT
+    """The new visibility timeout in ms, counted from now."""
 
 
 class SentMessage(msgspec.Struct, omit_defaults=True):
+    """Confirms that a message is stored durably."""
+
     id: str
+    """The message's id, which identifies it for `withdraw` and as a dead letter."""
     duplicate: bool = False
     """True if the `dedup_id` was already known. No message was added, and `id` is the original's.
     """
@@ -130,26 +158,44 @@ class ItemResult(msgspec.Struct, omit_defaults=True, gc=False):
     """The result of one batch item. `status` is the HTTP status it would have had on its own."""
 
     ok: bool
+    """True if the item succeeded."""
     id: str | None = None
+    """The id of the message that was sent. Absent for failures and for other operations."""
     duplicate: bool = False
+    """True if the `dedup_id` was already known, so no message was added. Absent otherwise."""
     status: int = 200
+    """The HTTP status of the failure. Absent if the item succeeded."""
     code: str | None = None
+    """The stable error code, such as `stale_receipt`. Absent if the item succeeded."""
     message: str | None = None
+    """A human-readable description of the failure. Absent if the item succeeded."""
 
 
 class BatchResults(msgspec.Struct):
+    """The results of sending a batch."""
+
     results: list[ItemResult]
+    """One result per message, in request order."""
 
 
 class SettledAnswer(msgspec.Struct):
+    """The result of an operation on one or several messages."""
+
     results: list[ItemResult] | msgspec.UnsetType = msgspec.UNSET
-    """One result per receipt. Absent if the request had a single `receipt`."""
+    """One result per receipt or id, in request order. Absent if the request had a single `receipt`
+    or `id`.
+    """
 
 
 class ReceivedMessage(msgspec.Struct, omit_defaults=True):
+    """A message that is leased to the consumer until its visibility timeout ends."""
+
     id: str
+    """The message's id, which is the same in every delivery."""
     receipt: str
+    """Identifies this delivery. Send it to ack, nack, reject, release or extend the message."""
     deliveries: int
+    """The number of deliveries, including this one and released ones."""
     redelivered: bool
     """True if the message was delivered before, so another consumer may have partly processed it.
     """
@@ -162,17 +208,29 @@ class ReceivedMessage(msgspec.Struct, omit_defaults=True):
     key to the next. Absent below feature level 3.
     """
     body: msgspec.Raw | msgspec.UnsetType = msgspec.UNSET
+    """The JSON payload, exactly as it was sent. Absent if the payload is binary."""
     body_base64: str | msgspec.UnsetType = msgspec.UNSET
+    """The binary payload in base64. Absent if the payload is JSON."""
     headers: dict[str, str] | None = None
+    """The message's headers. Absent if it has none."""
     key: str | None = None
+    """The message's ordering key. Absent if it has none."""
 
 
 class ReceivedMessages(msgspec.Struct):
+    """The result of a receive."""
+
     messages: list[ReceivedMessage]
+    """The leased messages. The list is empty if none became ready within `wait_ms`."""
 
 
 class QueueDetail(msgspec.Struct):
+    """A queue's name and current settings."""
+
+    described_by: ClassVar[type] = QueueSettings
+
     name: str
+    """The name of the queue."""
     visibility_ms: int
     max_deliveries: int
     max_length: int
@@ -187,7 +245,61 @@ class QueueDetail(msgspec.Struct):
     """A number that increases with every change of the settings."""
 
 
+class QueueStats(msgspec.Struct, omit_defaults=True):
+    """A queue's message counts over all partitions, and its totals since it was created."""
+
+    name: str
+    """The name of the queue."""
+    ready: int
+    """The number of messages that can be received now."""
+    leased: int
+    """The number of messages that consumers have received and not yet settled."""
+    delayed: int
+    """The number of messages whose delay has not ended yet."""
+    behind: int
+    """The number of messages in an ordered queue that wait for an earlier message with their key.
+    """
+    dead: int
+    """The number of dead letters in the queue."""
+    bytes: int
+    """The current size of the queue's messages and dead letters, in bytes."""
+    sent: int
+    """The total number of messages that were added."""
+    received: int
+    """The total number of deliveries, including redeliveries."""
+    redelivered: int
+    """The total number of deliveries of messages that had been delivered before."""
+    acked: int
+    """The total number of messages that were acknowledged."""
+    nacked: int
+    """The total number of deliveries that ended with a nack."""
+    expired: int
+    """The total number of deliveries whose visibility timeout ran out."""
+    dead_lettered: int
+    """The total number of messages that became dead letters."""
+    released: int
+    """The total number of deliveries that were released."""
+    rejected: int
+    """The total number of deliveries that were rejected."""
+    lapsed: int
+    """The total number of messages that expired because their `ttl_ms` passed."""
+    withdrawn: int
+    """The total number of messages that were withdrawn or purged."""
+    redriven: int
+    """The total number of dead letters that were sent again."""
+    dropped: int
+    """The total number of dead letters that were deleted."""
+    duplicates: int
+    """The total number of sends that added no message because their `dedup_id` was known."""
+    oldest_age_ms: int | None = None
+    """The age of the oldest stored message, in ms. Absent if there is none."""
+
+
 class QueueItem(msgspec.Struct):
+    """A queue's name and current message counts."""
+
+    described_by: ClassVar[type] = QueueStats
+
     name: str
     ready: int
     leased: int
@@ -196,41 +308,12 @@ class QueueItem(msgspec.Struct):
 
 
 class QueuePage(msgspec.Struct):
+    """All queues of the cluster."""
+
     items: list[QueueItem]
+    """One entry per queue."""
     next: str | None = None
-
-
-class QueueStats(msgspec.Struct, omit_defaults=True):
-    """A queue's counts over all partitions. From `sent` on, they are totals since its creation."""
-
-    name: str
-    ready: int
-    leased: int
-    delayed: int
-    behind: int
-    """The number of messages in an ordered queue that wait for an earlier message with their key.
-    """
-    dead: int
-    bytes: int
-    sent: int
-    received: int
-    redelivered: int
-    acked: int
-    nacked: int
-    expired: int
-    dead_lettered: int
-    released: int
-    rejected: int
-    lapsed: int
-    """The number of messages that expired because their `ttl_ms` passed."""
-    withdrawn: int
-    """The number of messages that were withdrawn or purged."""
-    redriven: int
-    """The number of dead letters that were sent again."""
-    dropped: int
-    """The number of dead letters that were deleted."""
-    duplicates: int
-    oldest_age_ms: int | None = None
+    """Always null, because this list has a single page."""
 
 
 # --- parsing and rendering ----------------------------------------------------------------

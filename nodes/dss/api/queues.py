@@ -60,7 +60,7 @@ from dss.services.queues.service import QueueService
 
 _PEEK_QUERY: Final = {
     "limit": "The number of messages, 1 to 1,000; default 10",
-    "newest": "`true` for the newest messages instead of the oldest",
+    "newest": "`true` for the newest messages instead of the oldest; default `false`",
 }
 _DEAD_QUERY: Final = {
     "limit": "The page size, 1 to 1,000; default 100",

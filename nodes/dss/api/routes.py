@@ -23,6 +23,7 @@ class Route(msgspec.Struct, frozen=True, kw_only=True):
 
     `path` uses OpenAPI syntax: `/v1/locks/{name}/acquire`. A parameter never spans a slash, so
     slashes in names are percent-encoded. The handler raises DssError for every failure.
+    The operation's longer description and its examples are in the `reference` package.
     """
 
     method: str

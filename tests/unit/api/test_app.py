@@ -264,8 +264,14 @@ def test_docs__is_one_page_that_loads_nothing_from_elsewhere() -> None:
             page = await response.text()
             assert response.status == 200
         assert "openapi.json" in page
-        assert "http://" not in page
-        assert "https://" not in page
+        assert response.headers["Content-Security-Policy"].startswith("default-src 'none'")
+        # The embedded document is data, and its examples have node URLs.
+        before, _, rest = page.partition('<script id="document" type="application/json">')
+        document, _, after = rest.partition("</script>")
+        assert "/v1/queues/{name}/receive" in document
+        assert "http://" not in before + after
+        assert "https://" not in before + after
+        assert "fetch(" not in after
 
     run_with_node(scenario)
 

@@ -99,6 +99,7 @@ class _Command(
 
 class SessionCreate(_Command, frozen=True):
     ttl_ms: TtlMs = SESSION_TTL_MS_DEFAULT
+    """The session expires, and its locks are released, after this many ms without a keepalive."""
     name: Label = ""
     """A human-readable name that appears in messages, such as `worker-7`."""
     session: NewSessionId | None = None
@@ -126,6 +127,9 @@ class Acquire(_Command, frozen=True):
     session: SessionId
     name: LockName
     mode: Mode = "exclusive"
+    """`exclusive` admits one holder, `shared` admits any number of shared holders, and `semaphore`
+    admits holders until their `permits` add up to `limit`.
+    """
     wait_ms: WaitMs = 0
     owner: Label = ""
     permits: Permits = 1
@@ -134,7 +138,7 @@ class Acquire(_Command, frozen=True):
     """Semaphores only: the total number of permits. All holders must give the same value."""
     priority: Priority = 0
     confirm_ms: ConfirmMs = 0
-    """If nonzero, the grant is revoked unless the client sends `confirm` within this time."""
+    """If nonzero, the grant is revoked unless the client sends `confirm` within this many ms."""
     seq: Count = 0
     ack: Count = 0
 
@@ -149,6 +153,7 @@ class AcquireMany(_Command, frozen=True):
 
     session: SessionId
     locks: LockNames
+    """The names of the locks, without duplicates."""
     wait_ms: WaitMs = 0
     owner: Label = ""
     priority: Priority = 0

@@ -72,7 +72,8 @@ class QueueSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
     """The feature level that each newer setting needs, in any command that contains settings."""
 
     visibility_ms: Annotated[int, msgspec.Meta(ge=1, le=VISIBILITY_MS_MAX)] = VISIBILITY_MS_DEFAULT
-    """The default visibility timeout: how long a received message is hidden from other consumers.
+    """The default visibility timeout in ms: how long a received message is hidden from other
+    consumers.
     """
     max_deliveries: Annotated[int, msgspec.Meta(ge=1, le=QUEUE_DELIVERIES_MAX)] = 20
     """A message becomes a dead letter after this many failed attempts. A released delivery does not
@@ -86,7 +87,7 @@ class QueueSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
     failures cannot block the queue.
     """
     dead_letter_queue: Name | None = None
-    """The queue that receives failed messages. If None, they stay in this queue as dead letters."""
+    """The queue that receives failed messages. If null, they stay in this queue as dead letters."""
     ordered: bool = False
     """Enforce FIFO order per key: a message is delivered only after all earlier messages with its
     key have left the queue. This setting cannot change after the queue is created.
@@ -94,14 +95,17 @@ class QueueSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
     dedup_window_ms: Annotated[
         int, msgspec.Meta(ge=DEDUP_WINDOW_MS_MIN, le=DEDUP_WINDOW_MS_MAX)
     ] = DEDUP_WINDOW_MS_DEFAULT
-    """How long a `dedup_id` is remembered."""
+    """How long a `dedup_id` is remembered, in ms."""
     paused: bool = False
-    """If True, no messages are delivered. All other operations still work."""
+    """If true, no messages are delivered. All other operations still work."""
     expires_ms: Annotated[int, msgspec.Meta(ge=QUEUE_EXPIRES_MS_MIN, le=DELAY_MS_MAX)] | None = None
-    """The queue and its messages are deleted once the queue has been unused for this long."""
+    """The queue and its messages are deleted once the queue has been unused for this many ms. If
+    null, the queue never expires.
+    """
     max_bytes: Annotated[int, msgspec.Meta(ge=1, le=QUEUE_BYTES_MAX)] | None = None
-    """The limit on the bodies, headers and keys of the queue's messages and dead letters. A send
-    beyond it is refused with `queue_full`."""
+    """The limit in bytes on the bodies, headers and keys of the queue's messages and dead letters.
+    A send beyond it is refused with `queue_full`. If null, only the cluster's capacity limits them.
+    """
 
 
 # --- commands -----------------------------------------------------------------------------

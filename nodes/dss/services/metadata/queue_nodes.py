@@ -34,11 +34,13 @@ class QueueNodeView(msgspec.Struct):
     """The state of a queue node, as seen by the lock nodes."""
 
     node_id: str
+    """The id of the queue node."""
     incarnation: str
     """The id of the data directory with which the node is registered."""
     partitions: int
     """The number of partitions of which the node is assigned a replica."""
     up: bool
+    """True if the node is connected and has the registered data directory."""
     lost_disk: bool
     """True if the node is connected with a different data directory, and needs to be replaced."""
 
@@ -47,13 +49,16 @@ class Copy(msgspec.Struct):
     """A new replica of `partition` that will be created on the node `to`."""
 
     partition: int
+    """The number of the partition, starting at 0."""
     to: str
+    """The id of the queue node that receives the replica."""
 
 
 class Plan(msgspec.Struct):
     """The replica movements that a change of the queue nodes causes."""
 
     partitions: int
+    """The number of partitions in the cluster."""
     copies: int
     """The total number of replicas of all partitions."""
     new_copies: list[Copy]

@@ -1,0 +1,33 @@
+"""Lists the routes of all roles without starting their services, so that any node can show them.
+
+Importing this module imports the code of all three services.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from types import SimpleNamespace
+from typing import Any
+
+from dss.api import backup, cache, cluster, locks, queue_nodes, queues
+from dss.api.routes import Route
+
+
+def routes_by_role(node_routes: Sequence[Route]) -> dict[str, list[Route]]:
+    """Return the routes that each role serves. Their handlers must not be called.
+
+    The membership routes count as lock routes, because other nodes only respond to them with 421.
+
+    Args:
+        node_routes: the routes that app.py adds on every node.
+    """
+    # Building a route only stores its service for the handler, so a placeholder is enough.
+    unused: Any = SimpleNamespace(events=None)
+    shared = [*node_routes, *cluster.routes(unused)]
+    export = backup.routes(unused, "")
+    membership = [*cluster.member_routes(unused, None), *queue_nodes.routes(unused)]
+    return {
+        "lock": [*locks.routes(unused), *shared, *export, *membership],
+        "queue": [*queues.routes(unused), *shared, *export],
+        "cache": [*cache.routes(unused), *shared],
+    }

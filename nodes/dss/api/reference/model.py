@@ -1,0 +1,85 @@
+"""The description of an operation, and the texts that all operations share."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import msgspec
+
+
+class Reply(msgspec.Struct, frozen=True):
+    """The description of one success response."""
+
+    description: str
+    example: Any = None
+    """An example of the JSON body, or None if the response has no JSON body."""
+
+
+class OperationDoc(msgspec.Struct, frozen=True):
+    """The text and examples that complete a Route's summary."""
+
+    description: str
+    replies: dict[int, Reply]
+    """The success responses, by status."""
+    request: Any = None
+    """An example of the request body: a JSON value, or text for a raw body."""
+    errors: dict[int, str] = {}
+    """The descriptions that replace those in ERRORS, by status."""
+
+
+INTRODUCTION: Final = """\
+DSS provides distributed locks, durable queues and a coherent cache. Each service has its own \
+nodes, and any node of a role accepts all requests for that service. A node of another role \
+responds with 421 `wrong_role` and lists the right nodes in `urls`.
+
+Bodies are JSON in UTF-8, except for a single cached value, which is the raw body. Unknown request \
+fields are rejected. Fields that end in `_ms` are in milliseconds. Names in paths are \
+percent-encoded (a slash is `%2F`).
+
+If the cluster uses tokens, send `Authorization: Bearer <token>` with every request under `/v1`. \
+Errors are `application/problem+json`: programs should read `code`, and people `detail`.
+
+Every node also serves `/metrics` (Prometheus), `/openapi.json` (its own role's routes) and \
+`/docs` (the routes of all roles), none of which needs a token."""
+
+ADMIN_NOTE: Final = "If the cluster uses tokens, this operation needs an admin token."
+
+PATH_PARAMETERS: Final = {
+    "locks/{name}": "The lock's name: up to 256 bytes of UTF-8, percent-encoded.",
+    "sessions/{session}": "The session's id, as returned by `POST /v1/sessions`.",
+    "queues/{name}": "The queue's name: up to 256 bytes of UTF-8, percent-encoded.",
+    "cache/{key}": "The key: up to 256 bytes of UTF-8, percent-encoded. For a key with an empty, "
+    "`.` or `..` segment, use the route that takes `?key=`.",
+    "groups/{group_id}": "The id of the Raft group, as listed by `GET /v1/raft/status`.",
+    "members/{node_id}": "The id of the lock node, such as `lock-4`.",
+    "queue-nodes/{node_id}": "The id of the queue node, such as `queue-4`.",
+}
+"""The descriptions of path parameters, by the parameter and the path segment before it."""
+
+ERRORS: Final = {
+    400: "The request is not a valid WebSocket handshake.",
+    401: "`unauthenticated`: the bearer token is missing or unknown.",
+    403: "`forbidden`: the operation needs an admin token or, in a cluster without tokens, a web "
+    "page of another origin sent the request.",
+    404: "The request names something that does not exist. The code `unknown_route` means that the "
+    "path is wrong, for example because a slash in a name is not encoded.",
+    409: "The current state does not allow the operation. `code` names the rule.",
+    412: "`precondition_failed`: the value's version fails `If-Match` or `If-None-Match`.",
+    413: "`too_large`: the body, or a value in it, exceeds its size limit.",
+    421: "`wrong_role`: this node does not serve the route. Use one of the nodes in `urls`.",
+    422: "`invalid`: a parameter or field is missing, unknown or out of range. `detail` names it.",
+    429: "A capacity limit was reached and nothing was changed. Retry after `retry_after_ms`.",
+    500: "An internal error. The node's log has the cause.",
+    503: "The service is unavailable, for example without a quorum, and nothing was changed. Retry "
+    "after `retry_after_ms`, or on another node.",
+    504: "`indeterminate`: the outcome is unknown, so the operation may have taken effect.",
+}
+"""The default description of each error status."""
+
+STREAM: Final = OperationDoc(
+    "The stream offers this service's operations with less overhead than HTTP. Each binary message "
+    "is a msgpack array of requests. Responses can arrive in any order and carry the request's id. "
+    "The manual's page on streams specifies the protocol.",
+    {101: Reply("The connection is now a WebSocket.")},
+)
+"""The description that the WebSocket routes of all three services share."""

@@ -1,0 +1,271 @@
+"""The descriptions and examples of the queue operations."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from dss.api.reference.model import STREAM, OperationDoc, Reply
+
+_BODY: Final = {"to": "ada@example.com", "template": "welcome"}
+_RECEIPT: Final = "7-1042-1"
+_STORED: Final = {"id": "7-1042", "body": _BODY, "key": "user-42", "age_ms": 61_000}
+_COUNTS: Final = {"name": "emails", "ready": 12, "leased": 3, "delayed": 0, "dead": 1}
+_QUEUE: Final[dict[str, Any]] = {
+    "name": "emails",
+    "visibility_ms": 60_000,
+    "max_deliveries": 5,
+    "max_length": 10_000_000,
+    "max_dead_letters": 10_000_000,
+    "dead_letter_queue": None,
+    "ordered": False,
+    "dedup_window_ms": 300_000,
+    "paused": False,
+    "expires_ms": None,
+    "max_bytes": None,
+    "version": 5,
+}
+_SETTINGS: Final = {"visibility_ms": 60_000, "max_deliveries": 5}
+_SETTINGS_REPLIES: Final = {
+    201: Reply("The queue was created.", _QUEUE),
+    200: Reply("The queue already existed, and now has these settings.", _QUEUE),
+}
+_SETTLED: Final = {
+    200: Reply(
+        "For a list, one result per item: check each `ok`. For a single item, `{}`.",
+        {"results": [{"ok": True}]},
+    )
+}
+_RECEIPT_ERRORS: Final = {
+    409: "Usually `stale_receipt`: the visibility timeout has ended, or the message was "
+    "already settled. In a list, this is reported per item instead."
+}
+
+OPERATIONS: Final = {
+    "PUT /v1/queues/{name}": OperationDoc(
+        "A queue must exist before messages are sent to it. The request is idempotent, "
+        "and an existing queue keeps its messages.",
+        _SETTINGS_REPLIES,
+        request=_SETTINGS,
+    ),
+    "PATCH /v1/queues/{name}": OperationDoc(
+        'Send only the settings to change, for example `{"paused": true}` to stop '
+        "deliveries. The defaults apply only if the request creates the queue.",
+        _SETTINGS_REPLIES,
+        request=_SETTINGS,
+    ),
+    "GET /v1/queues/{name}": OperationDoc(
+        "The response has every setting, including those that have their default value.",
+        {200: Reply("The queue's settings.", _QUEUE)},
+    ),
+    "DELETE /v1/queues/{name}": OperationDoc(
+        "This also deletes leased messages and dead letters, and cannot be undone.",
+        {204: Reply("The queue was deleted.")},
+    ),
+    "GET /v1/queues": OperationDoc(
+        "The list is not paginated, because a cluster has at most 1,000 queues.",
+        {200: Reply("All queues, with their message counts.", {"items": [_COUNTS], "next": None})},
+    ),
+    "GET /v1/queues/{name}/stats": OperationDoc(
+        "Watch `ready` and `oldest_age_ms` to see whether the consumers keep up.",
+        {
+            200: Reply(
+                "The queue's counts and totals.",
+                {
+                    **_COUNTS,
+                    "behind": 0,
+                    "bytes": 768,
+                    "sent": 1_016,
+                    "received": 1_010,
+                    "redelivered": 6,
+                    "acked": 1_000,
+                    "nacked": 5,
+                    "expired": 2,
+                    "dead_lettered": 1,
+                    "released": 0,
+                    "rejected": 0,
+                    "lapsed": 0,
+                    "withdrawn": 0,
+                    "redriven": 0,
+                    "dropped": 0,
+                    "duplicates": 4,
+                    "oldest_age_ms": 61_000,
+                },
+            )
+        },
+    ),
+    "POST /v1/queues/{name}/messages": OperationDoc(
+        "The response comes once a majority of the replicas has stored the message. To "
+        'send a batch, use `{"messages": [{"body": 1}, {"body": 2}]}`. Set `dedup_id` to '
+        "make a retry safe after a 504 or a lost connection.",
+        {
+            201: Reply("The single message was stored, or was a duplicate.", {"id": "7-1042"}),
+            200: Reply(
+                "The batch was processed. Check each result's `ok`.",
+                {"results": [{"ok": True, "id": "7-1042"}, {"ok": True, "id": "7-1043"}]},
+            ),
+        },
+        request={"body": _BODY, "key": "user-42", "dedup_id": "welcome-42"},
+        errors={
+            429: "`queue_full`, `dedup_full` or `overloaded`: nothing was stored. Retry after "
+            "`retry_after_ms`."
+        },
+    ),
+    "GET /v1/queues/{name}/messages": OperationDoc(
+        "Peeking is for inspection: it changes nothing, and returns no receipts.",
+        {
+            200: Reply(
+                "The messages.",
+                {"items": [{**_STORED, "tries": 0, "deliveries": 0, "state": "ready"}]},
+            )
+        },
+    ),
+    "POST /v1/queues/{name}/withdraw": OperationDoc(
+        "Use this to cancel messages that are no longer needed, by the ids that the send returned.",
+        _SETTLED,
+        request={"ids": ["7-1042"]},
+        errors={
+            409: "Usually `leased`: a consumer has the message. In a list, this is reported per "
+            "item instead."
+        },
+    ),
+    "POST /v1/queues/{name}/purge": OperationDoc(
+        "Leased messages, dead letters and the queue's settings remain.",
+        {200: Reply("The messages were deleted.", {"count": 12})},
+    ),
+    "POST /v1/queues/{name}/receive": OperationDoc(
+        "Delivery is at least once. Acknowledge each message after processing it. A "
+        "message that is not settled within its visibility timeout is redelivered, so "
+        "processing should be idempotent.",
+        {
+            200: Reply(
+                "The leased messages, if any.",
+                {
+                    "messages": [
+                        {
+                            "id": "7-1042",
+                            "receipt": _RECEIPT,
+                            "deliveries": 1,
+                            "redelivered": False,
+                            "tries": 1,
+                            "token": 2_081,
+                            "body": _BODY,
+                            "key": "user-42",
+                        }
+                    ]
+                },
+            )
+        },
+        request={"max": 10, "wait_ms": 20_000},
+    ),
+    "POST /v1/queues/{name}/ack": OperationDoc(
+        "Acknowledge a message after it is fully processed, within its visibility timeout.",
+        _SETTLED,
+        request={"receipts": [_RECEIPT]},
+        errors=_RECEIPT_ERRORS,
+    ),
+    "POST /v1/queues/{name}/nack": OperationDoc(
+        "The delivery counts as an attempt. After `max_deliveries` attempts, the message "
+        "becomes a dead letter.",
+        _SETTLED,
+        request={"receipts": [_RECEIPT], "delay_ms": 5_000, "reason": "mail server timed out"},
+        errors=_RECEIPT_ERRORS,
+    ),
+    "POST /v1/queues/{name}/reject": OperationDoc(
+        "Use this for a failure that a retry cannot fix, such as a malformed payload.",
+        _SETTLED,
+        request={"receipts": [_RECEIPT], "reason": "unknown template"},
+        errors=_RECEIPT_ERRORS,
+    ),
+    "POST /v1/queues/{name}/release": OperationDoc(
+        "Use this for messages that the consumer has not started on, for example at shutdown.",
+        _SETTLED,
+        request={"receipts": [_RECEIPT]},
+        errors=_RECEIPT_ERRORS,
+    ),
+    "POST /v1/queues/{name}/extend": OperationDoc(
+        "Send this periodically during long work. The receipts stay valid.",
+        _SETTLED,
+        request={"receipts": [_RECEIPT], "visibility_ms": 60_000},
+        errors=_RECEIPT_ERRORS,
+    ),
+    "GET /v1/queues/{name}/dead": OperationDoc(
+        "Pass `next` as `cursor` until it is null. Messages that have moved to a "
+        "`dead_letter_queue` are ordinary messages of that queue, and are not listed "
+        "here.",
+        {
+            200: Reply(
+                "One page of dead letters.",
+                {
+                    "items": [
+                        {
+                            **_STORED,
+                            "tries": 5,
+                            "deliveries": 5,
+                            "dead_ms": 24_000,
+                            "cause": "nacked",
+                            "reason": "mail server timed out",
+                        }
+                    ],
+                    "next": None,
+                },
+            )
+        },
+    ),
+    "POST /v1/queues/{name}/dead/redrive": OperationDoc(
+        "Use this once the cause of the failures is fixed.",
+        {200: Reply("The dead letters were sent again.", {"count": 1})},
+        request={"all": True},
+    ),
+    "POST /v1/queues/{name}/dead/drop": OperationDoc(
+        "The dead letters are deleted permanently. Other messages are not affected.",
+        {200: Reply("The dead letters were deleted.", {"count": 1})},
+        request={"ids": ["7-1042"]},
+    ),
+    "GET /v1/queues:stream": STREAM,
+    "GET /v1/ring": OperationDoc(
+        "Consistent hashing assigns partitions to queue nodes. Use this to check their balance.",
+        {
+            200: Reply(
+                "`partitions` is the number of partitions, `virtual_nodes` the number of ring "
+                "positions per node, and `load_percent_max` the limit on a node's share, in "
+                "percent of the average. Each of the `nodes` has its `id` and three partition "
+                "counts: those it hosts (`replicas`), should lead (`preferred_leader_of`) and "
+                "currently leads (`leads`).",
+                {
+                    "partitions": 32,
+                    "virtual_nodes": 128,
+                    "load_percent_max": 125,
+                    "nodes": [
+                        {"id": "queue-1", "replicas": 32, "preferred_leader_of": 32, "leads": 32}
+                    ],
+                },
+            )
+        },
+    ),
+    "GET /v1/partitions": OperationDoc(
+        "This is for diagnostics. Clients do not need it, because queue nodes forward requests.",
+        {
+            200: Reply(
+                "Each of the `items` has the `partition` number, its Raft `group`, its assigned "
+                "`replicas`, its `preferred_leader` and its current `leader`. A partition's "
+                "leader also reports the `voters`, the replicas that are `missing`, and the "
+                "`bytes` of its messages. `next` is always null.",
+                {
+                    "items": [
+                        {
+                            "partition": 0,
+                            "group": 16,
+                            "replicas": ["queue-1"],
+                            "preferred_leader": "queue-1",
+                            "leader": "queue-1",
+                            "voters": ["queue-1"],
+                            "missing": [],
+                            "bytes": 768,
+                        }
+                    ],
+                    "next": None,
+                },
+            )
+        },
+    ),
+}
