@@ -131,7 +131,7 @@ def test_cluster__serves_all_roles_and_survives_the_loss_of_a_machine(tmp_path: 
             for name in first_machine:
                 cluster.nodes[name].terminate()
             (timeout_s,) = map(int, unit_values("TimeoutStopSec"))
-            assert [cluster.ended(name, timeout_s) for name in first_machine] == [0, 0, 0]
+            assert [cluster.wait_for_exit(name, timeout_s) for name in first_machine] == [0, 0, 0]
             use_every_service(endpoints, cluster.app_token)
         finally:
             cluster.stop()
@@ -146,7 +146,7 @@ def test_unit__waits_for_a_graceful_shutdown_and_does_not_retry_bad_settings(
     (cluster.etc / "lock-1.env").write_text("NODE_ROLE=unknown\n")
     cluster.start_node("lock-1")
     try:
-        assert [str(cluster.ended("lock-1"))] == unit_values("RestartPreventExitStatus")
+        assert [str(cluster.wait_for_exit("lock-1"))] == unit_values("RestartPreventExitStatus")
     finally:
         cluster.stop()
 

@@ -11,7 +11,10 @@ from dss_operator.settings import VARIABLES
 from dss_operator.status import CONDITIONS
 
 ROOT = Path(__file__).parents[3]
-PAGE = "".join((ROOT / "docs" / name).read_text() for name in ("kubernetes.md", "conditions.md"))
+PAGE = "".join(
+    (ROOT / "docs" / name).read_text()
+    for name in ("operations/kubernetes.md", "reference/conditions.md")
+)
 
 
 def _found(pattern: str, *files: str) -> set[str]:
