@@ -36,11 +36,14 @@ ROOT = Path(__file__).resolve().parent.parent
 FORMER_NAME = "dss"
 """The distribution's previous name, which belongs to another project on PyPI."""
 BASE = "base"
-"""The stamp for the package and its required dependencies, which every installation includes."""
+"""The pseudo-extra that stands for the package and its required dependencies, which every
+installation includes. Like each real extra, it has an `.installed-NAME` marker file.
+"""
 FREE_BYTES_MIN = 50 * 1024 * 1024
-"""The free space below which a failure is blamed on a full disk: half an installation's size.
+"""The free disk space below which a failed installation is blamed on a full disk.
 
-Some failures on a full disk do not mention the cause.
+It is half the size of an installation. The check is needed because some failures on a full disk do
+not mention the cause.
 """
 PROGRESS_INTERVAL_S = 10
 """The interval between progress lines when the output is not a terminal."""

@@ -55,7 +55,9 @@ SETTINGS: Final[Schema] = {
     "LOG_FORMAT": {"enum": ["text", "json"]},
     "ALLOW_TEST_MODE": {"enum": [0, 1]},
 }
-"""The operator settings that users may set. The chart sets all others."""
+"""The schemas of the operator's environment variables that users may set as Helm values. The chart
+sets all other variables itself.
+"""
 
 
 def chart_values(container: Schema, pod: Schema, settings: dict[str, str]) -> tuple[Value, ...]:
@@ -169,7 +171,10 @@ def chart_values(container: Schema, pod: Schema, settings: dict[str, str]) -> tu
 
 
 def _groups(values: tuple[Value, ...]) -> dict[str, dict[str, Value]]:
-    """Index values by group, then by name. An ungrouped value is stored under the name ''."""
+    """Index Helm values by the two parts of their `group.name` path.
+
+    A top-level value is stored as a group of its own, under the name ''.
+    """
     found: dict[str, dict[str, Value]] = {}
     for value in values:
         group, _, name = value.path.partition(".")

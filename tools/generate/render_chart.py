@@ -117,10 +117,11 @@ _WATCH: Final = """\
   value: '{{ join "," .Values.watchNamespaces }}'
   {{- end }}
 """
-"""The template for WATCH_NAMESPACE.
+"""The Helm template for the operator's WATCH_NAMESPACE environment variable.
 
-An operator that watches only its own namespace uses `valueFrom`, like manifests/namespaced. Helm
-can then adopt such an install; the API server rejects a variable with `value` and `valueFrom`.
+If the operator watches only its own namespace, the template uses `valueFrom`, as
+manifests/namespaced does. This lets Helm adopt an installation made from those manifests. Otherwise
+the merged variable would have both `value` and `valueFrom`, which the API server rejects.
 """
 
 

@@ -28,7 +28,7 @@ The `dss` command reads three environment variables: `DSS_ENDPOINTS` is the defa
 `--endpoints`, `DSS_TOKEN` is the bearer token, and `DSS_HOST_HEADER` overrides the Host header.
 """
 _OBVIOUS: Final = ("lock name", "queue name", "cache key", "cache keys")
-"""Help texts that add nothing to the usage line."""
+"""Argument help texts that the CLI reference omits, because they add nothing to the usage line."""
 _NOTES: Final = {
     "dss queue send": """
 On standard input, blank lines are skipped in JSON Lines and sent in text. With `auto`, the first

@@ -173,7 +173,7 @@ volumes:
 
 
 def render_compose(cluster: DSSCluster) -> str:
-    """Return the text of the Compose file. Raise ConfigProblem if the model is invalid."""
+    """Return the text of the Compose file. Raise ConfigProblem if `cluster` is invalid."""
     ensure_valid(cluster)
     members = cluster.members()
     names = [variable.name for variable in VARIABLES if variable.scope == "cluster"]

@@ -1,4 +1,4 @@
-"""Render `.env.example` and docs/configuration.md from the table of variables."""
+"""Render `.env.example` and docs/configuration.md from the environment variables' definitions."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ from dss.topology.variables import (
 
 
 def container_peers(cluster: DSSCluster, role: str) -> str:
-    """Return a role's peer list for Compose, where each node's id is also its host name."""
+    """Return the peer list of the lock, queue or cache nodes (`role`) for Docker Compose.
+
+    In Compose, each node's id is also its host name.
+    """
     return json.dumps(
         [
             {"id": member.id, "host": member.id, "port": HTTP_PORT, "peer_port": PEER_PORT}
@@ -88,7 +91,7 @@ entry. The lists are for bootstrap: running nodes learn about new
 
 
 def _sample_problem() -> str:
-    """Return the real validation message for a missing comma, as an example for the page."""
+    """Return the real error for a missing comma in RAFT_PEERS, to show it in the manual."""
     text = f"RAFT_PEERS={PEERS_EXAMPLE[:-1]} {PEERS_EXAMPLE[1:]}"
     env = parse_env("\n" * 11 + text)
     return next(str(p) for p in check_env_file(env) if p.variable == "RAFT_PEERS")

@@ -54,15 +54,18 @@ CHANGE_EFFECTS: Final = {
     "reclaim": _LIVE,
     "restoreFrom": _IMMUTABLE,
 }
-"""The effect of changing a field or section on a running cluster; the longest match applies.
+"""The effect of changing each DSSCluster spec field or section on a running cluster.
 
-Fields that a transition rule restricts take their effect from the schema instead.
+The longest matching path applies. For a field that a CEL transition rule restricts, the effect is
+derived from the CRD's schema instead.
 """
 
 _COMPONENT_FIELD: Final = re.compile(r"(.+)\.(storage\.size|resources\.\w+)")
-"""Matches the spec fields that several components share. The page lists each only once."""
+"""Matches the DSSCluster spec fields that several components have, such as `storage.size`. The
+reference page lists each only once.
+"""
 _ROLE_FIELD: Final = re.compile(r"^(lock|queue|cache)\.(ready|replicas|readyReplicas|members.+)$")
-"""Matches the status fields that all three roles share."""
+"""Matches the DSSCluster status fields that exist for each of `lock`, `queue` and `cache`."""
 _STANDARD_FIELDS: Final = ("pod.affinity", "pod.tolerations")
 """Standard Kubernetes types, whose nested fields the page does not list."""
 
@@ -129,7 +132,10 @@ def _row(path: str, schema: Schema, *more_cells: str) -> str:
 
 
 def _component_row(field: str, schemas: dict[str, Schema], root: Schema) -> str:
-    """Return the row of a shared field, given its schema in each component."""
+    """Return the table row for a spec field that several components have, such as `storage.size`.
+
+    `schemas` holds the field's schema in each component.
+    """
     defaults = {component: _default(schema) for component, schema in schemas.items()}
     component, schema = next(iter(schemas.items()))
     default = defaults[component]
@@ -139,7 +145,7 @@ def _component_row(field: str, schemas: dict[str, Schema], root: Schema) -> str:
 
 
 def _leaves(schema: Schema, path: str = "") -> Iterator[tuple[str, Schema]]:
-    """Yield the path and schema of every field that gets a row, in schema order."""
+    """Yield the path and schema of every CRD field that the reference lists, in schema order."""
     for name, each in schema.get("properties", {}).items():
         below = f"{path}.{name}" if path else name
         items = each.get("items", {})
@@ -188,7 +194,7 @@ def _effect(path: str, root: Schema) -> str:
 
 
 def _immutable_fields(schema: Schema, path: str = "") -> set[str]:
-    """Return the paths of the fields that a transition rule makes immutable."""
+    """Return the paths of the fields that a CEL transition rule in the CRD makes immutable."""
     found = set()
     for rule in schema.get("x-kubernetes-validations", []):
         if "oldSelf." in rule["rule"]:

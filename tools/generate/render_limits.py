@@ -25,14 +25,16 @@ JSON may be nested about 900 levels deep (more from Python 3.12). A deeper body 
 
 
 class Row(NamedTuple):
-    """One row of the page."""
+    """One limit, as a table row of docs/reference/limits.md."""
 
     constant: str
     subject: str
     unit: str = ""
-    """What a count is counted in. Sizes and durations take their unit from the constant's name."""
+    """The unit to print if the limit is a count. Sizes and durations take their unit from the
+    constant's name instead.
+    """
     note: bool = False
-    """Show the constant's docstring, because it describes behaviour that users must know."""
+    """True to print the constant's docstring as a note, because users must know that behaviour."""
 
 
 _GROUPS: Final = {
@@ -179,7 +181,10 @@ def _format_value(row: Row) -> str:
 
 
 def render_limits_page() -> str:
-    """Return the limits page. Raise KeyError if a note's docstring is missing."""
+    """Return the text of docs/reference/limits.md.
+
+    Raise KeyError if a row should show its constant's docstring, and the constant has none.
+    """
     docstrings = reasons()
     parts = [_HEAD]
     for title, rows in _GROUPS.items():

@@ -26,7 +26,9 @@ INTERNAL: Final = {
     "Task": {"arguments", "body", "check", "finish"},
     "Worker": {"add", "connected"},
 }
-"""Members without a leading underscore that exist for the SDK's own use."""
+"""The members, by class, that the reference omits: they have no leading underscore, but are only
+for the SDK's own use.
+"""
 CLIENT_SECTIONS: Final = {
     "Connecting": ("connect", "Client"),
     "Locks": (
@@ -45,9 +47,13 @@ _OTHER_MODULES: Final = {
     "django": "[Django](../guides/client.md#django)",
 }
 _LIKE_MESSAGE: Final = ("PeekedMessage", "DeadLetter")
-"""The classes whose inherited fields are listed only once, under Message."""
+"""The classes that share fields with Message. The reference lists those fields only under
+Message.
+"""
 _CONSTRUCTED: Final = ("Worker", "DssBroker", "MemoryFences", "AsgiGuard", "RedisGuard", "SqlGuard")
-"""The classes whose `__init__` users call. The client creates the instances of the others."""
+"""The classes that users instantiate themselves, so the reference shows their `__init__`. Instances
+of the other classes come from the client.
+"""
 _SUBCLASSED: Final = ("DssBroker", "DssCache", "SessionStore")
 """The classes whose methods implement a framework's interface, which the framework documents."""
 _WIDTH: Final = 88
@@ -233,7 +239,10 @@ def _errors(errors: dict[str, Any]) -> str:
 
 
 def _blocking(client: dict[str, Any], blocking: dict[str, Any]) -> str:
-    """Return the section on `dss.client.sync`: only what it lacks, adds or calls differently."""
+    """Return the reference section on the blocking client, `dss.client.sync`.
+
+    The section lists only how that client differs from the async one.
+    """
     absent = [name for name in client if name not in blocking]
     text = ""
     for name, kind in blocking.items():

@@ -41,7 +41,9 @@ delay the shutdown.
 """
 
 DRAIN_S: Final = 0.5
-"""How long connections stay open after the handover, so that a request in transit is served."""
+"""How long a stopping node keeps its connections open after it has transferred its Raft leadership
+or cache keys to other nodes, so that a request in transit is still served.
+"""
 
 KEEP_ALIVE_S: Final = 3_630.0
 """How long an idle connection stays open. It is longer than the idle timeout of proxies (Envoy: one
@@ -58,7 +60,7 @@ ROLE_OF_PREFIX: Final = {
     "partitions": "queue",
     "cache": "cache",
 }
-"""The role that serves each first path segment after /v1/."""
+"""The node role (lock, queue or cache) that serves each first path segment after /v1/."""
 
 DOCS_HEADERS: Final = {
     "Content-Type": "text/html; charset=utf-8",
@@ -180,7 +182,7 @@ def build_app(
 
 
 def _openapi() -> Any:
-    """Import the OpenAPI generator on first use, so that a node does not pay for it at startup."""
+    """Import the OpenAPI generator on first use, so that it does not slow a node's startup."""
     from dss.api import openapi
 
     return openapi
@@ -220,7 +222,7 @@ async def serve(app: web.Application, host: str, port: int) -> web.AppRunner:
 
 
 async def stop_accepting(runner: web.AppRunner) -> None:
-    """Stop accepting connections and stream requests. Each stream closes once it is idle."""
+    """Stop accepting connections and WebSocket requests. Each WebSocket closes once it is idle."""
     for site in list(runner.sites):
         await site.stop()
     drain_streams(runner.app)
@@ -266,7 +268,10 @@ def _access_check(guard: Guard | None, hosts: HostAllowlist, route: Route) -> Ch
 
 
 def _unmatched_access_check(guard: Guard | None, hosts: HostAllowlist) -> Check:
-    """Return the access check for unmatched paths, so that errors under /v1 reveal nothing."""
+    """Return the access check for paths that match no route.
+
+    Under /v1 it runs before the 404, so that an unauthorized caller learns nothing from the error.
+    """
 
     def check_access(request: web.Request) -> None:
         if not request.rel_url.path_safe.startswith(GUARDED_PREFIX):
@@ -376,7 +381,11 @@ def _node_routes(
 
 
 def _unmatched(config: NodeConfig, routes: Sequence[Route]) -> Handler:
-    """Return the handler that explains why no route matched: wrong role, name, method or path."""
+    """Return the handler for requests that match no route.
+
+    Its error says what is wrong: the node's role (lock, queue or cache), a name in the path, the
+    method, or the path itself.
+    """
     patterns = [
         (re.compile(re.sub(r"{\w+}", "[^/]+", route.path)), route.method) for route in routes
     ]

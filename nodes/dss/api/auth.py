@@ -25,7 +25,7 @@ _AUTH_HINT: Final = (
 
 
 class Guard:
-    """Checks requests against the currently valid tokens."""
+    """Checks each request's bearer token against the currently valid tokens."""
 
     def __init__(self, tokens: Sequence[TokenSpec]) -> None:
         self._digests: list[tuple[bytes, TokenSpec]] = []

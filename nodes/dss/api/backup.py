@@ -17,7 +17,10 @@ from dss.consensus.host import Host
 
 
 def routes(host: Host, cluster_id: str) -> list[Route]:
-    """Return the backup route. It is admin-only: a state holds all messages and session ids."""
+    """Return the route that exports a Raft group's state for a backup.
+
+    It needs an admin token, because the state contains all queued messages or lock session ids.
+    """
     readers = asyncio.Semaphore(BACKUP_READERS_MAX)
 
     async def state(request: web.Request) -> web.StreamResponse:

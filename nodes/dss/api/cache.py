@@ -41,8 +41,9 @@ IF_NONE_MATCH: Final = "If-None-Match"
 TTL_HEADER: Final = "DSS-TTL-MS"
 
 _TRANSIENT: Final = (429, 503, 504)
-"""The statuses of transient failures: too many requests for a key, an unavailable home or backing
-store, and an unknown outcome."""
+"""The HTTP statuses of transient failures: too many requests for one key (429), the key's home node
+or the backing store is unavailable (503), and the outcome is unknown (504).
+"""
 _CONDITION_HEADERS: Final = {
     IF_MATCH: "* or a list of versions (ETags); proceed only if the value has one of them",
     IF_NONE_MATCH: "* or a list of versions (ETags); proceed only if the value has none of them",
@@ -167,7 +168,7 @@ def _value_routes(handlers: _Handlers, path: str, query: dict[str, str]) -> list
 
 
 class _Handlers:
-    """The HTTP handlers. They translate between HTTP and the shared table of operations."""
+    """The cache's HTTP handlers. They translate between HTTP and `cache_operations.OPERATIONS`."""
 
     def __init__(self, service: CacheService) -> None:
         self._service = service

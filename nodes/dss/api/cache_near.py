@@ -28,7 +28,10 @@ from dss.services.cache.service import CacheService
 
 
 class RenewArgs(msgspec.Struct, forbid_unknown_fields=True):
-    """A lease renewal. `fresh` is true if the client has no copies; `gone` lists evicted keys."""
+    """A client's request to renew the lease that lets it keep values in its near cache.
+
+    `fresh` is true if the near cache is empty. `gone` lists the keys that the client has evicted.
+    """
 
     fresh: bool = False
     gone: Annotated[list[str], msgspec.Meta(max_length=CACHE_NEAR_KEYS_MAX)] = []
@@ -55,10 +58,11 @@ class NearValue(msgspec.Struct, gc=False, omit_defaults=True):
 
 
 class NearCacheOps:
-    """Handles the near-cache ops of one stream connection.
+    """Handles the near-cache (client-side caching) operations of one WebSocket connection.
 
     Args:
-        read: the stream's handler for an ordinary `get`, used for misses and tagged values.
+        read: the connection's handler for an ordinary `get`. It serves misses and tagged values,
+            which a near cache must not keep.
     """
 
     def __init__(
@@ -72,7 +76,9 @@ class NearCacheOps:
         self._read = read
         self._flush_scheduled = False
         self._stream_id = 0
-        """This stream's id in the service, or 0 until the client first requests a lease."""
+        """The id under which the cache service tracks this client's near cache, or 0 until the
+        client first requests a lease on it.
+        """
 
     def ops(self) -> Mapping[str, Op]:
         return {
@@ -82,7 +88,7 @@ class NearCacheOps:
         }
 
     def end(self) -> None:
-        """Unregister the stream after its connection has closed."""
+        """Unregister this client's near cache after its connection has closed."""
         if self._stream_id:
             self._service.near.unregister(self._stream_id)
 
@@ -116,7 +122,11 @@ class NearCacheOps:
         return False
 
     def _push_invalidation(self, number: int, key: str | None) -> None:
-        """Push an invalidation, batched with the other messages of this event loop iteration."""
+        """Tell the client to drop `key` from its near cache, or all keys if `key` is None.
+
+        The client acknowledges with `number`. The push is batched with the other messages of this
+        event loop iteration.
+        """
         self._connection.push({"event": "near_drop", "number": number, "key": key})
         if not self._flush_scheduled:
             self._flush_scheduled = True

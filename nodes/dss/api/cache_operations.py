@@ -31,15 +31,18 @@ Response = tuple[int, Any]
 
 
 class Operation(msgspec.Struct, frozen=True):
-    """One cache operation, independent of the transport."""
+    """One cache operation, defined once for both HTTP and the WebSocket stream."""
 
     schema: Any
     """The struct type of the request."""
     start: Callable[[CacheService, Any], Awaitable[Any]]
-    """Validates the request and starts the work. A plain write returns a future, so that the
-    stream needs no task for it."""
+    """Validates the request and starts the operation in the cache service. A plain write returns a
+    future rather than a coroutine, so that the WebSocket handler need not create a task for it.
+    """
     render: Callable[[Any, Any], Response]
-    """Builds the response from the request and the work's result, or raises the result's error."""
+    """Builds the response from the request and the result of `start`, or raises the result's
+    error.
+    """
 
     async def run(self, service: CacheService, args: Any) -> Response:
         """Validate and execute a request, and return its response."""
@@ -239,4 +242,4 @@ OPERATIONS: Final[dict[str, Operation]] = {
         schemas.DeletePrefix, _delete_prefix, lambda args, page: (200, page)
     ),
 }
-"""The operations, by their op name on the stream."""
+"""The cache operations, keyed by their name in the WebSocket stream protocol."""

@@ -32,7 +32,9 @@ Tags = Annotated[list[Tag], msgspec.Meta(max_length=limits.CACHE_TAGS_MAX)]
 LoadMs = Annotated[int, msgspec.Meta(ge=limits.CACHE_LOAD_MS_MIN, le=limits.CACHE_LOAD_MS_MAX)]
 ContentType = Annotated[str, msgspec.Meta(max_length=CONTENT_TYPE_MAX)]
 LeaseToken = Annotated[str, msgspec.Meta(max_length=4_096)]
-"""A load lease token, or "" for none. With the longest tags, a token has 2,300 characters."""
+"""The token of a load lease (one client's exclusive right to load a missing value), or "" for none.
+The token embeds the value's tags, and has up to 2,300 characters.
+"""
 BATCH: Final = msgspec.Meta(min_length=1, max_length=limits.BATCH_ITEMS_MAX)
 Condition = (
     Literal["*"]
@@ -71,7 +73,10 @@ class Put(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class SetArgs(Put, forbid_unknown_fields=True):
-    """A value to store, with optional preconditions and a load lease."""
+    """A value to store, with optional preconditions.
+
+    `claim` is the token of the caller's load lease (its exclusive right to load this key), if any.
+    """
 
     if_match: Condition = None
     if_none_match: Condition = None
@@ -79,7 +84,7 @@ class SetArgs(Put, forbid_unknown_fields=True):
 
 
 class SetManyArgs(msgspec.Struct, forbid_unknown_fields=True):
-    """A batch of values to store. HTTP clients send `SetMany` instead."""
+    """A batch of values to store, as sent over the WebSocket stream. HTTP uses `SetMany`."""
 
     items: Annotated[list[Put], BATCH]
 
@@ -133,7 +138,9 @@ class Increment(msgspec.Struct, forbid_unknown_fields=True):
     counter, and an existing one keeps its expiry.
     """
     create: bool = True
-    """If false, a missing counter is not created and the response is 404 `not_found`."""
+    """Whether to create a missing counter. If false, the response for a missing counter is 404
+    `not_found`.
+    """
 
 
 class Touch(msgspec.Struct, forbid_unknown_fields=True):
@@ -155,12 +162,14 @@ class Forget(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class ClaimValue(msgspec.Struct, forbid_unknown_fields=True):
-    """Read the value at `key`. If it is missing, one client gets a lease (a claim) to load it."""
+    """Read the value at `key`. On a miss, only one client gets a lease (a claim) to load it."""
 
     key: Key
     """The key to read."""
     load_ms: LoadMs = 10_000
-    """How long the lease lasts, in ms. When it expires, the next waiting client gets the lease."""
+    """How long the client that gets the lease has to load and store the value, in ms. When the
+    lease expires, the next waiting client gets it.
+    """
     wait_ms: Annotated[int, msgspec.Meta(ge=0, le=limits.WAIT_MS_MAX)] = 10_000
     """How long to wait for a value that another client is loading, in ms."""
     stale_ms: Annotated[int, msgspec.Meta(ge=0, le=limits.CACHE_TTL_MS_MAX)] = 0
@@ -172,12 +181,14 @@ class ClaimValue(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class ClaimBackArgs(msgspec.Struct, forbid_unknown_fields=True):
-    """Release a load lease without storing a value."""
+    """Give up the lease to load a missing value, without storing a value."""
 
     key: str
     claim: LeaseToken
     failed: bool = False
-    """True if the load produced no value. All waiting clients then stop waiting."""
+    """True if the client failed to load the value. All clients that wait for it then stop
+    waiting.
+    """
 
 
 class ListKeys(msgspec.Struct, forbid_unknown_fields=True):
@@ -211,7 +222,7 @@ class Version(msgspec.Struct):
 
 
 class CachedValue(msgspec.Struct, gc=False, omit_defaults=True):
-    """The response to a `get` on the stream."""
+    """The response to a cache `get` over the WebSocket stream."""
 
     value: bytes
     version: int
@@ -220,14 +231,19 @@ class CachedValue(msgspec.Struct, gc=False, omit_defaults=True):
 
 
 class ClaimedValue(msgspec.Struct, gc=False):
-    """The response to a `claim` on the stream. `value` is None if the key is missing."""
+    """The WebSocket response to `claim`, which reads a key or grants a lease to load it.
+
+    `value` is None if the key is missing.
+    """
 
     value: bytes | None
     version: int
     content_type: str
     ttl_ms: int | None
     claim: str
-    """If not empty, the caller holds the load lease and must store the value with this token."""
+    """A lease token if the caller was chosen to load the value, or else "". The caller must then
+    store the value with this token.
+    """
 
 
 class Claimed(msgspec.Struct):
@@ -240,7 +256,9 @@ class Claimed(msgspec.Struct):
     ttl_ms: int | None
     """The remaining TTL in ms. Null on a miss, or if the value never expires."""
     claim: str
-    """If not empty, the caller holds the load lease and must store the value with `?claim=`."""
+    """A lease token if the caller was chosen to load the value, or else "". The caller must then
+    store the value with this token in `?claim=`.
+    """
     value: str | None = None
     """The value as text. Null on a miss, or if the value is not valid UTF-8."""
     value_base64: str | None = None

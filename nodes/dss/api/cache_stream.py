@@ -63,14 +63,16 @@ PATH: Final = "/v1/cache:stream"
 
 
 class CacheStream(StreamDispatcher):
-    """Handles the cache requests of one stream connection."""
+    """Handles the cache requests of one WebSocket connection."""
 
     def __init__(self, service: CacheService, connection: StreamConnection) -> None:
         self._near = NearCacheOps(service, connection, self._get_key)
         super().__init__(connection)
         self._service = service
         self._now_ms = 0
-        """The clock, read at most once per incoming message; 0 if it has not been read yet."""
+        """The current time in ms, cached so that the clock is read at most once per incoming
+        WebSocket message. 0 if it has not been read for this message.
+        """
 
     def ops(self) -> Mapping[str, Op]:
         return {
@@ -89,7 +91,7 @@ class CacheStream(StreamDispatcher):
         self._now_ms = 0
 
     def _start(self, operation: Operation, request_id: int, args: Any, size: int) -> bool:
-        """Start an operation from the shared table, and respond when it completes."""
+        """Start a cache operation, and respond to the client when it completes."""
         future = asyncio.ensure_future(operation.start(self._service, args))
         return self.finish_when_done(request_id, future, partial(operation.render, args))
 
@@ -119,7 +121,7 @@ class CacheStream(StreamDispatcher):
         return self._get(request_id, GetArgs(key), size)
 
     def _get_many(self, request_id: int, args: GetMany, size: int) -> bool:
-        """Handle `get_many`, responding synchronously if every key is an untagged local hit."""
+        """Handle `get_many`. Respond synchronously if this node caches every key, without tags."""
         reads = start_reads(self._service, args)
         hits = [
             read
@@ -133,7 +135,11 @@ class CacheStream(StreamDispatcher):
         return self.finish_when_done(request_id, future, partial(render_values, args))
 
     def _claim(self, request_id: int, args: ClaimValue, size: int) -> bool:
-        """Handle `claim` in a task that a disconnect cancels, so that the lease is released."""
+        """Handle `claim`, which reads a key or, on a miss, grants one client a lease to load it.
+
+        It runs in a task that is cancelled if the client disconnects, so that the lease is
+        released.
+        """
         operation = OPERATIONS["claim"]
         pending = operation.start(self._service, args)
 
@@ -145,7 +151,7 @@ class CacheStream(StreamDispatcher):
 
 
 def stream_route(service: CacheService) -> Route:
-    """Return the route that opens a cache stream."""
+    """Return the route that opens a WebSocket for cache requests."""
     return Route(
         method="GET",
         path=PATH,

@@ -30,9 +30,13 @@ class NodeView(msgspec.Struct, kw_only=True, omit_defaults=True):
     up: bool
     """True if the responding node is connected to this node, or is this node."""
     since_ms: int = 0
-    """How long the link has been up or down, in ms. Absent for the responding node."""
+    """How long the responding node's connection to this node has been up or down, in ms. Absent in
+    the responding node's own entry.
+    """
     reason: str = ""
-    """The reason why the link is down. Absent if there is none."""
+    """Why the responding node is not connected to this node. Absent if there is no reason to
+    report.
+    """
 
 
 class ClusterView(msgspec.Struct, kw_only=True):
@@ -54,7 +58,7 @@ class LinkView(msgspec.Struct):
     up: bool
     """True if the two nodes are connected."""
     since_ms: int
-    """How long the link has been up or down, in ms."""
+    """How long the connection between the two nodes has been up or down, in ms."""
 
 
 class RaftStatus(msgspec.Struct, kw_only=True):
@@ -69,8 +73,9 @@ class RaftStatus(msgspec.Struct, kw_only=True):
     version: str
     """The DSS release that the node runs."""
     feature_level: int
-    """The highest feature level that this node is configured to support. Each group reports the
-    level that it actually uses.
+    """The highest feature level that this node is configured to support. A feature level is a
+    number that determines which features are enabled, and rises after an upgrade. Each Raft group
+    reports the level that it actually uses.
     """
     links: dict[str, LinkView]
     """The state of the peer link to each other node, by node id."""
@@ -85,13 +90,13 @@ WaitMs = Annotated[int, msgspec.Meta(ge=1, le=BACKOFF_MS_MAX)]
 
 
 class BackoffRequest(msgspec.Struct, forbid_unknown_fields=True):
-    """The Raft group in which the node should stop being a candidate."""
+    """A request that the node withdraw its candidacy and start no election in one Raft group."""
 
     group_id: GroupId
     """The id of the Raft group, as listed by `GET /v1/raft/status`."""
     boot_id: str | None = None
-    """If set, the request fails with 409 `boot_mismatch` unless the process has this boot id. Null
-    skips the check.
+    """The `boot_id` from `GET /v1/raft/status`, which changes with every start of the node. If the
+    node has restarted since, the request fails with 409 `boot_mismatch`. Null skips the check.
     """
     wait_ms: WaitMs | None = None
     """How long the node must not start an election, in ms. Null means twice the longest election
@@ -145,15 +150,21 @@ class MemberView(msgspec.Struct):
     leader: bool
     """True if this member leads the group."""
     up: bool
-    """True if the leader is connected to this member and the member has the listed incarnation."""
+    """True if the leader is connected to this member, and the member still has the data directory
+    whose id is in `incarnation`.
+    """
     lost_disk: bool
-    """True if the node connected with a different incarnation. The member must then be replaced."""
+    """True if the node connected with a different data directory than the one whose id is in
+    `incarnation`. It has lost its data, and the member must be replaced.
+    """
     lag: int
     """The number of log entries that the member has not acknowledged yet."""
     last_contact_ms: int
     """The time since the leader last heard from this member, in ms. 0 for the leader itself."""
     supports_level: int | None = None
-    """The highest feature level that the member supports, or null if it is not connected."""
+    """The highest feature level (a number that determines which features are enabled) that the
+    member supports, or null if the member is not connected.
+    """
 
 
 class GroupMembersView(msgspec.Struct):
@@ -170,7 +181,9 @@ class GroupMembersView(msgspec.Struct):
     members: list[MemberView]
     """The group's voters and learners."""
     feature_level: int = BASE_LEVEL
-    """The feature level that the group uses. It rises once all members support a higher one."""
+    """The feature level that the Raft group uses: a number that determines which features are
+    enabled. It rises after an upgrade, once all members support a higher level.
+    """
 
 
 class MembersView(msgspec.Struct):

@@ -65,8 +65,8 @@ class Connections:
         self._loop = asyncio.get_running_loop()
         self._open: set[_Connection] = set()
         self._awaiting_head: dict[_Connection, float] = {}
-        """The connections that await a request head, with the time each began to wait, oldest
-        first.
+        """The connections that wait for a request head (the request line and headers), each with
+        the time at which it began to wait, oldest first.
         """
         self._idle: dict[_Connection, None] = {}
         """The connections that are idle between requests, longest idle first."""
@@ -119,7 +119,10 @@ class Connections:
         return EVICTION_DELAY_S
 
     def mark_awaiting_head(self, connection: _Connection) -> None:
-        """Start the head timeout for a connection that is new or has begun to send a request."""
+        """Start the timeout within which a connection must send its request line and headers.
+
+        This applies to a new connection, and to an idle one that has begun to send a request.
+        """
         self._idle.pop(connection, None)
         now = self._awaiting_head[connection] = self._loop.time()
         if self._timer is None:

@@ -30,10 +30,10 @@ _ACCEPTED_CACHE_MAX: Final = 1_000
 
 
 class HostAllowlist:
-    """The host names under which one node may be addressed.
+    """The `Host` header values that a node accepts, as a protection against DNS rebinding.
 
     Args:
-        allowed: additional names, in lower case. `*` allows every name.
+        allowed: additional host names, in lower case. `*` allows every name.
     """
 
     def __init__(self, peers: Sequence[NodeSpec], allowed: Sequence[str] = ()) -> None:
@@ -42,7 +42,7 @@ class HostAllowlist:
         """A cache of accepted `Host` values, because the same few arrive with every request."""
 
     def check(self, headers: Mapping[str, str]) -> None:
-        """Raise Forbidden if the `Host` header could be an attacker's name for this node."""
+        """Raise Forbidden if the `Host` header has a name that could be used for DNS rebinding."""
         host = headers.get("Host")
         if host is None or host in self._accepted:  # browsers always send a Host header
             return

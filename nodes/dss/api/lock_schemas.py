@@ -48,8 +48,8 @@ _DESCRIPTIONS: Final = {
         "discard them. It keeps at most 1,024 per session, and then responds with 429."
     ),
 }
-"""The descriptions of the fields that several requests share. Other fields are described by their
-docstrings in the command.
+"""The OpenAPI descriptions of the fields that several lock requests share. Every other field is
+described by its docstring in the lock command's struct.
 """
 
 
@@ -118,7 +118,7 @@ REQUESTS: Final[dict[type[msgspec.Struct], type[msgspec.Struct]]] = {
         "VerifyRequest", VerifyToken, "token", "The fencing token to check."
     ),
 }
-"""The request body schema for each command type."""
+"""The schema of the HTTP request body for each type of lock command."""
 
 
 async def read_command(request: web.Request, kind: type[Command]) -> Command:
@@ -159,11 +159,13 @@ class AcquireAnswer(msgspec.Struct):
     expires_in_ms: int
     """The session's remaining TTL at the time of the grant, in ms."""
     confirm_in_ms: int | None = None
-    """The time left to confirm the grant, in ms. Present only if the request set `confirm_ms`."""
+    """The time left to confirm the grant before it is revoked, in ms. Present only if the request
+    set `confirm_ms`.
+    """
 
 
 class LockToken(msgspec.Struct):
-    """One lock of a grant of several locks."""
+    """One lock and its fencing token, in the response to acquiring several locks together."""
 
     name: str
     """The name of the lock."""
@@ -172,7 +174,7 @@ class LockToken(msgspec.Struct):
 
 
 class AcquireManyAnswer(msgspec.Struct):
-    """A grant of several locks, all in exclusive mode."""
+    """The response to acquiring several locks together. All are held in exclusive mode."""
 
     locks: list[LockToken]
     """The granted locks, each with its own fencing token."""
@@ -181,10 +183,11 @@ class AcquireManyAnswer(msgspec.Struct):
 
 
 class CancelAnswer(msgspec.Struct):
-    """The result of cancelling a wait."""
+    """The result of cancelling a wait for a lock."""
 
     cancelled: bool
-    """False if the owner was not waiting for the lock, for example because it was already granted.
+    """True if the wait was cancelled. False if the owner was not waiting, for example because the
+    lock had already been granted to it.
     """
 
 
@@ -209,16 +212,17 @@ class SessionDetail(msgspec.Struct):
     expires_in_ms: int
     """The time until the session expires unless it gets a keepalive, in ms."""
     held: int
-    """The number of holds that the session has."""
+    """The number of holds that the session has on locks. A re-entrant acquire adds no hold."""
     waiting: int
     """The number of the session's requests that wait for a lock."""
     locks: list[dict[str, Any]]
-    """The session's holds, each as `{name, owner, token, count}`. `count` is the number of
-    re-entrant acquires that have not been released.
+    """The locks that the session holds, each as `{name, owner, token, count}`. `count` is the
+    number of re-entrant acquires that have not been released.
     """
     kept: list[dict[str, Any]]
-    """Wait queue positions reserved for a retry, each as `{names, owner, lapses_in_ms}`.
-    `lapses_in_ms` is the time until the reservation ends, or null if no deadline is set.
+    """The positions in lock wait queues that are reserved for this session, so that a retried
+    acquire keeps its place. Each is `{names, owner, lapses_in_ms}`, where `lapses_in_ms` is the
+    time until the reservation ends, or null if no deadline is set.
     """
 
 
@@ -254,14 +258,17 @@ class LockDetail(msgspec.Struct):
 
 
 class LockExplanation(LockDetail):
-    """A lock's state, in which each holder also has `waits_for` and each waiter `blocked_by`."""
+    """A lock's holders and waiters, with what blocks them.
+
+    Each holder also has the field `waits_for`, and each waiter the field `blocked_by`.
+    """
 
     summary: list[str] = []
     """A human-readable explanation, one line per holder or waiter."""
 
 
 class PastHold(msgspec.Struct):
-    """One current or past hold of a lock."""
+    """One entry in a lock's history: a period in which one owner held or still holds the lock."""
 
     token: int
     """The fencing token of the hold."""

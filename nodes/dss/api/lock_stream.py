@@ -31,7 +31,10 @@ class LockStream:
         self._service.submit_stream(self, payload)
 
     def end(self) -> None:
-        """Handle the disconnect. Pending waits are cancelled unless the client resumes them."""
+        """Handle the client's disconnect.
+
+        Its pending waits for locks are cancelled, unless it reconnects and resumes them.
+        """
         self._ended = True
         self._service.stream_ended(self, self._waits)
 
@@ -40,11 +43,15 @@ class LockStream:
         return self._connection.take(request_ids)
 
     def track_wait(self, request_id: int, command: Waiting) -> None:
-        """Register a request that may wait, so that it is cancelled if the client disconnects."""
+        """Record a request that may wait for a lock, so that a disconnect can cancel the wait."""
         self._waits[request_id] = command
 
     def respond(self, request_id: int, status: int, body: Any) -> None:
-        """Queue a response. A grant that arrives after a disconnect is reported as undelivered."""
+        """Queue a response for the client.
+
+        If it grants a lock to a client that has disconnected, notify the lock service, which may
+        then release the lock.
+        """
         if self._waits:
             wait = self._waits.pop(request_id, None)
             if self._ended and wait is not None and status == 200:

@@ -56,7 +56,9 @@ KEY_HEADERS: Final = {
 _WRITE_ERRORS: Final = (429, 503, 504)
 """The error statuses of any write: overloaded, no quorum, and outcome unknown."""
 _SESSION_WRITE_ERRORS: Final = (409, *_WRITE_ERRORS)
-"""The error statuses of a write within a session. 409 covers an expired session, a timeout, etc."""
+"""The HTTP error statuses of a write within a lock session. 409 reports conflicts such as an
+expired session or a lock timeout.
+"""
 DISCONNECT_POLL_INTERVAL_S: Final = 1.0
 """How often a handler that waits for a lock checks whether its client is still connected."""
 
@@ -72,7 +74,11 @@ def idempotency_key(request: web.Request) -> str:
 
 
 def _key_of(request: web.Request, command: Write) -> str:
-    """Return the request's Idempotency-Key, or "". Raise Invalid if it also has a `seq`."""
+    """Return the request's Idempotency-Key header, or "" if it has none.
+
+    Raise Invalid if the command also has a `seq` number, which is the other way to deduplicate
+    retries.
+    """
     key = idempotency_key(request)
     sequenced: int = getattr(command, "seq", 0)
     if key and sequenced:
@@ -89,7 +95,7 @@ class _Handlers:
     async def _write(
         self, request: web.Request, command: Write, *, valid: bool = True
     ) -> web.Response:
-        """Propose a command and render its result.
+        """Propose a lock command through Raft, and return its result as an HTTP response.
 
         Args:
             valid: True if `read_command` has already validated the command.
@@ -156,7 +162,10 @@ class _Handlers:
         return await self._write(request, await read_command(request, Cancel))
 
     async def break_lock(self, request: web.Request) -> web.Response:
-        """Force-release a lock (administrators only). The log and the history record the caller."""
+        """Force-release a lock (administrators only).
+
+        The node's log and the lock's history record who did so.
+        """
         name = path_name(request)
         by = str(request.get(CALLER) or request.remote or "unknown")[:LABEL_CHARS_MAX]
         reason = request.query.get("reason", "")

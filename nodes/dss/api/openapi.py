@@ -78,7 +78,10 @@ def document(routes: Sequence[Route], role: str, *, tokens: bool = False) -> byt
 
 
 def docs_page(node_routes: Sequence[Route], *, tokens: bool = False) -> bytes:
-    """Return the HTML of `/docs`. In its document, `x-roles` has each operation's roles.
+    """Return the HTML of the `/docs` page, which embeds an OpenAPI document for all node roles.
+
+    In that document, each operation's `x-roles` lists the node roles (lock, queue, cache) that
+    serve it.
 
     Args:
         node_routes: the routes that app.py adds on every node.

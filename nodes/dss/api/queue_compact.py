@@ -20,7 +20,11 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 
 
 def render_sent(outcomes: Sequence[Outcome], single: bool) -> Result:
-    """Render a send as `{done, partition, first}` if its sequence numbers are consecutive."""
+    """Render the response to a batch send compactly, as `{done, partition, first}`.
+
+    `done` is the number of messages, and `first` is the first one's sequence number. Unless the
+    messages got consecutive numbers in one partition, render the regular response instead.
+    """
     if single or type(outcomes) is not SentRange:
         return queue_schemas.render_sent(outcomes, single)
     first = outcomes.sequences.start
@@ -28,12 +32,18 @@ def render_sent(outcomes: Sequence[Outcome], single: bool) -> Result:
 
 
 def render_settled(outcomes: Sequence[Outcome], single: bool) -> Result:
-    """Render a batch settlement as `{done}`, the number of messages, if all of them succeeded."""
+    """Render the response to a batch of acks, nacks, etc. compactly, as `{done: count}`.
+
+    If any item failed, or the request was not a batch, render the regular response instead.
+    """
     if single or outcomes.count(DONE) < len(outcomes):
         return queue_schemas.render_settled(outcomes, single)
     return 200, {"done": len(outcomes)}
 
 
 def render_received(taken: Sequence[Leased]) -> dict[str, bytes]:
-    """Render messages as `{packed}`: nested msgpack that a client decodes into its own types."""
+    """Render received messages as `{packed: bytes}`.
+
+    The bytes are nested msgpack, which a client can decode directly into its own types.
+    """
     return {"packed": _encode(taken)}

@@ -41,7 +41,9 @@ Id = Annotated[str, msgspec.Meta(max_length=64)]
 Ids = Annotated[list[Id], msgspec.Meta(max_length=BATCH_ITEMS_MAX)]
 PageSize = Annotated[int, msgspec.Meta(ge=1, le=LIST_ITEMS_MAX)]
 BodyRenderer = Callable[[bytes, bool], dict[str, Any]]
-"""`render_body(body, is_binary)` returns the response field for a message body on one transport."""
+"""The type of `render_body(body, is_binary)`, which returns the response field that holds a
+message's body. HTTP and the WebSocket stream each have their own.
+"""
 
 
 class NoArgs(msgspec.Struct, forbid_unknown_fields=True):
@@ -49,7 +51,10 @@ class NoArgs(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class WithdrawRequest(msgspec.Struct, forbid_unknown_fields=True):
-    """The messages to withdraw: either `ids`, with a result per item, or a single `id`."""
+    """The messages to withdraw (delete) from a queue: several `ids`, or a single `id`.
+
+    With `ids`, the response has one result per item.
+    """
 
     ids: Ids | None = None
     """The ids of several messages. Null if `id` is set."""
@@ -91,16 +96,23 @@ class Count(msgspec.Struct):
 
 
 class _MessageView(msgspec.Struct, omit_defaults=True, kw_only=True):
-    """A stored message as HTTP shows it. On the stream, the body is `body_json` or `body_bytes`."""
+    """A stored queue message as the HTTP API shows it.
+
+    On the WebSocket stream, the body is in `body_json` or `body_bytes` instead.
+    """
 
     described_by: ClassVar[type] = ReceivedMessage
 
     id: str
     """The message's id."""
     tries: int
-    """The number of deliveries, excluding released ones. `max_deliveries` limits this number."""
+    """The number of deliveries that count towards `max_deliveries`. A delivery does not count if
+    the consumer released (requeued) the message.
+    """
     deliveries: int
-    """The number of deliveries, including released ones."""
+    """The number of deliveries, including those after which the consumer released (requeued) the
+    message.
+    """
     age_ms: int
     """The time since the message was sent, in ms."""
     body: Any = None
@@ -115,7 +127,9 @@ class PeekedMessage(_MessageView, omit_defaults=True, kw_only=True):
     """A stored message. Peeking does not lease it or count as a delivery."""
 
     state: str
-    """`ready`, `leased`, `delayed`, or `behind` if it waits for an earlier message with its key."""
+    """The message's state: `ready`, `leased`, `delayed`, or `behind` if it waits for an earlier
+    message with the same ordering key.
+    """
     due_ms: int | None = None
     """The time until the message's lease or delay ends, in ms. Absent if it has neither."""
 
@@ -128,11 +142,11 @@ class PeekedMessages(msgspec.Struct):
 
 
 class DeadLetter(_MessageView, omit_defaults=True, kw_only=True):
-    """A message that was rejected or has used up its attempts."""
+    """A message that was rejected or has used up its delivery attempts."""
 
     dead_ms: int | None = None
-    """The time since the message was dead-lettered, in ms. This field and `cause` are absent if
-    that happened below feature level 3.
+    """The time since the message was dead-lettered, in ms. This field and `cause` are absent if the
+    message was dead-lettered before the cluster was upgraded to feature level 3.
     """
     cause: str | None = None
     """How the last attempt ended: `nacked`, `rejected`, `expired` if its lease ran out, or `ttl`
@@ -154,7 +168,11 @@ class DeadPage(msgspec.Struct):
 async def put(
     service: QueueService, queue: str, fields: dict[str, Any], *, nested: bool = False
 ) -> Result:
-    """Create a queue or replace its settings. See `parse_settings` for `fields` and `nested`."""
+    """Create a queue, or replace all its settings with those in `fields`.
+
+    `nested` is True if `fields` is the request's `settings` field rather than the whole request. It
+    only affects the field paths in errors.
+    """
     settings, named = parse_settings(fields, nested=nested)
     preserved = tuple(name for name in PRESERVED_SETTINGS if name in named)
     entry, created = await service.put(queue, settings, preserved)
@@ -258,7 +276,7 @@ def _render_message(message: PeekedItem, render_body: BodyRenderer) -> dict[str,
 
 
 class Operation(msgspec.Struct, frozen=True):
-    """A management operation: its request schema and the function that executes it."""
+    """A queue management operation, such as purge: its request schema and its function."""
 
     schema: Any
     run: Callable[[QueueService, str, Any, BodyRenderer], Awaitable[Result]]
@@ -282,10 +300,13 @@ class Settlement(msgspec.Struct, frozen=True):
 
     schema: type[AckRequest]
     method: Callable[..., Awaitable[list[Outcome]]]
-    """The QueueService method. It takes the queue's name, the receipts and the options."""
+    """The QueueService method that executes the operation, such as `ack`. It takes the queue's
+    name, the receipts and the options.
+    """
     options: Callable[[Any], tuple[Any, ...]]
-    """Extracts the method's remaining arguments from a request. The stream batches only requests
-    with equal options."""
+    """Extracts the operation's options, such as a nack's delay, from a request. Requests on the
+    WebSocket stream are batched only if their options are equal.
+    """
 
 
 SETTLEMENTS: Final[dict[str, Settlement]] = {
@@ -295,4 +316,6 @@ SETTLEMENTS: Final[dict[str, Settlement]] = {
     "release": Settlement(ReleaseRequest, QueueService.release, lambda args: ()),
     "extend": Settlement(ExtendRequest, QueueService.extend, lambda args: (args.visibility_ms,)),
 }
-"""The settlements, by op name. The op name is also the last segment of the HTTP path."""
+"""The operations on received messages (ack, nack, reject, release and extend), by name. The name is
+both the WebSocket stream's op and the last segment of the HTTP path.
+"""

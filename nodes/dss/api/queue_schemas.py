@@ -54,9 +54,9 @@ class MessageFields(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     """The options that a producer can set on a message, besides its body."""
 
     headers: StoredHeaders | None = None
-    """Up to 32 headers with text values, or null for none. The four dead-letter headers are also
-    accepted, but not stored, so that a message from a `dead_letter_queue` can be forwarded
-    unchanged.
+    """Up to 32 headers with text values, or null for none. The four headers that DSS adds to
+    messages in a `dead_letter_queue` are accepted in addition, but not stored, so that such a
+    message can be forwarded unchanged.
     """
     key: Key | None = None
     """The ordering key, or null for none. Messages with the same key go to the same partition. An
@@ -148,7 +148,7 @@ class SentMessage(msgspec.Struct, omit_defaults=True):
     """Confirms that a message is stored durably."""
 
     id: str
-    """The message's id, which identifies it for `withdraw` and as a dead letter."""
+    """The message's id. Use it to withdraw the message, or to select it among the dead letters."""
     duplicate: bool = False
     """True if the `dedup_id` was already known. No message was added, and `id` is the original's.
     """
@@ -179,7 +179,7 @@ class BatchResults(msgspec.Struct):
 
 
 class SettledAnswer(msgspec.Struct):
-    """The result of an operation on one or several messages."""
+    """The result of an ack, nack, reject, release, extend or withdraw of one or more messages."""
 
     results: list[ItemResult] | msgspec.UnsetType = msgspec.UNSET
     """One result per receipt or id, in request order. Absent if the request had a single `receipt`
@@ -195,17 +195,19 @@ class ReceivedMessage(msgspec.Struct, omit_defaults=True):
     receipt: str
     """Identifies this delivery. Send it to ack, nack, reject, release or extend the message."""
     deliveries: int
-    """The number of deliveries, including this one and released ones."""
+    """The number of deliveries so far, including this one and those after which a consumer released
+    (requeued) the message.
+    """
     redelivered: bool
     """True if the message was delivered before, so another consumer may have partly processed it.
     """
     tries: int
-    """The number of deliveries, including this one and excluding released ones. `max_deliveries`
-    limits this number.
+    """The number of deliveries that count towards `max_deliveries`, including this one. A delivery
+    does not count if the consumer released (requeued) the message.
     """
     token: int | None = None
-    """A fencing token. It increases with every delivery, and therefore also from one message of a
-    key to the next. Absent below feature level 3.
+    """A fencing token. It increases with every delivery, so it also increases from one message to
+    the next with the same ordering key. Absent until the cluster is upgraded to feature level 3.
     """
     body: msgspec.Raw | msgspec.UnsetType = msgspec.UNSET
     """The JSON payload, exactly as it was sent. Absent if the payload is binary."""
@@ -253,11 +255,12 @@ class QueueStats(msgspec.Struct, omit_defaults=True):
     ready: int
     """The number of messages that can be received now."""
     leased: int
-    """The number of messages that consumers have received and not yet settled."""
+    """The number of messages that consumers have received and not yet acknowledged or returned."""
     delayed: int
     """The number of messages whose delay has not ended yet."""
     behind: int
-    """The number of messages in an ordered queue that wait for an earlier message with their key.
+    """The number of messages in an ordered queue that wait for an earlier message with the same
+    ordering key.
     """
     dead: int
     """The number of dead letters in the queue."""
@@ -278,13 +281,15 @@ class QueueStats(msgspec.Struct, omit_defaults=True):
     dead_lettered: int
     """The total number of messages that became dead letters."""
     released: int
-    """The total number of deliveries that were released."""
+    """The total number of deliveries that ended because the consumer released (requeued) the
+    message.
+    """
     rejected: int
     """The total number of deliveries that were rejected."""
     lapsed: int
     """The total number of messages that expired because their `ttl_ms` passed."""
     withdrawn: int
-    """The total number of messages that were withdrawn or purged."""
+    """The total number of messages that were deleted by a withdraw or a purge."""
     redriven: int
     """The total number of dead letters that were sent again."""
     dropped: int
@@ -385,7 +390,7 @@ def parse_message(new: NewMessage, field_prefix: str) -> Message | MessageWithOp
 def with_options(
     message: Message, new: MessageFields, field_prefix: str
 ) -> Message | MessageWithOptions:
-    """Validate the producer's options, and return `message` with those options attached."""
+    """Validate the options in `new` (headers, key, delay, …), and return `message` with them."""
     if message.headers:
         message = _without_dead_letter_headers(message, message.headers, field_prefix)
     delay_ms = new.delay_ms if new.at_ms is None else _delay_until(new.at_ms, new, field_prefix)
@@ -407,7 +412,10 @@ def with_options(
 def _without_dead_letter_headers(
     message: Message, headers: dict[str, str], field_prefix: str
 ) -> Message:
-    """Strip the dead-letter headers, which only the queue may set, and check the header count."""
+    """Remove the headers that DSS adds to dead letters, and check the number of remaining ones.
+
+    Producers may not set the dead-letter headers.
+    """
     if not headers.keys().isdisjoint(DEAD_LETTER_HEADERS):
         headers = {name: text for name, text in headers.items() if name not in DEAD_LETTER_HEADERS}
         message = msgspec.structs.replace(message, headers=headers or None)
@@ -461,14 +469,20 @@ def parse_receipts(body: AckRequest) -> list[str]:
 
 
 def render_sent(outcomes: Sequence[Outcome], single: bool) -> Result:
-    """Render a send: 201 `{id}` or an error for a single message, or else a result per message."""
+    """Render the response to a send.
+
+    A single message gets 201 `{id}` or its error. A batch gets one result per message.
+    """
     if single and outcomes[0].status < 400:
         return 201, SentMessage(message_id(*outcomes[0].body), outcomes[0].duplicate)
     return _render_outcomes(outcomes, single)
 
 
 def render_settled(outcomes: Sequence[Outcome], single: bool) -> Result:
-    """Render a settlement: 200 `{}` or an error for a single item, or else a result per item."""
+    """Render the response to an ack, nack or similar operation.
+
+    A single item gets 200 `{}` or its error. A batch gets one result per item.
+    """
     if single and outcomes[0].status < 400:
         return 200, {}
     return _render_outcomes(outcomes, single)
@@ -477,8 +491,8 @@ def render_settled(outcomes: Sequence[Outcome], single: bool) -> Result:
 def _render_outcomes(outcomes: Sequence[Outcome], single: bool) -> Result:
     """Render one result per item, or a single error if every item failed with status 429 or above.
 
-    That error is a 504 if any item had one, because the client cannot safely retry the whole batch
-    then.
+    If any item failed with 504 (outcome unknown), that is the error returned, because the client
+    then cannot safely retry the whole batch.
     """
     if single or (outcomes and all(outcome.status >= 429 for outcome in outcomes)):
         worst = max(outcomes, key=lambda outcome: outcome.status == 504)

@@ -56,10 +56,10 @@ PATH: Final = "/v1/queues:stream"
 
 
 class _Request(msgspec.Struct, frozen=True, gc=False):
-    """One client request within a batch.
+    """One client request within a batch of requests that go to the queue service together.
 
-    `items` holds its messages or its receipts. For a receive, it is a range whose length is the
-    maximum number of messages.
+    For a send, `items` holds the messages. For an ack, nack, etc., it holds the receipts. For a
+    receive, it is `range(n)`, where n is the maximum number of messages.
     """
 
     request_id: int
@@ -69,7 +69,7 @@ class _Request(msgspec.Struct, frozen=True, gc=False):
 
 
 class _Batch:
-    """The requests from one WebSocket message that go to the service in a single call."""
+    """The requests from one WebSocket message that go to the queue service in a single call."""
 
     __slots__ = ("bytes", "items", "requests")
 
@@ -84,7 +84,7 @@ _BatchKey = tuple[str, str, tuple[Any, ...]]
 
 
 class QueueStream(StreamDispatcher):
-    """Handles the queue requests of one stream connection."""
+    """Handles the queue requests of one WebSocket connection."""
 
     def __init__(self, service: QueueService, connection: StreamConnection) -> None:
         super().__init__(connection)
@@ -95,9 +95,11 @@ class QueueStream(StreamDispatcher):
         self._render_received = queue_compact.render_received if compact else render_received
         self._batches: dict[_BatchKey, _Batch] = {}
         self._batched_receives: dict[int, bool] = {}
-        """The receives that have not started a long poll yet, by request id; True if cancelled."""
+        """The ids of the receive requests that have not started a long poll yet, each mapped to
+        True if the client has cancelled it.
+        """
         self._polls: dict[int, asyncio.Task[None]] = {}
-        """The task of each receive that is in its own long poll, by request id."""
+        """The task of each receive request that is long polling, by request id."""
 
     def ops(self) -> Mapping[str, Op]:
         return {
@@ -132,7 +134,10 @@ class QueueStream(StreamDispatcher):
         return True
 
     def _cancel(self, request_id: int, args: CancelArgs, size: int) -> bool:
-        """Cancel a receive. It returns no messages, and any that it has leased are released."""
+        """Cancel a pending receive request.
+
+        The receive responds with no messages, and any messages already leased for it are requeued.
+        """
         if args.request in self._batched_receives:
             self._batched_receives[args.request] = True
         elif args.request in self._polls:
@@ -184,7 +189,10 @@ class QueueStream(StreamDispatcher):
     # --- batches ------------------------------------------------------------------------------
 
     def _add_to_batch(self, key: _BatchKey, request: _Request, size: int = 0) -> bool:
-        """Add a request to its batch, starting a new batch at the limits of one HTTP request.
+        """Add a request to the batch with the same operation, queue and options (`key`).
+
+        If that batch would exceed the item or byte limit of one HTTP request, start executing it,
+        and put the request in a new batch.
 
         Raises:
             Invalid: the queue's name is invalid.
@@ -202,7 +210,7 @@ class QueueStream(StreamDispatcher):
         return True
 
     def after_message(self) -> None:
-        """Start all batches that the incoming message has produced."""
+        """Start executing the request batches collected from one incoming WebSocket message."""
         batches, self._batches = self._batches, {}
         for key, batch in batches.items():
             if key[0] == "ack" and _is_followed_by_poll(batches):
@@ -226,9 +234,10 @@ class QueueStream(StreamDispatcher):
             self.spawn(request_ids, self._run_settle(op, queue, options, requests))
 
     async def _run_send(self, queue: str, requests: list[_Request]) -> None:
-        """Send a batch. If it is invalid or does not fit the queue, retry its requests one by one.
+        """Send the messages of several requests to the queue as one batch.
 
-        That way, one request cannot make the others in its batch fail.
+        If the batch is invalid or the queue is too full for it, retry the requests one by one, so
+        that one request cannot make the others fail.
         """
         retry_separately = []
         try:
@@ -271,16 +280,16 @@ class QueueStream(StreamDispatcher):
             self.finish(request.request_id, *self._render_settled(own, request.single))
 
     async def _run_piggybacked_ack(self, queue: str, request: _Request) -> None:
-        """Run an ack that may wait briefly to share a log write with the next proposal."""
+        """Execute an ack that may wait briefly to share the next Raft log write."""
         outcomes = await self._service.ack(queue, request.items, immediate=False)
         self.finish(request.request_id, *self._render_settled(outcomes, request.single))
 
     async def _run_receive(
         self, queue: str, visibility_ms: int | None, requests: list[_Request]
     ) -> None:
-        """Serve several receives from shared non-blocking reads, in request order.
+        """Serve several receive requests, in order, by fetching the ready messages for all at once.
 
-        A receive that gets no messages continues with its own long poll.
+        A request that gets no messages this way continues with its own long poll.
         """
         waiting = deque(requests)
         try:
@@ -339,7 +348,7 @@ class QueueStream(StreamDispatcher):
 
 
 def stream_route(service: QueueService) -> Route:
-    """Return the route that opens a queue stream."""
+    """Return the route that opens a WebSocket for queue requests."""
     return Route(
         method="GET",
         path=PATH,
@@ -351,10 +360,10 @@ def stream_route(service: QueueService) -> Route:
 
 
 def _is_followed_by_poll(batches: Mapping[_BatchKey, _Batch]) -> bool:
-    """Return True if the batches are one request followed by one long poll on the same queue.
+    """Return True if `batches` are one request followed by one long-poll receive on its queue.
 
-    A consumer sends an ack in this pattern when it does not wait for the ack's response, so that
-    ack can be piggybacked on a later log write.
+    A consumer sends an ack and a receive in this pattern when it does not wait for the ack's
+    response. The ack can then wait to share a later Raft log write.
     """
     if len(batches) != 2:
         return False
@@ -374,7 +383,11 @@ def _items(requests: Sequence[_Request]) -> list[Any]:
 
 
 def _messages(requests: Sequence[_Request]) -> Sequence[AnyMessage]:
-    """Concatenate the requests' messages, keeping a batch of option-free bodies in that form."""
+    """Concatenate the messages of several send requests.
+
+    If all are `Bodies` of one encoding (the compact form for messages without options), so is the
+    result.
+    """
     first = requests[0].items
     if type(first) is not Bodies:
         return _items(requests)

@@ -36,13 +36,18 @@ class StreamMessage(MessageFields, forbid_unknown_fields=True, kw_only=True):
 
 
 class SendArgs(StreamMessage, forbid_unknown_fields=True, kw_only=True):
-    """Either one message, or a batch in exactly one of the three list fields."""
+    """The arguments of a send over the WebSocket stream: one message, or a batch.
+
+    A batch uses exactly one of `messages`, `bodies_json` and `bodies_bytes`.
+    """
 
     queue: str
     messages: Annotated[list[StreamMessage], msgspec.Meta(max_length=BATCH_ITEMS_MAX)] | None = None
     bodies_json: _Bodies | None = None
     bodies_bytes: _Bodies | None = None
-    """`bodies_json` and `bodies_bytes` are batches of messages without options."""
+    """`bodies_json` and `bodies_bytes` each hold a batch of bare message bodies, which have no
+    options such as headers or a delay.
+    """
 
 
 class ReceiveArgs(ReceiveRequest, forbid_unknown_fields=True, kw_only=True):
@@ -55,7 +60,9 @@ SETTLEMENT_ARGS: Final = {
     )
     for op, settlement in SETTLEMENTS.items()
 }
-"""The args schema of each settlement: its HTTP request body plus the field `queue`."""
+"""The argument schemas of ack, nack, reject, release and extend on the WebSocket stream. Each is
+the operation's HTTP request body plus the field `queue`.
+"""
 
 
 class SettingsArgs(msgspec.Struct, forbid_unknown_fields=True):
@@ -124,7 +131,8 @@ def _parse_message(new: StreamMessage, field_prefix: str) -> AnyMessage:
 def _validated_json(text: bytes, field: str, argument: str | int) -> bytes:
     """Validate JSON text and return it without surrounding whitespace.
 
-    An error names the field `field.format(argument)`, which is built only on failure.
+    `field` is a template for the field's name in an error. To save time, `argument` is formatted
+    into it only on failure.
     """
     try:
         return bytes(_check_json(text))
@@ -134,12 +142,15 @@ def _validated_json(text: bytes, field: str, argument: str | int) -> bytes:
 
 
 def render_stream_body(body: bytes, base64: bool) -> dict[str, Any]:
-    """Return the stream's response field for a message body."""
+    """Return the field that holds a message's body in a WebSocket response.
+
+    The field is `body_bytes` for a binary body (`base64` is True), and otherwise `body_json`.
+    """
     return {"body_bytes" if base64 else "body_json": body}
 
 
 def render_received(taken: Sequence[Leased]) -> StreamReceivedMessages:
-    """Build the regular (not compact) response to a `receive`."""
+    """Build the response to a `receive` for a client that did not request the compact format."""
     messages = []
     for each in expand_batches(taken):
         one = each.delivered

@@ -86,7 +86,10 @@ class _Handlers:
         return result_response(*await change(self._service, name, fields))
 
     def operation(self, op: str) -> Handler:
-        """Return the handler for one of the OPERATIONS. A GET has its arguments in the query."""
+        """Return the HTTP handler for the management operation `op`, such as peek or purge.
+
+        A GET request has its arguments in the query string.
+        """
         operation = OPERATIONS[op]
 
         async def handle(request: web.Request) -> web.Response:
@@ -128,7 +131,7 @@ class _Handlers:
         )
 
     def settlement(self, op: str) -> Handler:
-        """Return the handler for one of the SETTLEMENTS."""
+        """Return the HTTP handler for `op`, which is ack, nack, reject, release or extend."""
         settlement = SETTLEMENTS[op]
 
         async def handle(request: web.Request) -> web.Response:

@@ -11,11 +11,13 @@ from aiohttp import web
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 CALLER: Final[Any] = web.RequestKey("caller", str) if hasattr(web, "RequestKey") else "caller"
-"""The request key for the name of the request's token. It is absent if authentication is disabled.
-(aiohttp before 3.14 has no typed keys.)
+"""The key under which an aiohttp request stores the name of the caller's token. The entry is absent
+if authentication is disabled. (aiohttp before 3.14 has no typed keys.)
 """
 IS_ADMIN: Final[Any] = web.RequestKey("admin", bool) if hasattr(web, "RequestKey") else "admin"
-"""The request key that is True for an admin token. It is absent if authentication is disabled."""
+"""The key under which an aiohttp request stores whether the caller has an admin token. The entry is
+absent if authentication is disabled.
+"""
 
 
 class Route(msgspec.Struct, frozen=True, kw_only=True):
@@ -50,5 +52,5 @@ class Route(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def writes(self) -> bool:
-        """True if the route changes state, or opens a stream that can."""
+        """True if the route changes state, or opens a WebSocket whose requests can change state."""
         return self.method not in ("GET", "HEAD") or self.path.endswith(":stream")

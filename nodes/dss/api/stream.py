@@ -44,7 +44,7 @@ from dss.observe.logs import log_unexpected
 
 
 class StreamSession(Protocol):
-    """A service's handler for the requests of one stream connection."""
+    """A service's handler for the requests of one WebSocket connection."""
 
     def submit(self, payload: bytes) -> None:
         """Handle one incoming message. Each request in it gets exactly one response, now or later.
@@ -62,12 +62,12 @@ INTERNAL_ERROR: Final = 1011
 _SHUTDOWN_REASON: Final = "this node is shutting down"
 _ISOLATED_REASON: Final = "this node is cut off from the other nodes"
 ISOLATION_GRACE_S: Final = 0.1
-"""How long an isolated node lets accepted requests finish, typically with a definite "not executed"
-error, before it reports their outcome as unknown.
+"""How long a node that is cut off from the cluster lets accepted requests finish before it reports
+their outcome as unknown. Most finish in this time, with a definite "not executed" error.
 """
 ADMISSION_CHECK: Final = web.AppKey[Callable[[], DssError | None]]("refusal")
-"""The application key of a function that returns an error while new streams must be rejected, and
-None otherwise.
+"""The aiohttp application key for a function that decides whether to accept a new WebSocket. It
+returns the error to reject the connection with, or None to accept it.
 """
 
 _log = logging.getLogger("dss.http")
@@ -76,10 +76,10 @@ _Response = tuple[int, int, Any]
 
 
 class StreamConnection:
-    """One client's stream connection. It implements engine.ports.StreamSink.
+    """One client's WebSocket connection. It implements engine.ports.StreamSink.
 
-    It reads from and writes to the transport directly, so that neither a message nor a flush needs
-    a task or an await.
+    It reads from and writes to the asyncio transport directly, so that neither receiving nor
+    sending a message needs a task or an await.
     """
 
     __slots__ = (
@@ -107,7 +107,9 @@ class StreamConnection:
         self._pending: dict[int, None] = {}
         self._responses: list[_Response] = []
         self.compact = False
-        """True if the client requested compact responses."""
+        """True if the client requested the compact format for responses to batched queue
+        operations.
+        """
         self.draining = False
         """True once the connection ignores new requests and only finishes the accepted ones."""
 
@@ -139,9 +141,9 @@ class StreamConnection:
         return self._websocket.unsent_bytes
 
     def take(self, request_ids: Sequence[int]) -> int:
-        """Register a message's request ids, and return how many fit within the in-flight limit.
+        """Mark the requests of one incoming message as in flight, up to the connection's limit.
 
-        The caller must respond to the remaining ones with 429.
+        Return how many were admitted. The caller must respond to the remaining ones with 429.
 
         Raises:
             Invalid: an id is 0 or is already in flight.
@@ -197,7 +199,10 @@ class StreamConnection:
         await asyncio.shield(self._websocket.closed)
 
     def close_isolated(self) -> None:
-        """Close because the node is isolated, failing in-flight requests with 504 (unknown)."""
+        """Close the connection because this node is cut off from the cluster.
+
+        Requests in flight fail with 504, which means that their outcome is unknown.
+        """
         unknown_outcome = Indeterminate(
             f"{_ISOLATED_REASON}: the request may or may not have been executed"
         ).body()
@@ -237,13 +242,13 @@ _connections: WeakSet[StreamConnection] = WeakSet()
 
 
 def drain_streams(app: web.Application) -> None:
-    """Start a graceful shutdown of the application's streams. Each one closes once it is idle."""
+    """Start a graceful shutdown of all WebSocket connections. Each one closes once it is idle."""
     for connection in _connections_of(app):
         connection.drain()
 
 
 def evict_streams(app: web.Application) -> None:
-    """Close all streams because this node is isolated, so that clients move to another node.
+    """Close all WebSockets so that clients leave this node, which is cut off from the cluster.
 
     Accepted requests get ISOLATION_GRACE_S to finish, and then fail with an unknown outcome.
     """
@@ -258,7 +263,7 @@ def evict_streams(app: web.Application) -> None:
 
 
 async def close_streams(app: web.Application) -> None:
-    """Close all remaining streams immediately. Register this in `app.on_shutdown`."""
+    """Close all remaining WebSockets immediately. Register this in `app.on_shutdown`."""
     await asyncio.gather(*(connection.stop() for connection in _connections_of(app)))
 
 
@@ -267,7 +272,7 @@ def _connections_of(app: web.Application) -> list[StreamConnection]:
 
 
 def session_handler(create_session: Callable[[StreamConnection], StreamSession]) -> Handler:
-    """Return the handler of a `…:stream` route, which creates one session per connection."""
+    """Return the handler of a WebSocket route, which creates one StreamSession per connection."""
 
     async def handle(request: web.Request) -> web.StreamResponse:
         admission_check = request.app.get(ADMISSION_CHECK)

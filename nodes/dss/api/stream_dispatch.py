@@ -24,11 +24,13 @@ from dss.observe.logs import log_unexpected
 
 Value = TypeVar("Value")
 OpHandler = Callable[[int, Any, int], bool]
-"""`handle(request_id, args, size)` returns False if it has responded, or True if it will respond
-later through `finish`. `size` is the length of the encoded args in bytes.
+"""The type of the function that handles one WebSocket operation: `handle(request_id, args, size)`.
+
+It returns False if it has responded, or True if it will respond later through
+`StreamDispatcher.finish`. `size` is the length of the encoded args in bytes.
 """
 Op = tuple[Any, OpHandler]
-"""The schema of an op's args, and its handler."""
+"""One operation of the WebSocket protocol: the schema of its arguments, and its handler."""
 
 _decode_requests = msgspec.msgpack.Decoder(list[tuple[int, str, msgspec.Raw]]).decode
 _log = logging.getLogger("dss.http")
@@ -58,7 +60,7 @@ class StreamDispatcher:
         """The running tasks, each mapped to True if a disconnect should cancel it."""
 
     def ops(self) -> Mapping[str, Op]:
-        """Return this connection's ops by name."""
+        """Return the operations that this connection accepts, by name."""
         raise NotImplementedError
 
     def after_message(self) -> None:
@@ -119,7 +121,10 @@ class StreamDispatcher:
         self.connection.flush()
 
     def end(self) -> None:
-        """Cancel the tasks that only wait on the client's behalf. Writes run to completion."""
+        """Handle the client's disconnect: cancel the tasks that only wait, such as long polls.
+
+        Writes run to completion.
+        """
         for task, cancel_on_disconnect in list(self._tasks.items()):
             if cancel_on_disconnect:
                 task.cancel()
@@ -134,7 +139,8 @@ class StreamDispatcher:
     ) -> bool:
         """Respond with `render(result)`, or with the error, once `future` completes.
 
-        This uses a callback instead of a task. It returns True, for an op handler to pass on.
+        This uses a callback instead of a task. It always returns True, which an operation's handler
+        returns in turn to signal that the response comes later.
         """
         future.add_done_callback(partial(self._on_done, request_id, render))
         return True
@@ -161,7 +167,7 @@ class StreamDispatcher:
         *,
         cancel_on_disconnect: bool = False,
     ) -> asyncio.Task[None]:
-        """Run `work` in a task. If it raises, the requests still without a response get its error.
+        """Run `work` in a task. If it raises, fail the `request_ids` that lack a response.
 
         Args:
             cancel_on_disconnect: True for work that is useless once the client has disconnected.

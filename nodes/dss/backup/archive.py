@@ -42,16 +42,16 @@ _STAMP = r"-\d{8}T\d{6}Z-[0-9a-f]{6}"
 
 
 class Backup(Manifest, frozen=True, kw_only=True):
-    """A manifest with extra fields that distinguish a cluster from a recreated one.
+    """A backup's manifest, plus the ids of the data directories that the backup was taken from.
 
-    Retention uses these fields. Nodes and earlier releases ignore them, and backups of earlier
-    releases lack them.
+    Pruning uses the ids to tell a cluster from a recreated one with the same cluster id. Nodes and
+    earlier releases ignore these fields, and backups of earlier releases lack them.
     """
 
     lock_disks: tuple[str, ...] = ()
-    """The ids (incarnations) of the lock nodes' data directories. Empty if they are unknown."""
+    """The random ids of the lock nodes' data directories. Empty if they are unknown."""
     queue_disks: tuple[str, ...] = ()
-    """The ids (incarnations) of the queue nodes' data directories that hold partitions."""
+    """The random ids of the data directories of the queue nodes that hold partitions."""
 
 
 class _ManifestFile(msgspec.Struct):
@@ -59,7 +59,7 @@ class _ManifestFile(msgspec.Struct):
 
 
 class _Contents(msgspec.Struct):
-    """The manifest fields that are computed from the groups' states, such as the message count."""
+    """The manifest fields that are computed from the backed-up data, such as the message count."""
 
     floor: int = 0
     counter_max: int = 0
@@ -176,7 +176,7 @@ def read_manifest(folder: Location) -> Backup:
 
 
 def read_part(folder: Location, part: Part) -> bytes:
-    """Read one group's state file. Raises CorruptData if it is missing or fails its checksum."""
+    """Read one Raft group's state file. Raise CorruptData if it is missing or damaged."""
     return part.verify(folder.read(part.file), folder.address)
 
 

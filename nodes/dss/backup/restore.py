@@ -23,9 +23,10 @@ from dss.topology.nodes import NodeConfig
 
 
 def write_seed(source: Location, config: NodeConfig) -> Manifest:
-    """Copy the parts of a backup that this node's role needs into its empty data directory.
+    """Copy a backup into a node's empty data directory, as the state to bootstrap from.
 
-    A queue node gets every partition, because the lock nodes assign the partitions only later.
+    Only the Raft groups that this kind of node (lock or queue) runs are copied. A queue node gets
+    every partition, because the lock nodes assign the partitions only later.
     """
     manifest = read_manifest(source)
     check_restorable(manifest, config)
@@ -47,9 +48,9 @@ def discard_partial_seed(config: NodeConfig) -> None:
 
 @contextlib.contextmanager
 def _empty_data_dir(config: NodeConfig) -> Iterator[Path]:
-    """Lock the empty data directory, delete any unfinished seed, and yield the path.
+    """Lock the node's empty data directory, delete any unfinished restore, and yield the path.
 
-    The directory is synced after the block. Raises ConfigProblem if it already has data.
+    The directory is fsynced after the `with` block. Raises ConfigProblem if it already has data.
     """
     path = Path(config.data_dir)
     with (

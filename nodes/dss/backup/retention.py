@@ -20,21 +20,23 @@ from dss.storage.manifest import MANIFEST_NAME
 
 
 class Pruned(msgspec.Struct, frozen=True):
-    """The result of `prune`."""
+    """The result of deleting old backups with `prune`."""
 
     deleted: Sequence[str] = ()
     """The names of the deleted backups, oldest first."""
     previous: Sequence[Backup] = ()
-    """The newest backup of each earlier cluster with the same id, newest first.
+    """The newest backup of each earlier cluster that had the same cluster id, newest first.
 
-    All backups that record no disk ids count as one cluster.
+    Clusters are told apart by the disk ids in their backups. All backups that record no disk ids
+    count as one cluster.
     """
 
 
 def prune(location: Location, newest: Backup, keep: int) -> Pruned:
     """Delete all but the latest `keep` backups of the cluster that `newest` was taken from.
 
-    Backups that are incomplete, later than `newest`, or from another incarnation are kept.
+    A backup is never deleted if it is incomplete, is later than `newest`, or comes from an earlier
+    cluster that had the same cluster id.
     """
     assert keep >= 1
     found = (
@@ -56,7 +58,10 @@ def prune(location: Location, newest: Backup, keep: int) -> Pruned:
 
 
 def _incarnations(backups: Sequence[Backup]) -> list[list[Backup]]:
-    """Group backups by incarnation. The argument and each group are sorted newest first."""
+    """Group backups by the cluster they came from. A recreated cluster starts a new group.
+
+    `backups` must be sorted newest first, and so is each group.
+    """
     groups: list[list[Backup]] = []
     for backup in backups:
         group = next((each for each in groups if _continues(each[-1], backup)), None)

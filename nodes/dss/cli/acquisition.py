@@ -18,9 +18,10 @@ from dss.cli.connect import session_label
 from dss.cli.http import CliError, HttpClient, Problem, segment
 
 _RENEW_INTERVAL_S: Final = 20.0
-"""How often a waiting request is renewed.
+"""How often a waiting acquire request is superseded by a new one.
 
-This is below WAIT_MS_MAX, so the request never times out and loses its place in the wait queue.
+This is below WAIT_MS_MAX, the longest that a node lets one request wait. A request that timed out
+would lose its position in the lock's wait queue.
 """
 
 
@@ -87,7 +88,11 @@ class Acquisition:
         return granted
 
     def _next_response(self, deadline_s: float, granted: bool) -> dict[str, Any] | CliError:
-        """Wait for the next response, and meanwhile send keepalives and renew the request."""
+        """Wait for the next response to an acquire request.
+
+        Meanwhile, keep the session alive, and send a new acquire request before the current one
+        times out.
+        """
         while True:
             timeout_s = (
                 _RENEW_INTERVAL_S

@@ -101,7 +101,7 @@ def restore(args: argparse.Namespace) -> int:
 
 
 def _restore_node(source: str, config: NodeConfig) -> str:
-    """Seed one node's data directory from a backup if it is empty, and return a status line."""
+    """Restore a backup into one node's data directory if it is empty, and return a status line."""
     from dss.backup.restore import discard_partial_seed, write_seed  # also needs POSIX
 
     node_id, path = config.node_id, Path(config.data_dir)

@@ -58,7 +58,10 @@ def get_many(args: argparse.Namespace) -> int:
 
 
 def _cell(result: dict[str, Any]) -> str:
-    """Return a batch result's value as text. The batch route ignores the value's charset."""
+    """Return the value in one result of a batch read as text for a table cell.
+
+    The value is decoded here with the charset of its content type, which the batch route ignores.
+    """
     is_utf8 = "value" in result
     data = result["value"].encode() if is_utf8 else base64.b64decode(result["value_base64"])
     text = decode_text(data, result.get("content_type", ""))
@@ -199,10 +202,11 @@ def _node(view: dict[str, Any]) -> str:
 
 
 def _value_path(key: str, **parameters: object) -> str:
-    """Return the URL path and query for a key's value.
+    """Return the URL path and query for reading or writing a key's value.
 
-    The key goes into the query if URL normalization would alter it (`.` or `..` segments). Tagged
-    writes use that route too, because older nodes silently ignore tags on the other one.
+    The key normally goes into the path. It goes into the query (`/v1/cache:value?key=`) if URL
+    normalization would alter it (`.` or `..` segments). A write with tags also uses the query form,
+    because older nodes silently ignore tags in the path form.
     """
     if has_dot_segment(key) or parameters.get("tag"):
         return "/v1/cache:value" + query(key=key, **parameters)

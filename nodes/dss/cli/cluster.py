@@ -23,7 +23,9 @@ from dss.cli.output import BAD, GOOD, Output, Styled
 from dss.local.partition_summary import summarize_partitions
 
 _MISSING_REPLICAS_LEVEL: Final = 3
-"""The feature level from which queue nodes report the missing replicas of their partitions."""
+"""The lowest feature level (the version of a node's feature set) at which queue nodes report the
+missing replicas of their partitions.
+"""
 _NO_LEADER: Final = "no leader among the reachable lock nodes: lock requests fail with 503"
 
 
@@ -93,7 +95,7 @@ def _collect_status(client: HttpClient) -> dict[str, Any]:
 
 
 def _leader(locks: Sequence[dict[str, Any]], probes: dict[str, Any]) -> dict[str, Any] | None:
-    """Return the leader of the lock group, or None if no leader is known.
+    """Return the leader of the Raft group that stores the locks, or None if no leader is known.
 
     If the leader cannot be probed from this machine, use the leader that its followers report.
     """
@@ -169,7 +171,10 @@ def _state_cell(view: dict[str, Any]) -> Styled:
 
 
 def _level(view: dict[str, Any]) -> str:
-    """Format a node's feature level. `1 of 2` means that it runs level 1 and supports level 2."""
+    """Format a node's feature level (the version of its feature set) for the status table.
+
+    `1 of 2` means that the node runs level 1 and supports level 2.
+    """
     level, supports = view["feature_level"], view["supports_level"]
     if level is None:
         return ""
@@ -184,7 +189,10 @@ def _print(output: Output, summary: dict[str, Any]) -> None:
 
 
 def _urls(client: HttpClient) -> list[str]:
-    """Return the configured endpoints and the advertised URLs. Either set may be unreachable."""
+    """Return the URLs to probe: the configured endpoints, and those that the nodes advertise.
+
+    Both sets are needed, because either may be unreachable from this machine.
+    """
     urls = client.endpoints + [node["url"] for node in client.list_nodes()]
     return list(dict.fromkeys(urls))
 
@@ -216,7 +224,7 @@ def _probe(client: HttpClient, url: str) -> tuple[str, dict[str, Any] | None]:
 
 
 def _merge(node: dict[str, Any], probe: dict[str, Any] | None) -> dict[str, Any]:
-    """Build a node's status entry from its cluster list entry and its probe result, if any."""
+    """Build a node's `dss status` entry from its `GET /v1/cluster` item and any probe result."""
     view = {"id": node["id"], "role": node["role"], "url": node["url"], "term": None}
     view |= {"feature_level": None, "supports_level": None, "missing_copies": None}
     view["served_by"] = None

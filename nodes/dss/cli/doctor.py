@@ -45,12 +45,17 @@ _STATUS_TIMEOUT_S: Final = 2.0
 _SAMPLES_PER_WINDOW: Final = 10
 _INTERVAL_S_MIN: Final = 0.2
 _RECOVERY_S: Final = 60.0
-"""The time allowed for a container to restart after a fix, on top of two observation windows."""
+"""The time allowed for a node's container to restart after a fix. It is added to twice the time for
+which the doctor observes the nodes before a diagnosis.
+"""
 _GROUPS: Final[dict[int, str]] = {META_GROUP: "metadata", LOCK_GROUP: "locks"}
 
 
 def doctor(args: argparse.Namespace) -> int:
-    """Observe the lock nodes until there is a verdict, or until Ctrl-C with --watch."""
+    """Observe the lock nodes' Raft elections until they are diagnosed as healthy or not.
+
+    With --watch, continue until Ctrl-C.
+    """
     client = http_client(args)
     mode = "Enforce" if args.fix else "DryRun" if args.watch else "Off"
     policy = msgspec.convert({"mode": mode, "window_ms": int(args.window * 1000)}, Policy)
@@ -150,7 +155,7 @@ class _LockNodes:
 
 
 class _Doctor:
-    """One run of `dss doctor`: a loop that samples, diagnoses and optionally acts."""
+    """One run of `dss doctor`: samples the lock nodes' Raft status, diagnoses, and may repair."""
 
     def __init__(
         self, client: HttpClient, policy: Policy, args: argparse.Namespace, reporter: _Reporter
@@ -192,7 +197,7 @@ class _Doctor:
         return diagnose(self._window.samples(), self._nodes.members, self._policy, now_ms)
 
     def _concluded(self, diagnoses: Sequence[Diagnosis], action: Action) -> bool:
-        """Return True if further observation cannot change the verdict."""
+        """Return True if observing the nodes for longer cannot change the final diagnosis."""
         if all(found.state == "Healthy" for found in diagnoses):
             return True
         if self._policy.mode == "Enforce":
@@ -200,7 +205,7 @@ class _Doctor:
         return any(found.state == "ElectionStuck" for found in diagnoses)
 
     def _decide(self, diagnoses: Sequence[Diagnosis]) -> Action:
-        """Choose the next action, and execute it unless this is a dry run."""
+        """Choose the next remedy for a stuck election, and execute it unless this is a dry run."""
         now = time.time()
         action = decide(diagnoses, self._policy, self._record.history, "", now)
         if action.kind == "none":
@@ -248,7 +253,7 @@ class _Doctor:
         self._reporter.progress(f"watching {names}: {elapsed:.0f} s, window {self._window_s:g} s")
 
     def _verdict(self, diagnoses: Sequence[Diagnosis]) -> int:
-        """Print the final verdict and return its exit code."""
+        """Print the final diagnosis, and return the command's exit code."""
         latest = {member: self._window.latest(member) for member in self._nodes.members}
         missing = {m: s.reason for m, s in latest.items() if s is not None and not s.succeeded}
         stuck = [found for found in diagnoses if found.state == "ElectionStuck"]

@@ -36,7 +36,9 @@ class StateFetcher:
         self._refresh_leaders()
 
     def fetch(self, group: int) -> tuple[Part, bytes]:
-        """Return a group's manifest entry and state, retrying until its leader responds.
+        """Download a Raft group's state, retrying until the group's leader responds.
+
+        Return the group's entry for the backup manifest, and the state.
 
         Raises:
             CliError: no leader responded in time, or the response failed verification.
@@ -69,7 +71,7 @@ class StateFetcher:
             )
 
     def _groups_led_by(self, url: str) -> list[int] | None:
-        """Return the groups that the node at `url` leads, or None if its status is unavailable."""
+        """Return the Raft groups that the node at `url` leads, or None if it gives no status."""
         try:
             response = self._client.get_from(url, "/v1/raft/status", _STATUS_TIMEOUT_S)
         except Problem:
@@ -92,7 +94,7 @@ class StateFetcher:
         return response or f"{url} is not responding"
 
     def _verify(self, group: int, response: Response) -> Part:
-        """Check the response's cluster id and checksum, and return its manifest entry."""
+        """Check a downloaded state's cluster id and checksum, and return its manifest entry."""
         headers, sha256 = response.headers, digest(response.body)
         if headers.get("dss-cluster-id") != self.cluster_id:
             raise CliError(

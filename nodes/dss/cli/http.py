@@ -97,7 +97,10 @@ class Response:
 
 
 class HttpClient:
-    """Sends HTTP requests to the cluster, and remembers which endpoint serves each role."""
+    """Sends HTTP requests to the cluster's nodes.
+
+    It remembers which endpoint serves each node role (lock, queue or cache).
+    """
 
     def __init__(self, endpoints: Sequence[str], token: str = "", host_header: str = "") -> None:
         self.endpoints = [endpoint.rstrip("/") for endpoint in endpoints]
@@ -305,7 +308,8 @@ class HttpClient:
 class _RedirectHandler(urllib.request.HTTPRedirectHandler):
     """Follows redirects for GET only, because urllib would turn a redirected write into a GET.
 
-    The token and the Host header are forwarded only to the same server, or to its HTTPS address.
+    The bearer token and the Host header are forwarded only to the same server, or to its HTTPS
+    address.
     """
 
     def redirect_request(
@@ -364,7 +368,10 @@ def _indeterminate(cause: str) -> CliError:
 
 
 def _is_from_node(document: Mapping[str, Any]) -> bool:
-    """Return True if an error body comes from a DSS node. Some gateways send a numeric `code`."""
+    """Return True if an error body comes from a DSS node rather than from a proxy or gateway.
+
+    A node's `code` is a string, whereas some gateways send a numeric one.
+    """
     return isinstance(document.get("code"), str) and "detail" in document
 
 

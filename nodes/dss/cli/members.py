@@ -40,7 +40,11 @@ def list_(args: argparse.Namespace) -> int:
 
 
 def _is_interactive() -> bool:
-    """Return True on a terminal. A pipe gets only the first table, which scripts can parse."""
+    """Return True if standard output is a terminal.
+
+    `dss members list` adds its second table, of queue nodes, only there, so that scripts can parse
+    piped output.
+    """
     return sys.stdout.isatty()
 
 
@@ -63,7 +67,7 @@ def remove(args: argparse.Namespace) -> int:
 
 
 def replace(args: argparse.Namespace) -> int:
-    """Replace a member that lost its disk: remove its old incarnation, then add the new one."""
+    """Replace a node that lost its disk: remove it from its Raft groups, then add it again."""
     client = http_client(args)
     if rebalance.is_queue_node(client, args):
         return rebalance.replace(client, args)
@@ -83,7 +87,10 @@ def replace(args: argparse.Namespace) -> int:
 
 
 def _wait_until_reachable(client: HttpClient, node_id: str, wait_s: float) -> list[dict[str, Any]]:
-    """Wait up to `wait_s` until every group's leader has reached the node. Return its entries."""
+    """Wait up to `wait_s` until the leaders of the node's Raft groups are connected to it.
+
+    Return the node's membership entry in each of those groups.
+    """
     deadline = time.monotonic() + wait_s
     while True:
         listed = [m for m in _members(_view(client)) if m["node_id"] == node_id]

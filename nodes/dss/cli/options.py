@@ -26,9 +26,11 @@ class Parser(argparse.ArgumentParser):
     def parse_known_args(  # type: ignore[override]
         self, args: Iterable[str] | None = None, namespace: argparse.Namespace | None = None
     ) -> tuple[argparse.Namespace, list[str]]:
-        """Treat words after `--` as positional arguments, or as `command_line` if there is one.
+        """Parse the arguments, never treating the words after `--` as options.
 
-        argparse alone drops a second `--`, and rejects `A --option -- B`.
+        Those words become the `command_line` argument if the parser has one (`dss lock run`), and
+        positional arguments otherwise. Plain argparse would drop a second `--`, and reject `A
+        --option -- B`.
         """
         words = list(sys.argv[1:] if args is None else args)
         if "--" not in words or self._subparsers is not None:

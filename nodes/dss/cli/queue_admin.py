@@ -144,9 +144,10 @@ def redrive(args: argparse.Namespace) -> int:
 
 
 def _orphan_hint(args: argparse.Namespace, client: QueueClient) -> str:
-    """Return a hint if the queue holds dead letters whose source queue was deleted, else "".
+    """Return a hint if this dead-letter queue holds messages from a deleted queue, or else "".
 
-    Only the oldest messages are checked.
+    Such messages cannot be requeued without another destination. Only the oldest messages are
+    checked.
     """
     try:
         oldest = client.request(

@@ -39,19 +39,20 @@ class BodyParser:
         self._as_json: bool = args.json
         self._warnings = 0
         self._first_text = ""
-        """The location, such as "line 7", of the first body that was sent as text without a
-        warning.
+        """The location, such as "line 7", of the first body that was not JSON and drew no warning.
+        It is reported if a later body is a JSON object or array, since mixed input is likely a
+        mistake.
         """
         self._has_records = False
 
     def parse(self, text: str, location: str) -> msgspec.Raw | str:
-        """Return `text` as JSON with its digits unchanged, or as a string.
+        """Return `text` as a JSON body, with its numbers exactly as written, or else as a string.
 
         Args:
             location: identifies the text in warnings and errors, such as "line 7".
 
         Raises:
-            Invalid: the format is `json`, and the text is not JSON.
+            Invalid: `--format` is `json`, and the text is not JSON.
         """
         if self._format == "text":
             return text
@@ -92,10 +93,11 @@ class BodyParser:
 
 
 def stdin_lines(body_format: str) -> Iterator[tuple[int, str]]:
-    """Yield the number and the text of each line of standard input that is a message.
+    """Yield the line number and the text of each message on standard input.
 
-    In JSON Lines, blank lines are skipped and a lone CR ends a line. In text, both are content.
-    With the format `auto`, the first line that is not blank decides which of the two it is.
+    If the input is JSON Lines, blank lines are skipped and a lone CR ends a line. If it is plain
+    text, a blank line is a message and a lone CR is part of its line. With the format `auto`, the
+    input counts as JSON Lines if its first non-blank line is JSON.
     """
     lines = _decoded_lines()
     start: list[str] = []

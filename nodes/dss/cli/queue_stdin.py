@@ -47,7 +47,9 @@ class _Progress:
         self._args = args
         self._output = Output(args.json)
         self.read = 0
-        """The number of messages whose outcome is known."""
+        """The number of input messages for which a send has returned a result, successful or
+        not.
+        """
         self._bodies = BodyParser(args)
         self._results: list[dict[str, Any]] = []
         """The results so far. With --json, they are printed as one document at the end."""
@@ -98,7 +100,10 @@ class _Progress:
         self._show_progress()
 
     def _show_progress(self) -> None:
-        """Show a line counter on the terminal while the results themselves are not shown there."""
+        """Show the number of lines sent on standard error, if that is a terminal.
+
+        The counter is omitted if the results themselves are being printed to the terminal.
+        """
         now_s = time.monotonic()
         if (
             self._results_hidden
@@ -169,7 +174,10 @@ def _batch_error(numbers: Sequence[int], results: Sequence[Result], before: int)
 
 
 def _ranges(lines: Sequence[int], batch: Sequence[int]) -> list[str]:
-    """Format some of the batch's line numbers as `line 3`, `line 7-12`, spanning blank lines."""
+    """Format `lines`, a subset of the line numbers in `batch`, as `line 3` or `line 7-12`.
+
+    A range continues across blank input lines, which are not in the batch.
+    """
     following = dict(pairwise(batch))
     found: list[list[int]] = []
     for line in lines:

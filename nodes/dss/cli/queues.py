@@ -228,7 +228,10 @@ def _create(client: QueueClient, queue: str, given: dict[str, Any]) -> Any:
 
 
 def _settle_receipts(args: argparse.Namespace, verb: str, done: str, **more: Any) -> int:
-    """Apply `verb` to the receipts on the command line. `done` is its past tense for output."""
+    """Apply `verb` (ack, nack, …) to the messages whose receipts are on the command line.
+
+    `done` is the verb's past tense, for the output.
+    """
     body = {"receipts": args.receipt, **_without_none(**more)}
     return _settle(QueueClient(args), args.queue, verb, body, Output(args.json), done)
 

@@ -59,7 +59,10 @@ def replace(client: HttpClient, args: argparse.Namespace) -> int:
 
 
 def _plan(client: HttpClient, args: argparse.Namespace, path: str, body: Any) -> dict[str, Any]:
-    """Submit a change and return its plan. Retry while the lock nodes connect to a new node."""
+    """Request a change to the set of queue nodes, and return the plan of replica moves.
+
+    Retry while the lock nodes, which execute the change, are still connecting to a new node.
+    """
     deadline = time.monotonic() + min(args.wait, _LINK_WAIT_S)
     while True:
         try:
@@ -73,7 +76,7 @@ def _plan(client: HttpClient, args: argparse.Namespace, path: str, body: Any) ->
 def _wait_for_plan(
     client: HttpClient, args: argparse.Namespace, plan: dict[str, Any], done: str
 ) -> int:
-    """Print the plan. Unless this is a dry run, wait until every partition has its replicas."""
+    """Print the planned replica moves, and wait until they are done unless this is a dry run."""
     output = Output(args.json)
     if getattr(args, "dry_run", False):
         output.show(plan, _describe_plan(client, plan))
@@ -106,10 +109,11 @@ def _wait_for_plan(
 
 
 def _is_in_place(row: dict[str, Any], plan: dict[str, Any]) -> bool:
-    """Return True if a partition's voters are its assigned replicas, including the new ones.
+    """Return True if a partition's Raft voters match its assigned replicas, so its move is done.
 
-    The new replicas are checked separately, because the leader may not have seen the change yet,
-    and because a node with a new disk has the same name as the voter that it replaces.
+    The new replicas in `plan` are also checked on their own, for two reasons. The leader may not
+    have seen the new assignment yet. And a node with a new disk has the same name as the voter that
+    it replaces.
     """
     voters = row.get("voters", ())
     new = [move["to"] for move in plan["new_copies"] if move["partition"] == row["partition"]]

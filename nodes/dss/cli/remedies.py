@@ -54,7 +54,7 @@ class _Process(msgspec.Struct, frozen=True):
 
 
 class Remediator:
-    """Executes remediation actions, on one member at a time.
+    """Executes the fixes of `dss doctor --fix`, an election backoff or a restart, node by node.
 
     Args:
         report: called with a progress line for the user before each slow step.
@@ -71,7 +71,8 @@ class Remediator:
         """Execute `action` on the node at `url`. Return "done", or the reason why it failed.
 
         Raises:
-            Problem: the token lacks permission. This must not escalate to a restart.
+            Problem: the user's token lacks permission. This is raised rather than returned as a
+                failure, so that the doctor does not escalate to restarting the node.
         """
         try:
             if action.kind == "backoff":
@@ -112,7 +113,7 @@ class Remediator:
         self._wait_for_restart(member, url, boot_id)
 
     def _boot_id(self, url: str) -> str:
-        """Return the boot id of the node at `url`, or "" if it does not respond."""
+        """Return the id that the node picks at each start, or "" if the node does not respond."""
         try:
             response = self._client.get_from(url, "/v1/raft/status", 2.0)
             return str(response.json().get("boot_id", "")) if response is not None else ""

@@ -20,12 +20,18 @@ from dss.cli.output import Output
 
 _MARKS: Final = ("●", "○", "·")
 _PLAIN_MARKS: Final = ("#", "o", ".")
-"""The marks to use if the terminal's encoding cannot represent `_MARKS`."""
+"""The ASCII symbols for a leader, a follower and no replica in the partition map. They are used if
+the terminal's encoding cannot represent `_MARKS`.
+"""
 _GROUP: Final = 8
 _ROW: Final = 32
-"""The number of partitions per row that fits 80 columns, along with node names and counts."""
+"""The number of partitions per row of the partition map that fits in 80 columns, along with the
+node names and counts.
+"""
 _WIDE_ROW: Final = 64
-"""The number of partitions per row on a wide terminal, where the counts are printed separately."""
+"""The number of partitions per row of the partition map on a wide terminal. Each node's leader and
+replica counts are then printed separately.
+"""
 _MISSING: Final = "!"
 _NOT_PLACED: Final = "no partitions assigned yet"
 _HOT_SPOT_BYTES_MIN: Final = 10_000_000
@@ -47,7 +53,10 @@ def ring(args: argparse.Namespace) -> int:
 
 
 def _draw(partitions: Sequence[dict[str, Any]], out: TextIO) -> None:
-    """Print the map, with a row per node and a mark per partition, then the legend and warnings."""
+    """Print the partition map, with a row per queue node and a symbol per partition.
+
+    A legend and any warnings follow the map.
+    """
     output = Output(False, out)
     leads, replica, other = marks = _marks(out.encoding)
     names = sorted(
@@ -110,7 +119,7 @@ def _mark(name: str, row: dict[str, Any], marks: tuple[str, str, str]) -> str:
 
 
 def _header(partitions: Sequence[dict[str, Any]]) -> str:
-    """Return the header row: the number of the first partition in each block of marks."""
+    """Return the partition map's header row, which numbers the first partition of each block."""
     firsts = [str(row["partition"]).ljust(_GROUP) for row in partitions[::_GROUP]]
     return " ".join(firsts).rstrip()
 

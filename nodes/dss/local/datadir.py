@@ -31,7 +31,10 @@ _SECRET_BYTES = 32
 
 
 class NodeCounts(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The contents of `cluster.json`: the number of nodes per role. Only `queue` may grow later."""
+    """The contents of `cluster.json`: the numbers of lock, queue and cache nodes.
+
+    After the first start, only `queue` may change, and only upwards.
+    """
 
     lock: int
     queue: int

@@ -12,8 +12,8 @@ from typing import Any
 def summarize_partitions(name: str, groups: Sequence[Mapping[str, Any]]) -> str:
     """Return how many of its partitions the queue node `name` leads, as text.
 
-    `groups` is the node's Raft status. Groups that the node has left have no voters, and are
-    ignored.
+    `groups` holds the status of the node's Raft groups, one per partition. A group that the node
+    has left lists no voters, and is ignored.
     """
     hosted = [group for group in groups if group.get("voters", True)]
     if not hosted:

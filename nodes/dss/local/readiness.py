@@ -87,7 +87,7 @@ def _reason(status: int, body: Any) -> str:
 
 
 def leader_line(lock_nodes: Sequence[NodeView]) -> str | None:
-    """Return text such as `leader lock-2, term 1`, or None if the lock group has no leader."""
+    """Return text such as `leader lock-2, term 1`, or None if the lock nodes have no leader."""
     leading = [
         (int(group["term"]), node.name)
         for node in lock_nodes

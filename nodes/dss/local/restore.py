@@ -18,7 +18,9 @@ from dss.topology.render_local import render_local
 
 
 def restore_all(source: Location, options: UpOptions) -> Manifest:
-    """Seed every lock and queue node from the backup. An interrupted restore can be rerun.
+    """Restore a backup into the data directory of every lock and queue node of `dss up`.
+
+    An interrupted restore can be rerun.
 
     Raises:
         ConfigProblem: the directory already holds a cluster, or the backup is incompatible.
@@ -45,6 +47,6 @@ def restore_all(source: Location, options: UpOptions) -> Manifest:
 
 
 def _is_seeded(path: Path, manifest: Manifest) -> bool:
-    """Return True if the node directory `path` has already been seeded from this backup."""
+    """Return True if this backup has already been restored into the node directory `path`."""
     seed = Seed.open(path) if (path / SEED_NAME).exists() else None
     return seed is not None and seed.manifest == manifest

@@ -14,9 +14,10 @@ from dss.api.routes import Route
 
 
 def routes_by_role(node_routes: Sequence[Route]) -> dict[str, list[Route]]:
-    """Return the routes that each role serves. Their handlers must not be called.
+    """Return the routes that each node role (lock, queue or cache) serves, for documentation.
 
-    The membership routes count as lock routes, because other nodes only respond to them with 421.
+    The routes' handlers must not be called. The Raft membership routes are listed only under
+    `lock`, because other nodes respond to them with 421.
 
     Args:
         node_routes: the routes that app.py adds on every node.

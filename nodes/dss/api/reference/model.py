@@ -16,7 +16,7 @@ class Reply(msgspec.Struct, frozen=True):
 
 
 class OperationDoc(msgspec.Struct, frozen=True):
-    """The text and examples that complete a Route's summary."""
+    """The OpenAPI description and examples of one route, in addition to its one-line summary."""
 
     description: str
     replies: dict[int, Reply]
@@ -24,7 +24,9 @@ class OperationDoc(msgspec.Struct, frozen=True):
     request: Any = None
     """An example of the request body: a JSON value, or text for a raw body."""
     errors: dict[int, str] = {}
-    """The descriptions that replace those in ERRORS, by status."""
+    """This operation's own descriptions of error statuses, which override the defaults in
+    ERRORS.
+    """
 
 
 INTRODUCTION: Final = """\
@@ -54,7 +56,9 @@ PATH_PARAMETERS: Final = {
     "members/{node_id}": "The id of the lock node, such as `lock-4`.",
     "queue-nodes/{node_id}": "The id of the queue node, such as `queue-4`.",
 }
-"""The descriptions of path parameters, by the parameter and the path segment before it."""
+"""The OpenAPI descriptions of path parameters. Each key includes the preceding path segment, as in
+`locks/{name}`.
+"""
 
 ERRORS: Final = {
     400: "The request is not a valid WebSocket handshake.",

@@ -20,7 +20,10 @@ _CLUSTER_CHARS_MAX: Final = 29
 
 
 def hand_over(cluster: Cluster, args: argparse.Namespace) -> int:
-    """Transfer leadership of every group that a member leads. Exit with 1 if any transfer fails."""
+    """Transfer the leadership of all Raft groups that one node leads to other nodes.
+
+    Exit with 1 if any transfer fails.
+    """
     member = args.member or leader(cluster)
     voters = [each for each in cluster.pods() if each.startswith(("lock-", "queue-"))]
     for named in filter(None, (member, args.to)):

@@ -64,7 +64,10 @@ def _names(folder: Path) -> list[str]:
 
 
 def _authorization(secret: bytes) -> str:
-    """Derive a bearer token from the secret, so that an eavesdropper cannot impersonate a node."""
+    """Derive a bearer token for the backup download from the cluster secret.
+
+    The secret itself is not sent, because an eavesdropper could use it to impersonate a node.
+    """
     return f"Bearer {hmac.new(secret, b'dss restore', 'sha256').hexdigest()}"
 
 

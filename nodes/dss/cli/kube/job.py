@@ -16,7 +16,9 @@ from typing import Final
 from dss.cli.main import main as dss
 
 RESULT: Final = Path("/dev/termination-log")
-"""The termination message file. The kubelet keeps only 4 KiB, so deleted backups are omitted."""
+"""The pod's termination message file, which passes the backup's result to the operator. The kubelet
+keeps only 4 KiB of it, so the result omits the list of deleted backups.
+"""
 PREVIOUS_CLUSTERS_MAX: Final = 10
 
 

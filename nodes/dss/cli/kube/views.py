@@ -86,7 +86,10 @@ def logs(cluster: Cluster, args: argparse.Namespace) -> int:
 
 
 def _log_selector(cluster: Cluster, word: str) -> str:
-    """Return the `kubectl logs` argument that selects a role, a member, `leader` or `backup`."""
+    """Return the `kubectl logs` argument that selects the pods that `word` names.
+
+    `word` is a node role such as `lock`, a node id such as `lock-1`, `leader` or `backup`.
+    """
     if word == "backup":
         names = ",".join(each["metadata"]["name"] for each in cluster.backups())
         return f"--selector=dss.io/backup in ({names})"
@@ -112,7 +115,7 @@ def leader(cluster: Cluster) -> str:
 
 
 def tokens(cluster: Cluster, args: argparse.Namespace) -> int:
-    """List the tokens' names and roles, or print the value of the one named token."""
+    """List the API tokens' names and roles (client or admin), or print one named token's value."""
     auth = cluster.resource["spec"]["auth"]
     if not auth["enabled"]:
         raise CliError(f"{cluster.name} does not use tokens: spec.auth.enabled is false")
