@@ -23,7 +23,7 @@ FREE_BYTES_MAX = 20_000
 
 
 class Chaos:
-    """Injects the plan's faults at random times, for as long as `active` is true.
+    """Injects the faults that the seed selected, at random times, while `active` is true.
 
     The fault kind `x` is implemented by the method `_x`, which returns False if it could not apply.
     """
@@ -62,7 +62,7 @@ class Chaos:
             self.counts[kind] += 1
 
     def _calm(self) -> bool:
-        """Return True during a calm period. At the start of one, heal all faults."""
+        """Return True during a periodic fault-free interval. Heal all faults when one begins."""
         calm = (
             self.sim.plan.has_calm_periods
             and self.sim.world.now % CALM_EVERY_MS < CALM_EVERY_MS / 3
@@ -126,7 +126,7 @@ class Chaos:
             self._link(node, other.node_id, up=True)
 
     def _stop(self) -> bool:
-        """Shut a node down gracefully: withdraw its clients' waits, transfer leadership, exit."""
+        """Shut a node down gracefully: withdraw queued lock requests, transfer leadership, exit."""
         node = self._pick()
         engine = node.engine
         if not node.alive or node.paused or engine is None:
@@ -299,9 +299,10 @@ class Chaos:
     # --- disks ---
 
     def _disk_error(self) -> None:
-        """Make an upcoming disk operation fail, or the next fsync of several sectors.
+        """Make an upcoming disk operation fail, or else the next fsync of several sectors.
 
-        A multi-sector failure matters because the next record does not overwrite all the lost data.
+        A failed fsync of several sectors is a separate case, because the next WAL record overwrites
+        only part of the data that it lost.
         """
         files, operations = self._pick().wal_files, self._rng.randrange(1, 20)
         if operations % 2:

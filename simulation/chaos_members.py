@@ -1,8 +1,9 @@
-"""Membership changes that an administrator makes while faults are being injected.
+"""Raft membership changes that an administrator makes while faults are being injected.
 
-* Replace: a node with a new disk is removed, and then added under its new incarnation.
+* Replace: a node with a new disk is removed, and then added with its new incarnation (disk id).
 * Remove: a healthy voter is removed while it runs. Once that is committed, its disk is wiped, or it
-  drops only the groups' data, as a queue node does when a partition moves away. It then rejoins.
+  drops only its Raft groups' data, as a queue node does when a partition moves away. It then
+  rejoins.
 * Add: a node with a new id, which took no part in the bootstrap, joins at a random time.
 
 At most a minority of the nodes is absent, joining or leaving at any time, because Raft guarantees
@@ -72,7 +73,7 @@ class MemberChanges:
                 self.chaos.counts["readmitted"] += 1
 
     def _advance_removal(self, node: SimNode) -> None:
-        """Advance the removal of `node`. Once it has left all groups, discard its data."""
+        """Take the next step in removing `node` from all Raft groups, then discard its data."""
         if node.lost or node.absent:
             node.leaving = False  # it lost its disk before the removal finished
             return
@@ -125,7 +126,10 @@ class MemberChanges:
         )
 
     def _advance_addition(self, node: SimNode, gid: int) -> bool:
-        """Advance the addition of `node` to a group. Return True once it is a committed voter."""
+        """Take the next step in adding `node` to a Raft group. Return True once it is a voter.
+
+        The configuration that makes it a voter must be committed.
+        """
         leader = self._leader(gid)
         if leader is None:
             return False

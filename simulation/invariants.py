@@ -34,7 +34,7 @@ class Invariants:
         """For each node, the commit index that has been checked since the node last started."""
         self._terms: dict[str, int] = {}
         self._levels: dict[int, int] = {}
-        """The feature level set by each committed LEVEL entry, by index."""
+        """The feature level (replicated format version) set by each committed entry, by index."""
         self.checks = 0
 
     def bootstrapping(self, node: str) -> None:
@@ -67,7 +67,10 @@ class Invariants:
         )
 
     def forget(self, node: str, raft: Raft | None = None) -> None:
-        """Forget a node's term and progress, for the planted bug that reuses an incarnation."""
+        """Forget a node's term and checked commit index.
+
+        Only a planted bug needs this: the one in which a wiped node returns with its old disk id.
+        """
         self._terms.pop(node, None)
         self._seen[node] = 0
 
@@ -80,7 +83,7 @@ class Invariants:
         self._seen[node] = 0
 
     def stepped(self, node: str, raft: Raft) -> None:
-        """Check a node's term and newly committed entries. Called after every engine cycle."""
+        """Check a node's term and newly committed entries, after each iteration of its engine."""
         self.checks += 1
         raft.check_invariants()
         term = raft.term
@@ -102,7 +105,10 @@ class Invariants:
         self._seen[node] = max(seen, raft.commit_index)
 
     def check_level(self, node: str, raft: Raft, applied_index: int, level: int) -> None:
-        """Check that the state machine's feature `level` matches the log. Call after `stepped`."""
+        """Check that a state machine's feature `level` is the last one set in its applied log.
+
+        Call this after `stepped`.
+        """
         if raft.membership.configuration.feature_level not in (BASE_LEVEL, *self._levels.values()):
             log = raft.log
             for entry in log.slice(log.base_index + 1, raft.commit_index):

@@ -24,7 +24,7 @@ RANGES_MAX: Final = 8
 
 
 class Line(msgspec.Struct):
-    """One line of the ledger: a seed's outcome, its duration and the digest of the code it ran."""
+    """One line of the results file: a seed's outcome, its duration and a hash of the source."""
 
     code: str
     seconds: float
@@ -46,7 +46,7 @@ def code_digest() -> str:
 
 
 class Ledger:
-    """Reads a ledger file and appends outcomes to it.
+    """Reads and appends to the file of per-seed outcomes that lets a long run resume.
 
     Raises ValueError if the file was written by different code or for a different duration.
     """

@@ -89,9 +89,11 @@ class Plan:
         self.joins_ms = rng.choice([0.0, 0.0, 0.0, rng.uniform(1.0, 20_000.0)])
         """The time at which an additional node joins the cluster, or 0 if none does."""
         self.chunk_bytes = rng.choice([100, 1_000, 100_000])
-        """The snapshot chunk size. Small chunks expose transfers to loss and leader changes."""
+        """The snapshot chunk size. Small chunks prolong transfers, so that faults hit them."""
         self.inline_rows = rng.choice([3, 3, 1_000])
-        """State machines with more rows are snapshotted in the background, while apply is paused.
+        """The largest state machine, in rows, whose snapshot is encoded synchronously.
+
+        A larger one is encoded in the background, and applies no entries meanwhile.
         """
         if self.chunk_bytes == 100 and self.snapshot_every_entries == 20:
             # Make all nodes snapshot at the same indexes, so that a new leader can finish a
@@ -109,7 +111,10 @@ class Plan:
         # Draw new parameters last, so that they do not change the rest of each seed's plan.
         self.settings = msgspec.structs.replace(self.settings, lazy_ms=rng.choice([0, 10, 10, 50]))
         self.log_budget_bytes = rng.choice([None, None, 4_000, 40_000])
-        """A small budget drops the entries that slow followers need, and forces snapshots."""
+        """The memory limit for all of a node's Raft logs together, or None for no such limit.
+
+        A small limit drops entries that slow followers need, which forces snapshot transfers.
+        """
 
     @classmethod
     def of(cls, seed: int) -> Plan:

@@ -1,9 +1,9 @@
 """Runs Raft under faults: the real cores, engine and WAL on a simulated network, disk and clock.
 
-A `Simulation` runs one seed. It draws a plan (plan.py), runs the workloads while it injects faults
-(chaos.py), heals everything, and then requires the cluster to converge. Raft's invariants are
-checked after every cycle of every node (invariants.py), and each workload checks its own
-guarantees.
+A `Simulation` runs one seed. It draws random parameters (plan.py), runs the workloads while it
+injects faults (chaos.py), heals everything, and then requires the cluster to converge. Raft's
+invariants are checked after every engine iteration on every node (invariants.py), and each workload
+checks its own guarantees.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ KINDS: Final[dict[str, Callable[[Simulation, int], Workload]]] = {
 CONVERGE_MS_MAX: Final = 15_000.0
 """The cluster must converge within this time after all faults are healed."""
 QUIET_MS_MAX: Final = 40_000.0
-"""After convergence, all sessions and waits that are not renewed must expire within this time."""
+"""Once the cluster has converged, abandoned lock sessions and waits must expire in this time."""
 
 
 class Simulation:
@@ -65,7 +65,7 @@ class Simulation:
         self.upgrades = Upgrades(self)
 
     def _add_newcomer(self, name: str) -> None:
-        """Add a node that takes no part in the bootstrap, and joins the groups during the run."""
+        """Add a node that is not an initial member, and joins the Raft groups during the run."""
         node = self.nodes[name] = SimNode(self, name)
         node.wipe()
         node.joins_ms = self.plan.joins_ms
@@ -138,7 +138,7 @@ class Simulation:
         )
 
     def _check_liveness(self) -> None:
-        """Check that every group acknowledges new commands after the faults are healed."""
+        """Check that every Raft group acknowledges new commands after the faults are healed."""
         for gid, workload in self.workloads.items():
             before = workload.acknowledged
             until = self.world.now + CONVERGE_MS_MAX
@@ -169,7 +169,7 @@ class Simulation:
         return all_joined and all(each.quiet() for each in self.workloads.values())
 
     def _has_converged(self) -> bool:
-        """Return True if every group has one leader, whose whole log all members have applied."""
+        """Return True if each Raft group has one leader, whose whole log all members applied."""
         members = self.members()
         for gid in self.workloads:
             leaders = self.leaders(gid)
@@ -183,7 +183,7 @@ class Simulation:
         return True
 
     def _check_final_state(self) -> None:
-        """Check that all replicas have the same level and state, then run the workloads' checks."""
+        """Check that replicas agree on feature level and state, then run the workloads' checks."""
         for gid, workload in self.workloads.items():
             machines = {node.node_id: node.machine(gid) for node in self.members()}
             levels = [machine.level for machine in machines.values()]

@@ -31,7 +31,7 @@ class Work(msgspec.Struct):
     seconds: float
     twice: bool = False
     moving: bool = False
-    """Simulate partitions that move between queue nodes, instead of fixed groups."""
+    """If True, simulate partitions that move between queue nodes, instead of fixed Raft groups."""
 
     def simulation(self) -> Simulation:
         return (Moving if self.moving else Simulation)(self.seed, seconds=self.seconds)

@@ -32,21 +32,25 @@ _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(RaftMessage)
 
 RECLAIM_CHANCE = 0.01
-"""The probability of reclaiming WAL segments after a cycle. A real node does so on a timer."""
+"""The probability of freeing old WAL segments after each engine iteration.
+
+A real node does so on a timer.
+"""
 
 
 class SimNode:
-    """One simulated node process and its disk. It provides the engine's hooks.
+    """One simulated node process and its disk. It gives the Raft engine its clock and network.
 
     Attributes:
         alive: the process is running or paused.
         lost: the data directory is corrupt, so the node cannot start until it is wiped.
-        absent: the node is new or has a new disk, and is not yet a voter in every group.
+        absent: the node is new or has a new disk, and is not yet a voter in every Raft group.
         leaving: the node is running, and is being removed from its groups.
         keeps_disk: after leaving, the node drops only its groups' data instead of being wiped.
         joins_ms: the earliest time at which a new node is added to the groups.
         stall_ms: extra latency that is currently added to every fsync.
-        supported_level: the feature level of its release, from its next start (upgrades.py).
+        supported_level: the highest feature level that the node's software supports. A change
+            takes effect at the next start (upgrades.py).
         generation: increases at every start and crash, which invalidates scheduled actions.
     """
 
@@ -69,7 +73,7 @@ class SimNode:
         self.keeps_disk = False
         self._groups_to_drop: dict[int, int] | None = None
         self.left: Counter[int] = Counter()
-        """How many times this node has dropped the data of each group."""
+        """How many times this node has left each Raft group and deleted that group's data."""
         self.joins_ms = 0.0
         self.stall_ms = 0.0
         self.supported_level = FEATURE_LEVEL
@@ -89,7 +93,7 @@ class SimNode:
         return group.raft if group is not None else None
 
     def machine(self, gid: int) -> Machine:
-        """Return this node's state machine for a group, without the witness's wrapper."""
+        """Return this node's state machine for a Raft group, without its `Observed` wrapper."""
         assert self.engine is not None
         observed = self.engine.groups[gid].machine
         assert isinstance(observed, Observed)
@@ -158,7 +162,7 @@ class SimNode:
     # --- lifecycle ---
 
     def start(self) -> None:
-        """Recover from the disk and start running. The first start bootstraps the groups."""
+        """Recover from the disk and start running. The first start bootstraps the Raft groups."""
         self.generation += 1
         self.alive, self.paused = True, False
         self._deferred = []
@@ -184,7 +188,7 @@ class SimNode:
         self.schedule_tick()
 
     def open_groups(self, engine: Engine) -> None:
-        """Open the groups that are on the disk, and create those that are not."""
+        """Open the Raft groups that are on the disk, and create those that are not."""
         for gid in self.sim.workloads:
             self._open(engine, gid)
 
@@ -199,7 +203,10 @@ class SimNode:
         self.sim.invariants[gid].restarted(self.incarnation, engine.groups[gid].raft)
 
     def crash(self, *, power: bool = True) -> None:
-        """Crash by power loss, which may lose or tear unsynced data, or else as by `kill -9`."""
+        """Crash the node: by a power loss if `power` is set, and otherwise as by `kill -9`.
+
+        A power loss may lose or tear unsynced data.
+        """
         if not self.alive:
             return
         self.alive = False
@@ -229,10 +236,10 @@ class SimNode:
         self.snapshot_files = SimFiles(self.rng)
 
     def leave(self, left_at: dict[int, int]) -> bool:
-        """Drop the data of all groups after being removed from them. Return True when done.
+        """Delete the data of the Raft groups that removed this node. Return True when done.
 
         `left_at` maps each group to a log index at which the node is no longer a member. The data
-        is dropped at the end of a cycle, so the caller must poll.
+        is deleted at the end of an engine iteration, so the caller must poll.
         """
         if self._groups_to_drop is None:
             self._groups_to_drop = left_at
@@ -250,7 +257,10 @@ class SimNode:
                 self.has_left(gid)
 
     def times_left(self, peer: str, gid: int) -> int:
-        """Return how many times this node and `peer` have dropped a group's data, in total."""
+        """Return how often this node and `peer` together have left the Raft group `gid`.
+
+        Messages carry this count, so that those sent before either node left can be discarded.
+        """
         other = self.sim.nodes.get(peer)
         return self.left.get(gid, 0) + (other.left.get(gid, 0) if other is not None else 0)
 
@@ -371,11 +381,11 @@ class SimNode:
     # --- incoming messages and requests ---
 
     def receive(self, sender: str, payload: tuple[str, int, bytes]) -> None:
-        """Handle a datagram from a peer: (authenticated incarnation, drop count, Raft message).
+        """Handle a datagram from a peer: (its disk id, its `times_left` count, a Raft message).
 
-        A message is discarded if either node has dropped the group's data since it was sent. A real
-        cluster cannot deliver such a message: links preserve order, and a node is contacted before
-        it is added again.
+        A message is discarded if either node has left the Raft group and deleted its data since the
+        message was sent. A real cluster cannot deliver such a message: links preserve order, and a
+        node is contacted before it is added again.
         """
         incarnation, left, data = payload
         message = _decode.decode(data)
@@ -398,7 +408,7 @@ class SimNode:
             self.guard(action)
 
     def propose(self, gid: int, rid: int, command: msgspec.Struct, sink: Sink) -> None:
-        """Propose a client's command to the engine, as the real host would."""
+        """Propose a client's command to the Raft group `gid`. `sink` receives the response."""
         assert self.engine is not None
         group = self.engine.groups.get(gid)
         if group is None:

@@ -32,7 +32,8 @@ class _State(msgspec.Struct, array_like=True):
 class Tally:
     """A state machine that records command ids in order. Implements `core.machine.Machine`.
 
-    From feature level 2 on, the hash chain includes the level, which exposes level mismatches.
+    It keeps a hash chain over the ids. From feature level 2 on, the level is hashed too, so that
+    replicas that apply a command at different levels end with different hashes.
     """
 
     def __init__(self) -> None:

@@ -19,9 +19,9 @@ if TYPE_CHECKING:
 
 
 class TallyWorkload:
-    """Sends commands and reads to a Tally group. Implements `workload.Workload`.
+    """Sends commands and reads to the `Tally` test state machine. Implements `workload.Workload`.
 
-    It also serves as its own `witness.EntryChecks`, which are empty.
+    It also implements `witness.EntryChecks`, with methods that do nothing.
     """
 
     def __init__(self, sim: Simulation, gid: int) -> None:
@@ -34,7 +34,7 @@ class TallyWorkload:
         self._proposed = 0
         self._done: dict[int, None] = {}
         self._newest = (0, 0)
-        """The (position, ident) of the acknowledged command that is latest in the log."""
+        """The (position in the Tally, id) of the acknowledged command that was applied last."""
 
     # --- entry checks ---
 
@@ -43,7 +43,7 @@ class TallyWorkload:
         return self
 
     def level_raised(self, index: int, log_ms: int, level: int) -> None:
-        """Do nothing: the hash chain already covers the feature level."""
+        """Do nothing: the Tally's hash of all commands already includes the feature level."""
 
     def leader_changed(self, index: int, log_ms: int) -> None:
         """Do nothing: a leader change needs no check in this workload."""
@@ -51,7 +51,7 @@ class TallyWorkload:
     def applied(
         self, index: int, log_ms: int, steps: Sequence[tuple[Any, Result, Sequence[Wake]]]
     ) -> None:
-        """Do nothing: the hash chain over all commands is compared at the end of the run."""
+        """Do nothing: the replicas' hashes of all commands are compared at the end of the run."""
 
     # --- clients ---
 

@@ -24,7 +24,10 @@ OLD, NEW, ROLLING = "old", "new", "rolling"
 
 
 class Upgrades:
-    """Upgrades nodes and raises feature levels. A test may set `scenario` before the run starts."""
+    """Simulates a rolling upgrade: upgrades nodes, then raises the Raft groups' feature levels.
+
+    A test may set `scenario` before the run starts.
+    """
 
     def __init__(self, sim: Simulation) -> None:
         self._sim = sim
@@ -34,7 +37,7 @@ class Upgrades:
 
     @property
     def level(self) -> int:
-        """The feature level that every group must have at the end of the run."""
+        """The feature level that every Raft group must have at the end of the run."""
         return BASE_LEVEL if self.scenario == OLD else FEATURE_LEVEL
 
     def start(self) -> None:
@@ -53,9 +56,10 @@ class Upgrades:
                 self._upgrade(node)
 
     def replaced(self, node: SimNode) -> None:
-        """Possibly downgrade a node whose disk was replaced, and schedule its upgrade.
+        """Possibly give a node with a new disk the old release, and schedule its upgrade.
 
-        Until then, only a group that is still at the base level may add the node.
+        Until that upgrade, only a Raft group that is still at the lowest feature level may add the
+        node.
         """
         if self.scenario == OLD or not self._sim.chaos.active or self._rng.random() < 0.5:
             return
@@ -64,7 +68,7 @@ class Upgrades:
         self._sim.world.after(at_ms, partial(self._upgrade, node))
 
     def is_member(self, node: SimNode) -> bool:
-        """Return True if any group's membership includes this node's current incarnation."""
+        """Return True if any Raft group lists this node, with its current disk id, as a member."""
         member = Member(node.node_id, node.incarnation)
         for gid in self._sim.workloads:
             rafts = [raft for each in self._sim.nodes.values() if (raft := each.raft(gid))]
@@ -74,10 +78,11 @@ class Upgrades:
         return False
 
     def stopped(self, node: SimNode) -> None:
-        """Stop a node that received a log above its feature level, until the node is upgraded.
+        """Stop a node that received log entries too new for its release, until it is upgraded.
 
-        This happens to a downgraded node with a new disk whose id is still in the membership. A
-        real node would exit with 78, but is not sent any log before it is added.
+        This happens to a node that came back with a new disk and the old release, while its node id
+        is still in the Raft membership. A real node would exit with code 78, but is not sent any
+        log entries before it is added.
         """
         self._sim.chaos.counts["stopped_by_a_level"] += 1
         self._stopped[node.node_id] = None
@@ -119,7 +124,7 @@ class Upgrades:
         node.guard(lambda: engine.raise_level(gid, level, done))
 
     def _announced_level(self, node: SimNode, member: Member) -> int:
-        """Return the level that `member` announced to `node`, or 0 if they have no link."""
+        """Return the highest feature level that `member` supports, or 0 if `node` has no link."""
         other = self._sim.nodes[member.node_id]
         linked = other.alive and not self._sim.net.is_cut(node.node_id, other.node_id)
         return other.supported_level if linked and other.incarnation == member.incarnation else 0

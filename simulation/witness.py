@@ -23,9 +23,10 @@ STATE_EVERY = 64
 
 
 def _expand_batches(result: Result) -> Result:
-    """Expand the record batches in a result into single messages, as clients see them.
+    """Expand the batches of queue messages in a result into single messages, as clients see them.
 
-    A replica restored from a snapshot may hold single messages where others hold record batches.
+    This makes results comparable: a replica restored from a snapshot may hold single messages where
+    others hold batches.
     """
     status, body = result
     if isinstance(body, list) and body and isinstance(body[0], Delivered):
@@ -43,11 +44,15 @@ class EntryChecks(Protocol):
     def applied(
         self, index: int, log_ms: int, steps: Sequence[tuple[Any, Result, Sequence[Wake]]]
     ) -> None:
-        """Check one entry. `steps` has a (command, result, wakes) tuple for each command."""
+        """Check one Raft log entry.
+
+        `steps` has a tuple for each command: the command, its result, and the results that it
+        delivered to earlier, waiting requests.
+        """
 
 
 class Witness:
-    """Compares the results and states that the replicas of one group produce at each index."""
+    """Checks that all replicas in a Raft group produce the same results and state at each index."""
 
     def __init__(self, rules: EntryChecks) -> None:
         self.rules = rules
@@ -85,7 +90,10 @@ class _Watched(list[Any]):
 
 
 class Observed:
-    """Wraps a state machine and reports its results to a Witness. Implements `Machine`."""
+    """Wraps a state machine so that a `Witness` can compare its results with other replicas'.
+
+    Implements `Machine`.
+    """
 
     def __init__(self, node: str, inner: Machine, witness: Witness) -> None:
         self.codec: CommandCodec = inner.codec
@@ -146,7 +154,7 @@ class Observed:
 
 
 class ObservedInPieces(Observed):
-    """An `Observed` wrapper for a state machine that implements `PiecewiseMachine`."""
+    """The `Observed` wrapper for a state machine that can encode its snapshots in pieces."""
 
     def snapshot_rows(self) -> int:
         assert isinstance(self.inner, PiecewiseMachine)

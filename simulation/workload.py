@@ -15,7 +15,7 @@ class Workload(Protocol):
 
     Attributes:
         acknowledged: the number of commands that were acknowledged to clients.
-        counts: statistics for the ledger, by event name.
+        counts: how often each named event occurred, for the run's report.
     """
 
     acknowledged: int
@@ -37,10 +37,10 @@ class Workload(Protocol):
         """Send several commands to `node` at once, even if it is a deposed leader."""
 
     def probe(self, node: SimNode) -> None:
-        """Send `node` one command that a healthy group must acknowledge."""
+        """Send `node` one command that a healthy Raft group must acknowledge."""
 
     def quiet(self) -> bool:
-        """Return True if all sessions, leases and other state that expires have expired."""
+        """Return True once no sessions, leases or other expiring state remain."""
 
     def final(self, machines: dict[str, Machine]) -> None:
         """Check the whole run, given each node's final state machine. Raises AssertionError."""

@@ -54,7 +54,7 @@ class World:
         self.now = end_ms
 
     def trace(self, *values: object) -> None:
-        """Add an observation, with the current time, to the trace hash."""
+        """Add an event and its time to the hash that shows whether two runs are identical."""
         self._trace.update(repr((round(self.now, 6), values)).encode())
 
     @property

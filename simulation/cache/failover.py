@@ -1,9 +1,9 @@
-"""Models failure detection, for the scenarios in which the home is killed or partitioned.
+"""Models failure detection, for scenarios that kill or partition the cache key's home node.
 
 Every node checks every other node three times per lease. To keep the state space small, these
 checks take no time: each gets its reply immediately, or never if the link is cut. The same holds
 for lease renewals and the first messages on a link. Everything else is interleaved as usual,
-including HomeFailed, the takeover of the slots, and client requests.
+including the HomeFailed message, the takeover of the failed node's keys, and client requests.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from dss.memory.ledger import Stamp
 from simulation.cache.memory import BackingStore, Rows
 
 DEAD: Final = -1
-"""The snapshot id that stands for a node whose process has been killed."""
+"""Used in place of a node's snapshot id (see frozen.py) once its process has been killed."""
 IMMEDIATE: Final = (
     OwnershipCheck,
     OwnershipAck,
@@ -41,20 +41,28 @@ IMMEDIATE: Final = (
 
 
 class Rejoin(msgspec.Struct, frozen=True):
-    """The effect of a process that found its slots taken over, and restarts with a new boot id."""
+    """Tells the model to restart a cache node, because another node has taken over its keys."""
 
 
 def apply_heartbeat(
     memory: BackingStore, rows: Rows, stamp: Stamp, effect: fx.Heartbeat
 ) -> tuple[Rows, fx.HeartbeatResult, int]:
-    """Apply a heartbeat. Return the new rows, the result event and the acknowledged version."""
+    """Write a cache node's heartbeat to the backing store.
+
+    Returns:
+        The store's new rows, the result event for the node, and the version that the store
+        acknowledged.
+    """
     done = memory.apply(rows, stamp, fx.FenceMemory("", 0, effect.slot, effect.version))
     lost = type(done.result) is fx.MemoryFailed
     return done.rows, fx.HeartbeatResult(effect.sent_ms, lost), done.acknowledged
 
 
 def probe(rows: Rows, effect: fx.ProbeSlot, slot: int, boot: str) -> fx.ProbeResult:
-    """Return the result of a probe of `slot` by the process `boot`."""
+    """Read who owns the hash slot `slot` in the backing store, to detect a failed cache node.
+
+    `boot` is the boot id of the process that sends the probe.
+    """
     owner, sequence = next((row[2:] for row in rows[0] if row[0] == slot), ("", 0))
     number = sequence if owner == effect.home_boot else 0
     own_sequence = sequence if owner == boot else 0

@@ -26,7 +26,7 @@ from dss.memory.ledger import Ledger
 
 
 class Process:
-    """One process of a node: its coherence core and its ledger for the backing store."""
+    """A cache node's process: its coherence core, and its record of what the store acknowledged."""
 
     __slots__ = ("core", "ledger")
 
@@ -36,7 +36,7 @@ class Process:
 
 
 class Freezer:
-    """Converts a process to an id and back. Processes with equal snapshots get the same id."""
+    """Stores snapshots of cache node processes under integer ids. Equal snapshots share an id."""
 
     def __init__(self) -> None:
         self._numbers: dict[bytes, int] = {}

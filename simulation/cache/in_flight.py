@@ -1,4 +1,4 @@
-"""The items that can be in flight in the model. Each may arrive at any point in the order."""
+"""The messages and pending events that the cache model checker delivers in every order."""
 
 from __future__ import annotations
 
@@ -26,17 +26,20 @@ class StoreRequest(msgspec.Struct, frozen=True):
 
 
 class AcquireRequest(msgspec.Struct, frozen=True):
-    """A node's request to acquire its own slot, or to take over the home's slot."""
+    """A cache node's request to the backing store for ownership of a hash slot.
+
+    The slot is either the node's own, or that of the key's failed home node.
+    """
 
     node: int
     predecessor: str = ""
-    """The boot id of the home's process to take over from, or "" for the node's own slot."""
+    """The boot id of the failed process whose slot is taken over, or "" for the node's own slot."""
 
 
 class Link(msgspec.Struct, frozen=True):
     """A link that has yet to come up between node `newer` and node `other`.
 
-    If `newer` has restarted, `other` still holds its link to the old process until then.
+    If `newer` has restarted, `other` keeps its link to the old process until this link is up.
     """
 
     newer: int
@@ -44,7 +47,10 @@ class Link(msgspec.Struct, frozen=True):
 
 
 class AcquireReply(msgspec.Struct, frozen=True):
-    """A hashable form of fx.SlotsAcquired or fx.SlotsTakenOver, so that steps can be memoized."""
+    """The backing store's reply to an `AcquireRequest`.
+
+    It replaces fx.SlotsAcquired and fx.SlotsTakenOver, because memoized steps need hashable events.
+    """
 
     slot: int
     sequence: int

@@ -19,19 +19,20 @@ KEY: Final = "k"
 LOAD_MS: Final = 600_000
 WAIT_MS: Final = 3_000
 VERSION_GAP: Final = 1_000
-"""The gap between the versions of two successive owners of a slot. It models the real store, where
-a new owner's versions start from the clock.
+"""The gap between the key versions that two successive owners of a hash slot assign.
+
+It models the real backing store, where a new owner's versions start from the clock.
 """
 
 
 class KeyState(NamedTuple):
-    """The key's state between two changes."""
+    """The version and value of the model's one cache key, between two changes."""
 
     version: int
     value: bytes | None
     """The value, or None if the key is missing."""
     maybe_lost: bool = False
-    """True if the store may have lost the value. It stays valid until a client gets a miss."""
+    """True if the store may have lost the value. Reads may return it until one gets a miss."""
 
     @property
     def may_be_missing(self) -> bool:
@@ -51,9 +52,10 @@ class ClientOp(NamedTuple):
 
 
 def event(op: ClientOp, ref: int, first: KeyState, claim: int) -> fx.Event:
-    """Convert a client operation to an event for the core.
+    """Convert a client operation to an event for the cache node's coherence core.
 
-    `first` is the key's state when the search began, and `claim` is the client's load lease token.
+    `first` is the key's state when the search began. `claim` is the client's load lease token: its
+    exclusive right to fill the key after a miss.
     """
     kind = op.kind
     if kind == "release":
@@ -83,7 +85,9 @@ def check_result(
     *,
     may_fail: bool,
 ) -> History:
-    """Assert that a result is linearizable. Return the history, with any loss that it revealed.
+    """Assert that a client's result is linearizable, and return the key's updated history.
+
+    The history gains a state if a miss reveals that the backing store has lost the value.
 
     Args:
         since: the history's last index when the operation began.
@@ -140,7 +144,7 @@ def _check_write_result(
     else:
         raise AssertionError(f"{description}, but the backing store never applied it: {history}")
     later_writes = after.version - result.version
-    """The number of later writes that were combined with this one."""
+    """The number of later writes that reached the backing store in one batch with this write."""
     if op.kind == "incr":
         least = 0 if before.may_be_missing else int(before.value or b"0")
         fits = least < int(result.value) == int(after.value or b"0") - later_writes
@@ -169,7 +173,11 @@ def check_writes(history: History, ops: Iterable[ClientOp]) -> None:
 
 
 def check_load_leases(claims: Iterable[int], history: History) -> None:
-    """Assert that a write or a change of home separates any two load leases that clients hold."""
+    """Assert that at most one load lease (the right to fill the key after a miss) is valid.
+
+    Between any two leases that clients hold, the key must have been written or have moved to a new
+    home node.
+    """
     last = 0
     for claim in sorted(claims):
         ended = last // VERSION_GAP < claim // VERSION_GAP
@@ -179,7 +187,11 @@ def check_load_leases(claims: Iterable[int], history: History) -> None:
 
 
 def check_copies(copies: Iterable[tuple[LineState, int]], now: KeyState) -> None:
-    """Assert that an E or M copy is the only copy, and that every readable copy is the newest."""
+    """Assert MESI coherence for the nodes' cached copies of the key.
+
+    An Exclusive or Modified copy must be the only one, and every readable copy must have the newest
+    version.
+    """
     readable = [copy for copy in copies if 0 < copy[0] <= LineState.M]
     if any(state is not LineState.S for state, _ in readable):
         assert len(readable) == 1, f"a copy is not the only one: {readable}"

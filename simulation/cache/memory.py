@@ -20,7 +20,11 @@ from dss.memory.ports import Stored
 
 Operation = fx.ReadMemory | fx.WriteMemory | fx.DeleteMemory | fx.FenceMemory
 Rows = tuple[tuple[tuple[Any, ...], ...], ...]
-"""The rows of the tables `slots`, `floors` and `lines`, in that order."""
+"""The backing store's contents: the rows of its three SQL tables.
+
+In order, these are `slots` (hash slot owners), `floors` (version limits that reject late writes)
+and `lines` (cached values).
+"""
 EMPTY: Final[Rows] = ((), (), ())
 _TABLES: Final = ("slots", "floors", "lines")
 _COLUMNS: Final = (4, 2, 5)
@@ -32,7 +36,7 @@ class Outcome(msgspec.Struct, frozen=True):
     rows: Rows
     result: fx.MemoryRead | fx.MemoryWritten | fx.MemoryFailed
     acknowledged: int = 0
-    """The version that the node's ledger records as acknowledged when the result arrives."""
+    """The key version that the node records as acknowledged by the store, on this result."""
     written: bool = False
 
 
@@ -56,7 +60,12 @@ class BackingStore:
     def acquire_slots(
         self, rows: Rows, boot: str, slot: int, at_least: int, predecessor: str = ""
     ) -> tuple[Rows, int]:
-        """Acquire a slot. Return the new rows and its sequence, or 0 if `predecessor` lost it."""
+        """Make the process `boot` the owner of a hash slot in the backing store.
+
+        Returns:
+            The new rows, and the number from which the slot's key versions continue. The number is
+            0 if `predecessor`, the process to take the slot from, no longer owns it.
+        """
         memo_key = rows, boot, slot, at_least, predecessor
         acquired = self._acquired.get(memo_key)
         if acquired is None:

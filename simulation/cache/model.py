@@ -1,8 +1,9 @@
-"""The model: three real nodes, one key, and every transition that the global state can take.
+"""The cache model: three real nodes, one key, and every transition of their global state.
 
-Node 0 is the key's home. Any item in flight (a message, a store operation, a link) can arrive next.
-A scenario's fault budget limits how often a message is lost or duplicated, time advances, a node
-restarts, the home fails, and the backing store fails or loses data.
+Node 0 is the key's home node, which coordinates all access to the key. Any item in flight (a
+message, a store operation, a link that is coming up) can arrive next. A scenario's fault budget
+limits how often each of these happens: a message is lost or duplicated, time advances, a node
+restarts, the home node fails, or the backing store fails or loses data.
 
 A node's step depends only on the node's state, the event and the time. Each distinct step therefore
 runs once in the real core and is then memoized (frozen.py).
@@ -49,13 +50,15 @@ from simulation.cache.near import step as near_step
 NAMES: Final = ("a", "b", "c")
 HOME: Final = 0
 SUCCESSOR: Final = 1
-"""The node that is first in line to take over from the home."""
+"""The node that takes over the key first if the key's home node stops or fails."""
 SLOT: Final = HOME
-"""The key's slot. Each node owns one slot, with the same number as the node."""
+"""The key's hash slot. Each node owns one slot, with the same number as the node."""
 LEASE_MS: Final = 1_000
 TIME_STEP_MS: Final = 600
-"""The default time step. Two steps expire a lease, and one step can separate the holder's start of
-a lease from the home's.
+"""How far the clock advances in one step, by default.
+
+Two steps expire a read lease. One step can pass between the times at which the lease's holder and
+the key's home node start counting it.
 """
 
 
@@ -67,17 +70,26 @@ class Budget(NamedTuple):
     time_steps: int = 0
     """The number of times that the clock advances."""
     stops: int = 0
-    """Graceful shutdowns of the home's first process, with a handover to a successor."""
+    """Graceful shutdowns of the key's home node, which hands the key to another node.
+
+    Only a home node that has never restarted is shut down.
+    """
     kills: int = 0
-    """Crashes of the home, which can restart at any time. Time advances only after the crash."""
+    """Crashes of the key's home node, which may then restart at any time.
+
+    The clock does not advance until these crashes have happened.
+    """
     cuts: int = 0
-    """Partitions of the home from the store and its successor. Time advances only afterwards."""
+    """Network partitions that cut the key's home node off from the store and its failover node.
+
+    The clock does not advance until these partitions have happened.
+    """
     restarts: int = 0
     failures: int = 0
     """Store operations that are refused, or whose outcome is unknown."""
     data_losses: int = 0
     near_copies: int = 0
-    """The number of times that a client takes a near copy."""
+    """The number of times that a client stores the key in its client-side (near) cache."""
 
 
 class Client(NamedTuple):
@@ -85,7 +97,7 @@ class Client(NamedTuple):
 
     done: int = 0
     since: int = -1
-    """The history's last index when the pending operation began, or -1 if none is pending."""
+    """The last index of the key's history when the pending operation began, or -1 if idle."""
     claim: int = 0
 
 
@@ -119,11 +131,14 @@ class Scenario(NamedTuple):
     """If True, messages between two nodes arrive in order, as on a TCP connection."""
     capacity_bytes: int = 10_000
     near_at: int = HOME
-    """The node whose client takes a near copy."""
+    """The node whose client stores the key in its client-side (near) cache."""
     time_steps_ms: tuple[int, ...] = (TIME_STEP_MS, TIME_STEP_MS)
-    """The lengths of the time steps. The last entry is used for the last step in the budget."""
+    """How far each time step advances the clock. A budget of n steps uses the last n entries."""
     recoveries: tuple[type, ...] = (Restart, StoreReconnect, Link)
-    """The kinds of recovery that can happen at any time. Others wait for the liveness check."""
+    """The recovery events that may happen at any point in the search.
+
+    Other recovery events are deferred until the final liveness check.
+    """
 
     @property
     def takeover_enabled(self) -> bool:
@@ -131,7 +146,7 @@ class Scenario(NamedTuple):
 
 
 class View(NamedTuple):
-    """A summary of one node: the state and version of its copy, and its next deadline."""
+    """A summary of one cache node: its copy's MESI state and version, and its next timer."""
 
     copy: tuple[LineState, int]
     due_ms: int
@@ -166,7 +181,7 @@ def slot_of(key: str) -> int:
 
 
 class Model:
-    """Generates the initial world of one scenario and the worlds that follow any world."""
+    """Generates a scenario's initial global state (a `World`) and the successors of any state."""
 
     def __init__(self, scenario: Scenario) -> None:
         self.scenario = scenario
@@ -176,7 +191,7 @@ class Model:
         self.freezer = Freezer()
         self._items: list[Item] = []
         self._ranks: list[int] = []
-        """The rank of each item, by id. Items with the same rank arrive in FIFO order."""
+        """Each in-flight item's sort key, by id. Items with equal keys arrive in FIFO order."""
         self._numbers: dict[Item, int] = {}
         self._steps: dict[Any, tuple[int, tuple[Any, ...]]] = {}
         self._views: dict[tuple[int, int], View] = {}
@@ -187,11 +202,11 @@ class Model:
 
     @property
     def steps(self) -> int:
-        """The number of distinct node steps that the real core has executed."""
+        """The number of distinct (node state, event, time) steps that the real core has run."""
         return len(self._steps)
 
     def first(self) -> World:
-        """Return the initial world: all nodes serve, setup is done, and nothing is in flight."""
+        """Return the initial state: all nodes serve, setup is done, and nothing is in flight."""
         last = tuple((ClientOp(node, "get"),) for node in range(len(NAMES)))
         self.ops = (*self.scenario.clients, *last)
         world = World(
@@ -237,7 +252,7 @@ class Model:
     # --- next worlds ------------------------------------------------------------------------
 
     def next_worlds(self, world: World) -> Iterator[World]:
-        """Yield every world that is one step from `world`. The caller should `check` each one."""
+        """Yield every state that is one step from `world`. The caller should `check` each one."""
         budget = world.budget
         last = None
         for number in world.in_flight:
@@ -307,18 +322,21 @@ class Model:
             )
 
     def is_end(self, world: World) -> bool:
-        """Return True if nothing can arrive in `world`, apart from the deferred recoveries."""
+        """Return True if no message or event can arrive in the state `world`.
+
+        Restarts and reconnections that the scenario defers to the liveness check are ignored.
+        """
         return not any(self._may_arrive(world, self._items[n]) for n in world.in_flight)
 
     def recover(self, world: World) -> World:
-        """Restore all links, the connection to the backing store and the home's process."""
+        """Undo all faults: restart the killed node, and reconnect all links and the store."""
         while back := [n for n in world.in_flight if type(self._items[n]) in _RECOVERIES]:
             self.steps_taken.append(("arrives", back[0]))
             world = self.arrive(world, back[0])
         return world
 
     def check(self, world: World) -> None:
-        """Assert that all readable copies are coherent. `_step` checks each node's own state."""
+        """Assert that all cached copies of the key are coherent. `_step` checks each node."""
         copies = [self.view(world, node).copy for node in range(len(NAMES))]
         check_copies(copies, world.history[-1])
         check_near(world.near, world.history[-1], world.now_ms)
@@ -420,7 +438,7 @@ class Model:
         return self._deliver_all(world, immediate)
 
     def _fail(self, world: World, number: int, request: StoreRequest) -> Iterator[World]:
-        """Yield the worlds in which a store operation fails.
+        """Yield the successor states in which a backing store operation fails.
 
         Any operation can be refused. A write can also time out and remain in flight.
         """
@@ -464,7 +482,10 @@ class Model:
         return world
 
     def _kill(self, world: World) -> World:
-        """Crash the home and drop its messages. Other orders cover their earlier arrival."""
+        """Crash the key's home node, and drop the messages in flight to and from it.
+
+        This loses no cases, because the search also tries delivering them before the crash.
+        """
         world = self._drop_packets(self._end(world, HOME), HOME, *range(len(NAMES)))
         world = self._send(self._put(world, HOME, DEAD), Restart(HOME))
         for other in range(len(NAMES)):
@@ -473,7 +494,10 @@ class Model:
         return world
 
     def _cut(self, world: World) -> World:
-        """Partition the home from the store and its successor. Writes in flight may still land."""
+        """Cut the key's home node off from the backing store and from its failover node.
+
+        Its writes in flight time out, but may still reach the store.
+        """
         world = self._drop_packets(world, HOME, SUCCESSOR)
         for number in world.in_flight:
             request = self._items[number]
@@ -503,7 +527,7 @@ class Model:
         return world
 
     def _lose_data(self, world: World) -> Iterator[World]:
-        """Yield the worlds in which the backing store has evicted the value or been flushed."""
+        """Yield the successor states in which the store has evicted the value or lost all data."""
         now = world.history[-1]
         if now.value is not None and not now.maybe_lost:
             world = world._replace(history=(*world.history, now._replace(maybe_lost=True)))
@@ -520,7 +544,7 @@ class Model:
         event: fx.Event | AcquireReply | Take | Dropped,
         acknowledged: int = 0,
     ) -> World:
-        """Step a node with `event`, and apply its effects and immediate replies to the world."""
+        """Deliver `event` to a node, then any immediate replies. Return the new global state."""
         return self._deliver_all(*self._feed_one(world, node, event, acknowledged))
 
     def _deliver_all(self, world: World, immediate: list[Delivery]) -> World:
@@ -537,7 +561,7 @@ class Model:
         event: fx.Event | AcquireReply | Take | Dropped,
         acknowledged: int = 0,
     ) -> tuple[World, list[Delivery]]:
-        """Step a node with `event`. Return the new world and the events to deliver immediately."""
+        """Deliver `event` to a node. Return the new global state and the immediate replies."""
         memo_key = world.nodes[node], event, acknowledged, world.now_ms
         known = self._steps.get(memo_key)
         if known is None:
@@ -589,7 +613,11 @@ class Model:
         acknowledged: int,
         now_ms: int,
     ) -> tuple[int, tuple[Any, ...]]:
-        """Run one step in the real core. Return its new snapshot id and its stamped effects."""
+        """Run the real core on the node snapshot `number`. Return the new snapshot id and outputs.
+
+        Each output for the backing store is paired with the node's proof of slot ownership
+        (`Stamp`).
+        """
         process = self.freezer.thaw(number)
         core, ledger = process.core, process.ledger
         if acknowledged:
@@ -690,7 +718,7 @@ class Model:
         return number
 
     def _intern(self, part: Any) -> Any:
-        """Return the shared instance that equals `part`, so that worlds take less memory."""
+        """Return the shared instance that equals `part`, so that search states use less memory."""
         return self._interned.setdefault(part, part)
 
     def describe(self, step: Step) -> str:

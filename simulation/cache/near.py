@@ -19,7 +19,7 @@ CLIENT: Final = 1
 
 
 class Copy(NamedTuple):
-    """The client's near copy and the expiry of its lease. Version 0 means no copy."""
+    """The version in a client's near cache (0 for none), and the time when its lease expires."""
 
     version: int = 0
     until_ms: int = 0

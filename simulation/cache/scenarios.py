@@ -1,6 +1,6 @@
-"""The scenarios to explore. Each must be small, because all of its orders are checked.
+"""The cache model checker's scenarios. Each is small, because every event order is checked.
 
-pytest runs `QUICK`, and `LONG` has the larger ones. Node 0 (`A`) is always the home.
+pytest runs `QUICK`, and `LONG` has the larger ones. Node 0 (`A`) is always the key's home node.
 """
 
 from __future__ import annotations
@@ -13,11 +13,13 @@ from simulation.cache.model import Budget, Scenario
 
 A, B, C = range(3)
 SHARED: Final = (ClientOp(B, "put", b"0"), ClientOp(C, "get"))
-"""The setup operations after which nodes B and C both have a copy."""
+"""The setup operations after which nodes B and C have both cached the key."""
 EVERYWHERE: Final = (*SHARED, ClientOp(A, "get"))
 TAKEOVER_STEPS_MS: Final = (350, 350, 700, 700)
-"""The time steps of a takeover. The successor acquires the slot after the second step, while the
-home still holds its ownership lease, and serves it after the fourth.
+"""The clock steps for a scenario in which a failover node takes the key from its home node.
+
+The failover node acquires the key's hash slot after the second step, while the home node still
+holds its ownership lease. It serves the key after the fourth step.
 """
 COUNTER: Final = (ClientOp(B, "incr"),)
 
@@ -51,7 +53,7 @@ _FILL_AND_DELETE: Final = (_LOADERS[1], (ClientOp(B, "delete"),))
 def _taken_over(
     name: str, clients: tuple[tuple[ClientOp, ...], ...], budget: Budget, *before: ClientOp
 ) -> Scenario:
-    """Build a scenario in which the home stays down until its successor serves the key."""
+    """Build a scenario in which the key's home node stays down until a failover node serves it."""
     budget = budget._replace(time_steps=len(TAKEOVER_STEPS_MS))
     return Scenario(
         name, clients, budget, before, ordered=True, time_steps_ms=TAKEOVER_STEPS_MS, recoveries=()

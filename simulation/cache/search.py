@@ -1,6 +1,6 @@
-"""Breadth-first search over all the worlds that a scenario can reach.
+"""Breadth-first search over all the global states (`World`) that a cache scenario can reach.
 
-Every world is checked for safety. A world with nothing in flight is also checked for liveness: time
+Every state is checked for safety. A state with nothing in flight is also checked for liveness: time
 advances until every client has its result and every node can serve a read.
 """
 
@@ -16,17 +16,17 @@ ENDS_WITHIN_MS: Final = 60_000
 """The time within which every request must finish. It exceeds any chain of timeouts and leases."""
 
 TAKEN_OVER_WITHIN_MS: Final = 4 * LEASE_MS
-"""The time after which a takeover has either completed or been reverted by the home."""
+"""The time by which a failover of the key has completed, or its home node has taken it back."""
 
 
 class SearchResult(NamedTuple):
-    """The statistics of a search. `complete` is False if it stopped at the limit on worlds."""
+    """The statistics of a search. `complete` is False if it stopped at the limit on states."""
 
     worlds: int
     ends: int
-    """The number of worlds in which nothing is in flight."""
+    """The number of explored states in which no message or operation is in flight."""
     steps: int
-    """The number of distinct node steps that were executed."""
+    """The number of distinct (node state, event, time) steps that the real cache core ran."""
     complete: bool
 
 
@@ -36,7 +36,7 @@ def search(
     worlds_max: int = 0,
     progress: Callable[[int, int], None] = lambda seen, waiting: None,
 ) -> SearchResult:
-    """Check every reachable world, or only the first `worlds_max` if that is not 0.
+    """Check every reachable global state, or only the first `worlds_max` if that is not 0.
 
     Raises:
         AssertionError: an invariant was violated. The message has the shortest trace to it.

@@ -1,4 +1,7 @@
-"""Checks of acquires, waits, grants and deadlocks, in log order. rules.py builds on them."""
+"""Checks the lock service's acquires, waits, grants and deadlocks against a reference model.
+
+Commands are checked in Raft log order. rules.py adds the checks of all other commands.
+"""
 
 from __future__ import annotations
 
@@ -25,11 +28,14 @@ from simulation.locks.deduplication import DeduplicationModel, dedup_ids_of
 from simulation.locks.model import Hold, HolderId, LockModel, Wait, conflicts, requested_hold
 
 RESERVATIONS_MAX: Final = 64
-"""The maximum number of reserved wait queue positions per session."""
+"""How many wait queue positions a session can keep reserved for retries of aborted waits."""
 RESERVATION_MS: Final = 30_000
-"""How long a wait queue position stays reserved, from feature level 2."""
+"""How long an aborted wait's queue position stays reserved for a retry.
+
+Below feature level 2, reservations do not expire.
+"""
 CYCLE_SHOWN_MAX: Final = 10
-"""A `deadlock` result may truncate a cycle that is longer than this."""
+"""A `deadlock` error may list only part of a wait-for cycle that is longer than this."""
 
 
 class Effect(NamedTuple):
@@ -60,10 +66,10 @@ class Watcher(Protocol):
     def ended(self, session: str, *, expired: bool) -> None: ...
 
     def done(self, effect: Effect, token: int) -> None:
-        """Report that a command took effect. `token` is the hold's token afterwards."""
+        """Report that a lock command took effect. `token` is the fencing token afterwards."""
 
     def lost(self, lock: str, holder: HolderId, token: int, *, broken: bool) -> None:
-        """Report a hold that was revoked, by an administrator or for lack of confirmation."""
+        """Report a lock revoked by an administrator, or because its grant was never confirmed."""
 
 
 class LockSession(msgspec.Struct):
@@ -71,7 +77,10 @@ class LockSession(msgspec.Struct):
     deadline_ms: int
     renewals: int = 0
     reservations: dict[tuple[str, tuple[str, ...]], tuple[int, int, float]] = {}
-    """Reserved queue positions: (owner, lock names) -> (ticket number, since_ms, until_ms)."""
+    """Wait queue positions that are kept for retries of aborted waits.
+
+    Maps (owner, lock names) to (the wait's arrival number, its start time, the expiry time).
+    """
 
 
 AcquireCommand = Acquire | AcquireMany | Upgrade
@@ -100,7 +109,10 @@ class AcquireRules:
         self._changed = False
         self._level = 1
         self._expected: dict[tuple[int, int], Result] = {}
-        """The results that duplicate requests must get, because their wait has just ended."""
+        """The results due to retries that shared a wait which has just ended.
+
+        The key is each retry's (log index, position in the entry).
+        """
 
     # --- deferred results ---
 
@@ -113,7 +125,10 @@ class AcquireRules:
         result: Result,
         wakes: Sequence[Wake],
     ) -> None:
-        """Check a command's deferred results, and its own grant or wait, in causal order."""
+        """Check the results that a lock command delivers to earlier, waiting requests (`wakes`).
+
+        If the command is an acquire, also check its own result, in causal order with the others.
+        """
         unchecked = request is not None
         for wake in wakes:
             code = wake.body.get("code", "") if wake.status != 200 else ""
@@ -156,7 +171,10 @@ class AcquireRules:
             self._check_immediate_result(at, request, result)
 
     def _check_withdrawn(self, location: tuple[int, int], inner: Any) -> bool:
-        """Check a `stopping` result. Return True if the wait continues for another duplicate."""
+        """Check the `stopping` error of a waiting request whose node is shutting down.
+
+        Return True if the wait stays in the queue because a retry of the request still shares it.
+        """
         assert isinstance(inner, Withdraw), "`stopping` without a Withdraw"
         wait = self.model.joined_at(location)
         assert wait is not None, f"no wait at {location}"
@@ -172,7 +190,7 @@ class AcquireRules:
         return True
 
     def _continues_wait(self, wait: Wait, request: AcquireCommand, result: Result) -> bool:
-        """Return True if `request`, from the same owner, takes over `wait` instead of ending it."""
+        """Return True if the owner's new `request` inherits its `wait` instead of ending it."""
         if result[0] or not request.wait_ms:
             return False
         new = self._wait_of(request, wait.at)
@@ -256,7 +274,10 @@ class AcquireRules:
         assert not ahead, f"{wait} overtook {ahead}"
 
     def _check_deadlock(self, victim: Wait, cycle: Sequence[dict[str, Any]]) -> None:
-        """Check that the reported cycle is real and starts with the victim, its youngest wait."""
+        """Check that a reported deadlock cycle exists, and starts with the aborted wait, `victim`.
+
+        The victim must be the youngest wait in the cycle.
+        """
         stuck = self.model.stuck()
         assert any(each is victim for each in stuck), f"{victim} was in no deadlock"
         if len(cycle) >= CYCLE_SHOWN_MAX:
@@ -415,7 +436,10 @@ class AcquireRules:
         return hold or Hold(0, "")
 
     def _check_session(self, session: str, result: Result) -> bool:
-        """Check that exactly the ended sessions get `session_expired`. Return True for a 200."""
+        """Check that `result` is `session_expired` if and only if the session has ended.
+
+        Return True if the result's status is 200.
+        """
         status, body = result
         known = session in self._sessions
         expired = status == 409 and body["code"] == "session_expired"

@@ -68,7 +68,7 @@ class ClientSession:
 
     @property
     def safe_until_world(self) -> float:
-        """`safe_until`, converted from the client's clock to simulated time."""
+        """The time until which the session's locks are guaranteed, on the simulator's clock."""
         return self.safe_until / self.rate
 
     def next_seq(self) -> int:
@@ -77,7 +77,7 @@ class ClientSession:
         return self._newest
 
     def mark_completed(self, number: int) -> None:
-        """Record that command `number` has its response, and advance `ack` as far as possible."""
+        """Record that command `number` got its response, and advance the cumulative `ack`."""
         self._completed[number] = None
         while self.ack + 1 in self._completed:
             self.ack += 1

@@ -158,8 +158,8 @@ class LockClient:
     def _work(self, session: ClientSession, *, default_owner: bool) -> Task:
         """Run one lock scenario after another for as long as the session lasts.
 
-        Only the task with `default_owner` may use the session's default owner. Otherwise each
-        scenario gets a new owner.
+        Each scenario uses a new lock owner name. If `default_owner` is set, some scenarios instead
+        omit the name, so that the session itself is the owner.
         """
         while not session.closed:
             yield self.rng.expovariate(1.0) * self.load.sim.plan.think_ms

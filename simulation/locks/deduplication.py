@@ -14,7 +14,7 @@ from dss.core.machine import Result
 from simulation.locks.model import Wait
 
 KEY_MS: Final = 600_000
-"""How long an idempotency key is kept: 10 minutes of log time."""
+"""How long an idempotency key is kept: 10 minutes by the leader's clock in the Raft log."""
 WINDOW: Final = 1_024
 RETRYABLE_STATUSES: Final = (429, 503)
 """Statuses meaning that nothing was done. These results are not stored."""
@@ -45,10 +45,11 @@ class DeduplicationModel:
         self._known: dict[str, dict[int, None]] = {}
 
     def begin(self, name: DedupId, digest: bytes, ack: int, now_ms: int) -> Result | Wait | None:
-        """Predict how the command with this id is handled.
+        """Predict how the lock state machine handles the command with deduplication id `name`.
 
         Returns:
-            The result that it must get, the wait that it must join, or None if it must be executed.
+            For a retry, the stored result or the still pending wait that it must join. For an
+            invalid id, the error result. For a new command, which must be executed, None.
         """
         refused = self._key(name[1], digest, now_ms) if not name[0] else self._number(name, ack)
         if refused is not None:
@@ -98,7 +99,7 @@ class DeduplicationModel:
         self._waiting[name] = wait
 
     def woken(self, wait: Wait, result: Result) -> None:
-        """Record `result` for the wait's current request, which has ended or been superseded."""
+        """Record `result` for a waiting acquire that ended or was replaced by a newer one."""
         for name in dedup_ids_of(wait):
             if self._waiting.pop(name, None) is not None:
                 self.record_result(name, result)
@@ -112,7 +113,7 @@ class DeduplicationModel:
             self._known.get(name[0], {}).pop(name[1], None)
 
     def ended(self, session: str) -> None:
-        """Drop the sequence number state of an ended session. Its results stay in `final`."""
+        """Stop tracking an ended session's sequence numbers, but keep its commands' results."""
         self._floors.pop(session, None)
         self._known.pop(session, None)
 

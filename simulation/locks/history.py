@@ -26,11 +26,14 @@ from simulation.locks.acquires import Effect
 from simulation.locks.deduplication import DedupId
 
 INSTANT_MS: Final = 1e-4
-"""The duration given to an operation taken from the log. It is shorter than any round trip."""
-SESSION_END_SPACING_MS: Final = 1e-9
-"""The spacing between sessions that end at the same instant.
+"""The duration assigned to an operation that is known only from the Raft log.
 
-It keeps them in log order. With equal timestamps, the search would try every permutation.
+It is shorter than any round trip.
+"""
+SESSION_END_SPACING_MS: Final = 1e-9
+"""The time inserted between sessions that end at the same instant, to keep them in log order.
+
+With equal timestamps, the linearizability search would try every permutation.
 """
 REFUSALS = (spec.BUSY, spec.NOT_HOLDER, spec.EXPIRED)
 
@@ -109,10 +112,10 @@ class History:
             self._refused(effects, called, returned, code)
 
     def complete(self) -> None:
-        """Add the operations that only the log knows of: session ends and lost responses.
+        """Add the operations that no client saw: session ends, and requests with lost responses.
 
-        Each is placed at the time a node first applied it. In a correct system those times are in
-        log order, and fall between a request and its response.
+        Each is taken from the Raft log, and placed at the time a node first applied it. In a
+        correct system those times are in log order, and fall between a request and its response.
         """
         for session, now in self._ends.items():
             for lock in self._used.get(session, {}):
@@ -150,7 +153,10 @@ class History:
         self.locks.setdefault(lock, []).append(Operation(called, returned, op))
 
     def _operation(self, effect: Effect, token: int) -> spec.LockOp:
-        """Build the operation for a successful effect. `token` is 0 if it is unknown."""
+        """Convert a successful command on one lock to an operation for the linearizability check.
+
+        `token` is the fencing token, or 0 if it is unknown.
+        """
         _, _, session, owner, mode, permits, limit, request_token, _ = effect
         if effect.kind == "acquire":
             return spec.AcquireOp(session, owner, mode, spec.GRANTED, token, permits, limit)
@@ -179,7 +185,7 @@ class History:
 
 
 def effects_of(command: Any, name: DedupId | None) -> list[Effect]:
-    """Return the effect that `command` has on each of its locks if it succeeds."""
+    """Describe what `command` does to each of its locks if it succeeds, as one `Effect` each."""
     if not isinstance(command, Acquire | AcquireMany | Release | Upgrade | Downgrade):
         return []
     holder = (command.session, command.owner or command.session)
@@ -196,7 +202,7 @@ def effects_of(command: Any, name: DedupId | None) -> list[Effect]:
 
 
 def _token(effect: Effect, body: Any) -> int:
-    """Return the token that the response `body` gives for the effect's lock, or 0."""
+    """Return the fencing token that the response `body` gives for `effect.lock`, or 0."""
     for each in body.get("locks", ()):
         if each["name"] == effect.lock:
             return int(each["token"])

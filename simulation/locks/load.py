@@ -65,7 +65,7 @@ class Belief(msgspec.Struct, eq=False):
 
 
 class _Reply:
-    """Passes a node's response to one call to a callback. Implements `engine.ports.Sink`."""
+    """Adapts a callback to receive the response to one request. Implements `engine.ports.Sink`."""
 
     def __init__(self, on_response: Callable[[Response], None]) -> None:
         self._on_response = on_response
@@ -123,14 +123,17 @@ class LockWorkload:
         node.run_now(lambda: node.propose(self.gid, self.next_number(), command, self))
 
     def respond(self, request_id: int, status: int, body: Any) -> None:
-        """Count the sessions that `burst` and `probe` create. Implements `engine.ports.Sink`."""
+        """Count each session that `burst` or `probe` created as an acknowledged command.
+
+        Implements `engine.ports.Sink`.
+        """
         self.acknowledged += status == 201
 
     def flush(self) -> None:
         """Do nothing, because responses are not buffered."""
 
     def quiet(self) -> bool:
-        """Return True once every session has ended, and with it every hold."""
+        """Return True once every session has ended, so that no lock is held."""
         return not self._rules.sessions
 
     def final(self, machines: dict[str, Machine]) -> None:
@@ -182,14 +185,17 @@ class LockWorkload:
             self._new_client()
 
     def pause_one(self) -> None:
-        """Pause a random client, possibly beyond its TTL. It resumes unaware of the pause."""
+        """Pause a random client, possibly beyond its session's TTL. It resumes unaware of this."""
         if self._clients:
             client = self._rng.choice(self._clients)
             client.pause()
             self.sim.world.after(self._rng.uniform(0.1, 3.0) * self.sim.plan.ttl_ms, client.unpause)
 
     def withdraw(self, node: SimNode, places: list[tuple[int, int]]) -> None:
-        """Propose, on the leader `node`, to withdraw the waits of a node that is shutting down."""
+        """Ask the leader `node` to withdraw the queued lock requests of a node that is stopping.
+
+        `places` has the (log index, position in the entry) of each request.
+        """
         command = Withdraw(places)
         node.run_now(lambda: node.propose(self.gid, 0, command, self))
 
@@ -278,7 +284,7 @@ class LockWorkload:
         return held
 
     def believes(self, held: Belief) -> bool:
-        """Return True if the hold has not been released, abandoned or revoked."""
+        """Return True if the client still believes that it holds the lock in `held`."""
         return held in self._beliefs.get(held.name, {})
 
     def drop_belief(self, held: Belief) -> None:

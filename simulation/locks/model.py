@@ -15,14 +15,17 @@ HolderId = tuple[str, str]
 """Identifies a holder or waiter: (session id, owner)."""
 
 PRIORITY_LEVEL_MS: Final = 1_000
-"""Each priority level counts as arriving this much earlier (docs/guides/locks.md § Waiting)."""
+"""A waiter is queued as if it had arrived this much earlier for each level of its priority.
+
+See docs/guides/locks.md § Waiting.
+"""
 
 Node = int | HolderId
-"""A node of the wait-for graph: a wait's ticket number, or the (session, owner) that waits."""
+"""A vertex of the wait-for graph: a wait's arrival number, or a (session, owner) pair."""
 
 
 class Hold(msgspec.Struct, eq=False):
-    """A granted lock. If `confirm_by_ms` is nonzero, it is revoked then unless confirmed."""
+    """A granted lock. It is revoked at `confirm_by_ms`, if nonzero, unless the client confirms."""
 
     token: int
     mode: str
@@ -33,10 +36,10 @@ class Hold(msgspec.Struct, eq=False):
 
 
 class Wait(msgspec.Struct, eq=False):
-    """A request in a wait queue.
+    """An acquire or upgrade request in a lock's wait queue.
 
-    `number` is its ticket, which orders waits by their start. `at` is the (log index, position in
-    the entry) of its latest request.
+    `number` orders waits by their arrival. `at` is the (Raft log index, position in the entry) of
+    the latest request for this wait, which may be a retry.
     """
 
     number: int
@@ -55,11 +58,14 @@ class Wait(msgspec.Struct, eq=False):
     seq: int = 0
     key: str = ""
     duplicates: list[tuple[int, int]] = []
-    """The (log index, position) of earlier requests with the same `seq` or key, still waiting."""
+    """The (log index, position in the entry) of earlier attempts that still share this wait.
+
+    They have the same sequence number or idempotency key as the latest attempt.
+    """
 
     @property
     def sort_key(self) -> tuple[int, int, int]:
-        """The wait's sort key: upgrades first, then by arrival and priority, then by ticket."""
+        """The queue order: upgrades, then arrival time adjusted for priority, then `number`."""
         upgrade = self.kind == "upgrade"
         early_ms = 0 if upgrade else self.since_ms - PRIORITY_LEVEL_MS * self.priority
         return (not upgrade, early_ms, self.number)
@@ -87,7 +93,7 @@ def _sort_key(wait: Wait) -> tuple[int, int, int]:
 def conflicts(holders: dict[HolderId, Hold], holder: HolderId, hold: Hold) -> list[HolderId]:
     """Return the other holders whose holds are incompatible with `hold`.
 
-    If `hold` would exceed a semaphore's limit, that is all of them.
+    If `hold` would exceed a semaphore's limit, return all the other holders.
     """
     others = {each: held for each, held in holders.items() if each != holder}
     if hold.mode == "exclusive":
@@ -136,13 +142,13 @@ class LockModel:
             self.locks[name].waits.remove(wait)
 
     def move(self, wait: Wait, at: tuple[int, int]) -> None:
-        """Reassign the wait to the newer request at log location `at`."""
+        """Attach `wait` to another request, given as (log index, position in the entry)."""
         del self.waits[wait.at]
         wait.at = at
         self.waits[at] = wait
 
     def joined_at(self, at: tuple[int, int]) -> Wait | None:
-        """Return the wait that the request at log location `at` started or joined, if any."""
+        """Return the wait of the request at `at` (log index, position in the entry), if any."""
         found = self.waits.get(at)
         if found is not None:
             return found
@@ -183,10 +189,13 @@ class LockModel:
     # --- deadlocks ---
 
     def blockers(self, wait: Wait) -> tuple[list[Node], list[Hold], int]:
-        """Return (blocking nodes, semaphore holds, missing permits) for `wait`.
+        """Return what blocks `wait`, as its outgoing edges in the wait-for graph.
 
-        The holders of the semaphore holds come last in the node list, in the same order. Only
-        enough of them to free the missing permits must proceed. All the other nodes must proceed.
+        Returns:
+            A tuple (vertices, semaphore holds, missing permits). The vertices are the waits and
+            owners that block `wait`. The last ones are the owners of the semaphore holds, in the
+            same order; only enough of those to free the missing permits have to finish. Every
+            other vertex has to finish.
         """
         nodes: list[Node] = []
         shares: dict[HolderId, Hold] = {}

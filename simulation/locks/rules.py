@@ -53,11 +53,11 @@ from simulation.locks.deduplication import DedupId
 from simulation.locks.model import Hold, HolderId, Wait
 
 DUPLICATES_MAX: Final = 8
-"""The maximum number of duplicates of one request that can wait together."""
+"""The maximum number of attempts of one acquire that can share its wait queue position."""
 
 
 class LockRules(AcquireRules):
-    """Checks each applied command of the lock group. Implements `witness.EntryChecks`."""
+    """Checks each command that the lock state machine applies. Implements `witness.EntryChecks`."""
 
     def __init__(self, watcher: Watcher) -> None:
         super().__init__(watcher)
@@ -139,9 +139,10 @@ class LockRules(AcquireRules):
             self._check_queue(each)
 
     def _join(self, wait: Wait, at: tuple[int, int], wakes: Sequence[Wake]) -> None:
-        """Check that a duplicate request joins `wait`.
+        """Check that a retry of a waiting acquire shares the existing `wait`.
 
-        The oldest request must be superseded if there are too many, or below feature level 2.
+        The oldest attempt must get a `superseded` error if too many share the wait. Below feature
+        level 2, attempts cannot share a wait, so the previous one always gets that error.
         """
         if self._level >= 2:
             wait.duplicates.append(wait.at)
@@ -155,11 +156,11 @@ class LockRules(AcquireRules):
         self.model.move(wait, at)
 
     def _unwrap(self, command: Any, result: Result) -> tuple[Any, DedupId | None, Any]:
-        """Unwrap a command and look it up in the deduplication model.
+        """Strip any idempotency key wrapper from a command, and check whether it is a retry.
 
         Returns:
-            The inner command, its deduplication id, and the prediction of
-            `DeduplicationModel.begin`.
+            The inner command, its deduplication id, and the result that it must get or the wait
+            that it must join (None if it must be executed).
         """
         digest: bytes = b""
         name: DedupId
@@ -249,7 +250,10 @@ class LockRules(AcquireRules):
             self._watcher.lost(command.name, holder, hold.token, broken=True)
 
     def _expire_waits(self, command: ExpireWaits, result: Result) -> None:
-        """Drop expired reservations. Timed-out waits are checked through their deferred results."""
+        """Drop the wait queue positions that were reserved for retries and have expired.
+
+        Waits that time out are checked in `_check_deferred_results` instead.
+        """
         for session in self._sessions.values():
             for key, (number, _, until_ms) in list(session.reservations.items()):
                 if number in command.tickets and until_ms <= self._log_ms:

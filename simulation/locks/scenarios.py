@@ -38,7 +38,10 @@ Exchange = Generator[float | Call, Response, Response]
 
 
 def run_scenario(client: LockClient, session: ClientSession, owner: str) -> Task:
-    """Run one random scenario from the plan. The default owner runs only the plain scenario."""
+    """Run a random lock scenario among those that the seed enables.
+
+    If `owner` is empty, the session itself owns the locks, and only the plain scenario runs.
+    """
     plan, rng = client.load.sim.plan, client.rng
     kinds = [kind for kind in plan.lock_uses if kind in _OPTIONAL_SCENARIOS]
     if owner and kinds and rng.random() < 0.6:
@@ -186,7 +189,10 @@ def _send_with_retries(
 def _release_all(
     client: LockClient, session: ClientSession, acquired: Acquire, token: int, *, certain: bool
 ) -> Task:
-    """Release a hold completely. Unless `certain`, retries may have raised its count."""
+    """Release a re-entrant lock until it is no longer held.
+
+    Unless `certain` is set, retried acquires may have raised its re-entrancy count.
+    """
     command = Release(session.id, acquired.name, token, acquired.owner)
     for _ in range(2 * ATTEMPTS_MAX):
         status, body = yield from client.request(Call(command))

@@ -106,7 +106,7 @@ class VerifyOp(msgspec.Struct, frozen=True):
 
 
 class LossOp(msgspec.Struct, frozen=True):
-    """A hold was revoked, by an administrator or for lack of confirmation."""
+    """A lock was revoked by an administrator, or because its grant was never confirmed."""
 
     session: str
     owner: str
@@ -249,7 +249,7 @@ def read_op(body: dict[str, Any]) -> ReadOp:
 
 
 def _held(state: State, holders: tuple[Holder, ...]) -> State:
-    """Return `state` with these holders, raising `newest` to their largest token."""
+    """Return `state` with these holders, and with the largest fencing token seen updated."""
     if not holders:
         return State("", 0, (), state.ended, state.newest)
     newest = max(state.newest, *(hold[2] for hold in holders))

@@ -32,7 +32,10 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class LockNodes:
-    """Serves metadata calls for all lock nodes, and acts as the `Consensus` of `QueueNodes`."""
+    """Simulates all lock nodes, which store the cluster metadata and serve it to queue nodes.
+
+    It also replaces Raft for `QueueNodes`, the service that adds and removes queue nodes.
+    """
 
     def __init__(self, sim: Moving, config: NodeConfig, first: list[str]) -> None:
         self._sim = sim

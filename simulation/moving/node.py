@@ -21,14 +21,17 @@ if TYPE_CHECKING:
 
 
 class _Partitions(Partitions):
-    """`Partitions` without reconciliation, because the workload configures its queues directly."""
+    """The real `Partitions` service, except that it does not create queues from the metadata.
+
+    The simulated workload configures its queues directly.
+    """
 
     def _reconcile(self, partition: int) -> None:
-        """Do nothing, because the simulation has no queue registry."""
+        """Do nothing, because the simulated cluster metadata has no queue definitions."""
 
 
 class QueueNode(SimNode):
-    """A simulated node that runs the real `MetadataView`, `Partitions` and `Moves`."""
+    """A simulated queue node with the real services for metadata, replicas and partition moves."""
 
     sim: Moving
     loop: SimLoop
@@ -90,7 +93,10 @@ class QueueNode(SimNode):
             self._record_violation(f"bootstraps group {group} a second time")
 
     def _record_violation(self, violation: str) -> None:
-        """Record a violation on the event loop. The services would swallow a raised exception."""
+        """Store an invariant violation for the event loop to raise.
+
+        If it were raised here, the queue services would swallow the exception.
+        """
         self.loop.failure = AssertionError(f"{self.node_id} {violation}")
 
     def note_opened(self, group: int) -> None:

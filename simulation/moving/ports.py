@@ -122,10 +122,10 @@ class Caller(Protocol):
 
 
 class SimTransport:
-    """The calls of transport.ports.Transport, simulated. Raft messages use a separate path.
+    """Simulates the request/response calls of transport.ports.Transport between nodes.
 
     A request and its response each have a random delay. Either is lost if the link is cut when it
-    would arrive.
+    would arrive. Raft messages do not pass through this class.
     """
 
     def __init__(self, node: Caller) -> None:

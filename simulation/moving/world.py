@@ -33,14 +33,14 @@ KINDS: Final = (
     "transfer", "stop", "fight", "slow_disk", "clock_jump",
 )  # fmt: skip
 INITIAL_NODES: Final = 3
-"""The number of queue nodes in the initial partition table."""
+"""The number of queue nodes to which partitions are assigned at the start."""
 
 
 def _slow_rejoin(plan: Plan) -> None:
     """Configure `plan` so that a rejoining node replays its log slowly, amid network partitions.
 
-    With a replication factor of 1, old entries of that log temporarily list the node as the only
-    voter.
+    With a replication factor of 1, old configuration entries in that log list the node as the only
+    voter. The slow replay tests that the node does not act on them.
     """
     plan.workloads = ("queues",) * 2
     plan.settings = msgspec.structs.replace(
@@ -79,9 +79,9 @@ class Moving(Simulation):
         super().__init__(seed, seconds=seconds, plan=plan)
         self.upgrades.scenario = NEW
         self.bootstrapped: dict[int, Configuration] = {}
-        """The members with which each group was bootstrapped."""
+        """The members with which each Raft group was bootstrapped."""
         self.members_at: dict[int, tuple[int, Configuration]] = {}
-        """For each group, the newest index seen committed, and the members at that index."""
+        """For each Raft group, the highest index seen committed, and the members at that index."""
         self.lock_nodes = LockNodes(
             self, self.config_of("lock-1"), list(self.nodes)[:INITIAL_NODES]
         )
@@ -99,7 +99,7 @@ class Moving(Simulation):
         )  # fmt: skip
 
     def note_members(self, gid: int, index: int, members: Configuration) -> None:
-        """Record the members of a group at the committed entry `index`."""
+        """Record a Raft group's members at the committed `index`, if that is the highest so far."""
         if index > self.members_at.get(gid, (0,))[0]:
             self.members_at[gid] = index, members
 
@@ -140,11 +140,14 @@ class Moving(Simulation):
         return self.lock_nodes.meta.table[group_partition(GroupId(gid))].nodes
 
     def replicas(self, gid: int) -> list[SimNode]:
-        """Return the nodes to which the partition table assigns the group."""
+        """Return the queue nodes that the cluster metadata assigns to the Raft group `gid`."""
         return [self.nodes[name] for name in self.assigned(gid)]
 
     def is_settled(self, gid: int) -> bool:
-        """Return True if the committed voters match the table, including their incarnations."""
+        """Return True if a Raft group's committed voters are the nodes that the metadata assigns.
+
+        Both the node ids and the disk ids (incarnations) must match.
+        """
         row = self.lock_nodes.meta.table[group_partition(GroupId(gid))].replicas
         desired = [Member(replica.node_id, replica.incarnation) for replica in row]
         for leader in self.leaders(gid):
@@ -160,7 +163,7 @@ class Moving(Simulation):
         return all_present and all(each.quiet() for each in self.workloads.values())
 
     def _has_converged(self) -> bool:
-        """Return True if every group has one leader and matches the table.
+        """Return True if every Raft group has one leader and runs on its assigned queue nodes.
 
         The assigned nodes must be the only voters and be fully caught up. All other nodes must have
         deleted their replicas.

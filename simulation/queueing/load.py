@@ -38,13 +38,13 @@ if TYPE_CHECKING:
 
 TIMED_OUT: Final = (504, {"code": "indeterminate"})
 RESPONSE_TIMEOUT_MS: Final = 1_000.0
-"""How long a user waits for a response before treating the outcome as unknown."""
+"""How long a simulated client waits for a response before treating the outcome as unknown."""
 LOSS_PROBABILITY: Final = 0.02
 """The probability that a request or response is lost while the network is lossy."""
 
 
 class QueueWorkload:
-    """Runs and checks the simulated users of one partition. Implements workload.Workload."""
+    """Runs and checks the simulated clients of a queue partition. Implements workload.Workload."""
 
     def __init__(self, sim: Simulation, gid: int) -> None:
         self.sim = sim
@@ -54,7 +54,7 @@ class QueueWorkload:
         self.counts = self.model.counts
         self.rng = sim.world.rng("queues")
         self._users: dict[User, None] = {}
-        """The generators of the users that are still running."""
+        """The simulated producers, consumers and administrators (generators) that still run."""
         self._numbers = 0
         self._open: dict[int, Callable[[Result], None]] = {}
         self._confirmed: dict[int, bytes] = {}
@@ -83,7 +83,7 @@ class QueueWorkload:
             self._spawn(users.consumer(self))
 
     def stop(self) -> None:
-        """Stop all users abruptly, without settling the messages that they hold."""
+        """Stop all simulated clients abruptly, without acknowledging the messages they hold."""
         self._users = {}
 
     def burst(self, node: SimNode) -> None:
@@ -102,7 +102,7 @@ class QueueWorkload:
         self._request(node, command, sent)
 
     def quiet(self) -> bool:
-        """Start draining the queues if needed. Return True once they are empty and no user runs."""
+        """Return True once all queues are empty and no client runs. Start a drain if needed."""
         if self.model.message_count() and not self._users:
             self._spawn(users.drainer(self))
         return not self.model.message_count() and not self._users

@@ -48,7 +48,10 @@ Settling = Ack | Nack | Fail | Reject | Release | Extend
 
 
 class PartitionModel:
-    """Checks every result against the model, raising AssertionError. See `EntryChecks`."""
+    """A reference model of a queue partition. Implements `witness.EntryChecks`.
+
+    It predicts each command's result, and raises AssertionError if the real result differs.
+    """
 
     def __init__(self) -> None:
         self.counts: Counter[str] = Counter()
@@ -62,7 +65,10 @@ class PartitionModel:
         self._now_ms = 0
 
     def leader_changed(self, index: int, log_ms: int) -> None:
-        """Do nothing. Leases end by log time, which stands still without a leader."""
+        """Do nothing: a leader change does not affect message leases.
+
+        They expire by the clock recorded in the Raft log, which stands still without a leader.
+        """
 
     def level_raised(self, index: int, log_ms: int, level: int) -> None:
         self._level = level
@@ -104,7 +110,7 @@ class PartitionModel:
                 self._requeue(queue, sequence, "expired" if message.leased else "nacked")
 
     def _expire(self, queue: QueueModel, sequence: int) -> None:
-        """Expire a message. A failed attempt must leave a dead letter behind."""
+        """Remove a message whose TTL has passed. Dead-letter it if a delivery had failed before."""
         if queue.messages[sequence].failed and self._level >= BACKLOG_LEVEL:
             self._dead_letter(queue, sequence, "ttl", "expired after a failed attempt")
         else:
@@ -230,7 +236,10 @@ class PartitionModel:
         return delivered
 
     def _settle(self, queue: QueueModel, command: Settling) -> Settled:
-        """Settle deliveries. One is stale if its lease has ended or it is listed twice."""
+        """Apply an ack, nack, reject, release or lease extension to each listed delivery.
+
+        A delivery is reported as stale if its lease has ended or it is listed twice.
+        """
         stale = []
         seen: dict[int, None] = {}
         for position, (sequence, delivery) in enumerate(command.deliveries):
@@ -288,7 +297,10 @@ class PartitionModel:
         return found, BulkResult(len(found), False, self._now_ms)
 
     def _redrive(self, queue: QueueModel, command: Redrive) -> BulkResult:
-        """Requeue dead letters, and return messages in a dead-letter queue to their origin."""
+        """Requeue dead letters, by default into the queue in which they failed.
+
+        This includes messages that other queues moved here as their dead-letter queue.
+        """
         letters, result = self._take_letters(queue, command)
         redriven = {sequence: letter.message for sequence, letter in letters.items()}
         for sequence, message in list(queue.messages.items()):

@@ -16,7 +16,8 @@ class ModelMessage(msgspec.Struct):
     Attributes:
         until_ms: the end of the message's lease or delay, or 0 if it has neither.
         failed: the number of failed attempts. A release does not count.
-        not_before_ms: the end of the producer's delay, applied once the message is unblocked.
+        not_before_ms: the end of the delay that the producer requested. In an ordered queue, it
+            applies once no earlier message has the same key.
         dead_headers: the headers that the message got when it moved to a dead-letter queue.
     """
 
@@ -51,9 +52,9 @@ class QueueModel:
         self.messages: dict[int, ModelMessage] = {}
         self.dead: dict[int, ModelDeadLetter] = {}
         self.ids: dict[str, tuple[int, int]] = {}
-        """dedup_id -> (sequence, log time of the send)."""
+        """Maps each dedup_id to its message's sequence number and send time (from the Raft log)."""
         self._key_heads: dict[str, int] = {}
-        """In an ordered queue, the sequence number of each key's first message."""
+        """In an ordered queue, the sequence number of the first message with each ordering key."""
 
     def add(self, sequence: int, message: ModelMessage, now_ms: int) -> None:
         self.messages[sequence] = message
@@ -73,7 +74,7 @@ class QueueModel:
         message.until_ms = message.not_before_ms if message.not_before_ms > now_ms else 0
 
     def take(self, sequence: int, now_ms: int) -> ModelMessage:
-        """Remove and return a message, and unblock the oldest remaining message of its key."""
+        """Remove and return a message, and unblock the next one with the same ordering key."""
         message = self.messages.pop(sequence)
         if message.key is not None and self._key_heads.get(message.key) == sequence:
             others = [at for at, other in self.messages.items() if other.key == message.key]
@@ -104,7 +105,7 @@ class QueueModel:
 
 
 def ttl_is_next(message: ModelMessage) -> bool:
-    """Return True if the message's next timer is its TTL."""
+    """Return True if the message's TTL is its next deadline, and not a lease or delay."""
     return (
         not message.leased and message.expires_ms > 0 and _event_ms(message) == message.expires_ms
     )

@@ -197,17 +197,20 @@ def acknowledge(load: QueueWorkload, queue: str, receipts: Deliveries) -> User:
 
 
 def _release(queue: str, receipts: Deliveries) -> User:
-    """Release messages, falling back to a nack below feature level 3 as the service does."""
+    """Return messages to the queue without counting a failed attempt.
+
+    Below feature level 3 that command is refused, so nack them instead, as the real service does.
+    """
     status, _ = yield Release(queue, receipts)
     if status == 409:
         yield Nack(queue, receipts)
 
 
 def batcher(load: QueueWorkload) -> User:
-    """Send body-only batches, receive many messages at once, and acknowledge random ranges.
+    """Send batches of messages without options, receive many at once, and ack random ranges.
 
     Some messages are acknowledged twice and some never. The other consumers take single messages
-    out of the same record batches.
+    out of the same stored batches.
     """
     rng = load.rng
     while True:

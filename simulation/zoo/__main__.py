@@ -1,4 +1,7 @@
-"""`make zoo`: search for all planted bugs, or the named ones. Exit with 1 if any is not found."""
+"""`make zoo`: check that the simulator detects every planted bug, or the named ones.
+
+Exit with code 1 if a bug goes undetected.
+"""
 
 from __future__ import annotations
 

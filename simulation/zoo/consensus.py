@@ -24,7 +24,7 @@ from simulation.tally import Tally
 
 @contextlib.contextmanager
 def acknowledge_before_fsync() -> Iterator[None]:
-    """Send votes and append acknowledgements without waiting for the fsync."""
+    """Planted bug: send votes and append acknowledgements without waiting for the fsync."""
     original = Engine._execute_effects
 
     def broken(self: Engine, group: Group, effects: Any, now_ms: int) -> None:
@@ -39,7 +39,7 @@ def acknowledge_before_fsync() -> Iterator[None]:
 
 @contextlib.contextmanager
 def double_vote() -> Iterator[None]:
-    """Make a follower forget its vote, so that it can vote twice in one term."""
+    """Planted bug: make a follower forget its vote, so that it can vote twice in one term."""
     original = Raft._on_vote_request
 
     def broken(self: Raft, peer: str, request: msg.VoteRequest) -> None:
@@ -52,14 +52,14 @@ def double_vote() -> Iterator[None]:
 
 @contextlib.contextmanager
 def vote_not_persisted() -> Iterator[None]:
-    """Do not persist the term and vote, so that a restart loses them."""
+    """Planted bug: do not persist the term and vote, so that a restart loses them."""
     with mock.patch.object(Wal, "save_state", return_value=None):
         yield
 
 
 @contextlib.contextmanager
 def stale_read() -> Iterator[None]:
-    """Make the leader serve reads without confirming its leadership with a quorum."""
+    """Planted bug: make the leader serve reads without confirming its leadership with a quorum."""
 
     def broken(self: Leadership) -> None:
         self.reads.begin(self._raft.commit_index)
@@ -73,7 +73,7 @@ def stale_read() -> Iterator[None]:
 
 @contextlib.contextmanager
 def snapshot_loses_the_last_command() -> Iterator[None]:
-    """Omit the most recently applied command from every snapshot."""
+    """Planted bug: omit the most recently applied command from every snapshot."""
     original = Tally.snapshot
 
     def broken(self: Tally) -> bytes:
@@ -89,7 +89,7 @@ def snapshot_loses_the_last_command() -> Iterator[None]:
 
 @contextlib.contextmanager
 def append_skips_the_term_check() -> Iterator[None]:
-    """Make a follower accept an append even if the preceding entry has a different term."""
+    """Planted bug: a follower accepts an append although the preceding entry's term differs."""
     original = Raft._on_append_request
 
     def broken(self: Raft, peer: str, request: msg.AppendRequest) -> None:
@@ -112,7 +112,7 @@ def append_skips_the_term_check() -> Iterator[None]:
 
 @contextlib.contextmanager
 def old_terms_count_as_committed() -> Iterator[None]:
-    """Commit entries of earlier terms by counting replicas (thesis fig. 3.7, paper fig. 8)."""
+    """Planted bug: commit entries of earlier terms by counting replicas (Raft paper, fig. 8)."""
 
     def broken(self: Leadership) -> None:
         self._commit_dirty = False
@@ -126,7 +126,10 @@ def old_terms_count_as_committed() -> Iterator[None]:
 
 @contextlib.contextmanager
 def deferred_entries_count_as_acknowledged() -> Iterator[None]:
-    """Count the entries that are deferred for a lazy voter as if it had acknowledged them."""
+    """Planted bug: count log entries as acknowledged by a follower that was not sent them yet.
+
+    This affects the followers outside the fastest quorum, which get entries in delayed batches.
+    """
 
     def broken(self: Leadership) -> None:
         self._commit_dirty = False
@@ -147,7 +150,7 @@ def deferred_entries_count_as_acknowledged() -> Iterator[None]:
 
 @contextlib.contextmanager
 def stale_response_confirms_a_read() -> Iterator[None]:
-    """Let any heartbeat response confirm the latest read round, even one sent before the read."""
+    """Planted bug: let a response to an older heartbeat confirm the latest ReadIndex request."""
     original = Leadership.on_heartbeat_response
 
     def broken(self: Leadership, peer: str, response: msg.HeartbeatResponse) -> None:
@@ -160,7 +163,7 @@ def stale_response_confirms_a_read() -> Iterator[None]:
 
 @contextlib.contextmanager
 def wiped_voter_votes_again() -> Iterator[None]:
-    """Let a node that lost its disk return with its old incarnation, and so vote again."""
+    """Planted bug: let a node that lost its disk return with its old disk id and vote again."""
 
     def wiped(self: SimNode) -> None:
         incarnation = self.incarnation
@@ -179,7 +182,7 @@ def wiped_voter_votes_again() -> Iterator[None]:
 
 @contextlib.contextmanager
 def applies_during_snapshot_encoding() -> Iterator[None]:
-    """Keep applying entries while a snapshot is being encoded, so that they leak into it."""
+    """Planted bug: keep applying entries while a snapshot is encoded, so they leak into it."""
     original = Snapshotter._encode_in_thread
 
     def broken(self: Snapshotter, group: Group, *args: Any) -> None:
@@ -192,7 +195,7 @@ def applies_during_snapshot_encoding() -> Iterator[None]:
 
 @contextlib.contextmanager
 def torn_tail_drops_what_was_durable() -> Iterator[None]:
-    """Make recovery truncate any damage at the end of the log, even to durable records."""
+    """Planted bug: recovery truncates any damage at the end of the WAL, even to synced records."""
 
     def broken(files: Files, mark: DurableMark) -> Recovered | None:
         if mark.bound is not None:
@@ -208,7 +211,7 @@ def torn_tail_drops_what_was_durable() -> Iterator[None]:
 
 @contextlib.contextmanager
 def restart_trusts_the_page_cache() -> Iterator[None]:
-    """Make recovery sync the records that it read, instead of rewriting them first.
+    """Planted bug: recovery syncs the WAL records that it read, without rewriting them first.
 
     After a failed fsync, a second fsync succeeds without making the data durable.
     """

@@ -25,7 +25,7 @@ from dss.storage.group_logs import GroupState
 
 @contextlib.contextmanager
 def quorum_raises_the_level() -> Iterator[None]:
-    """Raise a group's level as soon as a quorum supports it, ignoring the other members."""
+    """Planted bug: raise a Raft group's feature level once a quorum, not all, supports it."""
 
     def broken(group: Group, own: int, supports: Callable[[Member], int]) -> int:
         raft = group.raft
@@ -43,7 +43,7 @@ def quorum_raises_the_level() -> Iterator[None]:
 
 @contextlib.contextmanager
 def level_changes_at_a_restart() -> Iterator[None]:
-    """Change a machine's level when its node starts, instead of at the LEVEL entry."""
+    """Planted bug: change a state machine's feature level at node start, not at a log entry."""
     start = Engine._start
 
     def started(self: Engine, state: GroupState, machine: Machine) -> None:
@@ -67,7 +67,7 @@ def level_changes_at_a_restart() -> Iterator[None]:
 
 @contextlib.contextmanager
 def member_added_below_the_level() -> Iterator[None]:
-    """Add a member even if it does not support the group's feature level."""
+    """Planted bug: add a member that does not support the Raft group's feature level."""
     original = Leadership._add_refusal
 
     def broken(self: Leadership, event: fx.ChangeMembers) -> str:

@@ -24,7 +24,7 @@ from dss.core.machine import Result, Wake
 
 @contextlib.contextmanager
 def semaphore_off_by_one() -> Iterator[None]:
-    """A semaphore grants one permit more than its limit."""
+    """Planted bug: a semaphore grants one permit more than its limit."""
 
     def broken(lock: Lock, mode: str, permits: int, limit: int) -> bool:
         return is_compatible(lock, mode, permits - 1 if mode == "semaphore" else permits, limit)
@@ -38,7 +38,7 @@ def semaphore_off_by_one() -> Iterator[None]:
 
 @contextlib.contextmanager
 def upgrade_beside_another_reader() -> Iterator[None]:
-    """An upgrade at the head of the wait queue is granted while other readers hold the lock."""
+    """Planted bug: grant an upgrade to exclusive mode while other readers hold the lock."""
     original = LockState._can_grant
 
     def broken(self: LockState, waiter: Waiter) -> bool:
@@ -50,7 +50,7 @@ def upgrade_beside_another_reader() -> Iterator[None]:
 
 @contextlib.contextmanager
 def upgrade_keeps_its_token() -> Iterator[None]:
-    """An upgraded hold keeps its old token, although a later reader has a larger one."""
+    """Planted bug: an upgrade keeps its fencing token, although a later reader's is larger."""
 
     def broken(self: LockWaitQueues, lock: Lock, hold: Hold, session: Session) -> Result:
         self._clear_confirm_deadline(hold)
@@ -63,7 +63,7 @@ def upgrade_keeps_its_token() -> Iterator[None]:
 
 @contextlib.contextmanager
 def many_takes_a_part() -> Iterator[None]:
-    """A multi-lock request takes the free locks immediately and waits for the rest."""
+    """Planted bug: a multi-lock request takes the free locks at once and waits for the rest."""
     original = LockAcquires._acquire_all
 
     def broken(self: LockAcquires, command: AcquireMany, session: Session, at: int) -> Result:
@@ -81,7 +81,7 @@ def many_takes_a_part() -> Iterator[None]:
 
 @contextlib.contextmanager
 def priority_without_ageing() -> Iterator[None]:
-    """A higher-priority request overtakes all other waiters, however long they have waited."""
+    """Planted bug: a higher-priority request overtakes all waiters, however long they waited."""
 
     def broken(since_ms: int, priority: int) -> int:
         return since_ms - priority * 10**12
@@ -95,7 +95,7 @@ def priority_without_ageing() -> Iterator[None]:
 
 @contextlib.contextmanager
 def readers_pass_a_waiting_writer() -> Iterator[None]:
-    """A new reader joins the current readers even though a writer is waiting."""
+    """Planted bug: a new reader joins the current readers even though a writer is waiting."""
     original = LockWaitQueues._outranks
 
     def broken(self: LockWaitQueues, lock: Lock, sort_key: tuple[int, int]) -> bool:
@@ -107,7 +107,7 @@ def readers_pass_a_waiting_writer() -> Iterator[None]:
 
 @contextlib.contextmanager
 def unconfirmed_never_passes_on() -> Iterator[None]:
-    """An unconfirmed grant is never revoked."""
+    """Planted bug: never revoke a lock grant that its client fails to confirm in time."""
 
     def broken(self: LockRevocations, command: ExpireGrants, position: int) -> Result:
         return OK
@@ -118,7 +118,7 @@ def unconfirmed_never_passes_on() -> Iterator[None]:
 
 @contextlib.contextmanager
 def confirmation_lost_in_a_snapshot() -> Iterator[None]:
-    """A replica restored from a snapshot treats every grant as confirmed."""
+    """Planted bug: a snapshot restore forgets which lock grants the client has yet to confirm."""
     original = snapshots._fill_lock
 
     def broken(state: LockState, lock: Lock, holds: list[Hold]) -> None:
@@ -132,7 +132,7 @@ def confirmation_lost_in_a_snapshot() -> Iterator[None]:
 
 @contextlib.contextmanager
 def window_drops_a_result() -> Iterator[None]:
-    """The result of a sequenced command is dropped before the client has acknowledged it."""
+    """Planted bug: drop a result that is stored for retries before the client acknowledges it."""
     original = LockDeduplication._deduplicate
 
     def broken(self: LockDeduplication, session: Session, command: Any, *args: Any) -> Result:
@@ -148,7 +148,7 @@ def window_drops_a_result() -> Iterator[None]:
 
 @contextlib.contextmanager
 def results_lost_in_a_snapshot() -> Iterator[None]:
-    """Snapshots omit the stored results of sequenced commands."""
+    """Planted bug: snapshots omit the command results that are stored for retries."""
     original = snapshots._session_row
 
     def broken(has_level: bool, session: Session) -> Any:
@@ -161,7 +161,7 @@ def results_lost_in_a_snapshot() -> Iterator[None]:
 
 @contextlib.contextmanager
 def key_is_not_looked_up() -> Iterator[None]:
-    """A request that is retried with the same Idempotency-Key is executed again."""
+    """Planted bug: execute a request again when it is retried with the same Idempotency-Key."""
 
     def broken(self: IdempotencyKeys, key: str, now_ms: int) -> KeyEntry | None:
         entry = original(self, key, now_ms)
@@ -174,7 +174,7 @@ def key_is_not_looked_up() -> Iterator[None]:
 
 @contextlib.contextmanager
 def deadlock_is_not_found() -> Iterator[None]:
-    """Deadlock detection never runs."""
+    """Planted bug: deadlock detection never runs."""
 
     def broken(self: LockWaitQueues) -> None:
         self._suspects.clear()
@@ -185,7 +185,7 @@ def deadlock_is_not_found() -> Iterator[None]:
 
 @contextlib.contextmanager
 def oldest_is_the_victim() -> Iterator[None]:
-    """The oldest wait in a deadlock is chosen as the victim, which allows starvation."""
+    """Planted bug: abort the oldest wait in a deadlock, which allows starvation."""
 
     def broken(self: LockWaitQueues) -> None:
         with mock.patch("dss.core.locks.wait_queues.max", min, create=True):
@@ -198,7 +198,7 @@ def oldest_is_the_victim() -> Iterator[None]:
 
 @contextlib.contextmanager
 def one_release_is_enough() -> Iterator[None]:
-    """A re-entrant hold ends with its first release."""
+    """Planted bug: one release frees a lock that its owner acquired several times."""
 
     def broken(self: LockMachine, command: Release, session: Session, position: int) -> Result:
         hold = session.holds.get(command.token)
@@ -213,7 +213,7 @@ def one_release_is_enough() -> Iterator[None]:
 
 @contextlib.contextmanager
 def break_does_not_release_the_lock() -> Iterator[None]:
-    """An administrator's break reports success but leaves the lock with its holder."""
+    """Planted bug: a forced release reports success but leaves the lock with its holder."""
 
     def broken(self: LockRevocations, hold: Hold, reason: str) -> Lock:
         return self._locks[hold.name]
@@ -224,7 +224,7 @@ def break_does_not_release_the_lock() -> Iterator[None]:
 
 @contextlib.contextmanager
 def only_newest_duplicate_gets_the_result() -> Iterator[None]:
-    """When duplicates of a request wait together, only the newest one gets the result."""
+    """Planted bug: of several attempts of one waiting acquire, only the newest gets the result."""
 
     def broken(self: LockWaitQueues, waiter: Waiter, result: Result) -> None:
         self._wakes.append(Wake(waiter.index, waiter.position, *result))

@@ -16,7 +16,7 @@ from dss.engine.ports import Sink
 
 
 class _SessionsWithEnded(dict[str, Session]):
-    """A session table in which ended sessions are not members but can still be indexed."""
+    """A dict of sessions for a planted bug: `in` is False for an ended session, but `[]` works."""
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
@@ -28,7 +28,7 @@ class _SessionsWithEnded(dict[str, Session]):
 
 @contextlib.contextmanager
 def grant_after_the_session_ended() -> Iterator[None]:
-    """Ending a session leaves its waiters in the wait queues."""
+    """Planted bug: ending a session leaves its waiters in the wait queues."""
     original = LockMachine._end_session
 
     def broken(self: LockMachine, session: Session, *args: Any) -> None:
@@ -57,7 +57,7 @@ def grant_after_the_session_ended() -> Iterator[None]:
 
 @contextlib.contextmanager
 def expiry_is_unconditional() -> Iterator[None]:
-    """An expiry that a leader proposed earlier ends a session that was renewed meanwhile."""
+    """Planted bug: an expiry proposed earlier ends a session that was renewed meanwhile."""
     original = LockMachine._expire_sessions
 
     def broken(self: LockMachine, command: ExpireSessions, position: int) -> Any:
@@ -76,7 +76,7 @@ def expiry_is_unconditional() -> Iterator[None]:
 
 @contextlib.contextmanager
 def new_leader_gives_no_full_ttl() -> Iterator[None]:
-    """A new leader does not restart session TTLs, so leaderless time counts against them."""
+    """Planted bug: a new leader does not restart session TTLs, so leaderless time counts."""
     original = LockMachine.leader_changed
 
     def broken(self: LockMachine, index: int, log_ms: int) -> None:
@@ -90,7 +90,7 @@ def new_leader_gives_no_full_ttl() -> Iterator[None]:
 
 @contextlib.contextmanager
 def lease_by_a_local_clock() -> Iterator[None]:
-    """Log time is the leader's local clock, so it jumps whenever the leader changes."""
+    """Planted bug: time log entries by each leader's own clock, so time jumps at an election."""
 
     def broken(self: Leadership, now_ms: int) -> int:
         return max(now_ms, self._log.last_log_ms)
@@ -101,7 +101,10 @@ def lease_by_a_local_clock() -> Iterator[None]:
 
 @contextlib.contextmanager
 def token_lost_in_a_snapshot() -> Iterator[None]:
-    """After a restore, tokens continue from the largest one held instead of the last one issued."""
+    """Planted bug: after a snapshot restore, fencing tokens continue from the largest one held.
+
+    They should continue from the last one issued.
+    """
     original = LockMachine.restore
 
     def broken(self: LockMachine, data: bytes) -> None:
@@ -114,7 +117,7 @@ def token_lost_in_a_snapshot() -> Iterator[None]:
 
 
 class _NullSink:
-    """A sink that discards the real response to a keepalive that was already acknowledged."""
+    """Discards the real response to a keepalive that the planted bug has already acknowledged."""
 
     def respond(self, request_id: int, status: int, body: Any) -> None: ...
 
@@ -123,7 +126,7 @@ class _NullSink:
 
 @contextlib.contextmanager
 def keepalive_acknowledged_at_once() -> Iterator[None]:
-    """A node that believes it is the leader acknowledges keepalives without a quorum."""
+    """Planted bug: a node that believes it leads acknowledges keepalives without a quorum."""
     original = Engine.propose
 
     def broken(

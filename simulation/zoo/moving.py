@@ -19,7 +19,7 @@ from dss.services.queues.partitions import Partitions
 
 @contextlib.contextmanager
 def bootstraps_a_group_again() -> Iterator[None]:
-    """Bootstrap a newly assigned partition although its group already exists."""
+    """Planted bug: bootstrap a newly assigned partition although its Raft group already exists."""
     original = Partitions._bootstrap
 
     def broken(self: Partitions) -> None:
@@ -34,7 +34,7 @@ def bootstraps_a_group_again() -> Iterator[None]:
 
 @contextlib.contextmanager
 def deletes_replica_while_voting() -> Iterator[None]:
-    """Delete a replica as soon as the table omits its node, although the node is still a voter."""
+    """Planted bug: delete a replica once its partition is reassigned, while it is still a voter."""
 
     async def broken(self: Moves, partition: int) -> bool:
         log_end = self._consensus.log_end(partition_group(partition))
@@ -46,7 +46,7 @@ def deletes_replica_while_voting() -> Iterator[None]:
 
 @contextlib.contextmanager
 def leaves_before_removal_commits() -> Iterator[None]:
-    """Report a member as removed before the removal is committed."""
+    """Planted bug: report a Raft member as removed before the removal is committed."""
 
     def broken(self: Raft, peer: str) -> int:
         return 0 if peer in self.membership.members else self.commit_index
@@ -57,7 +57,7 @@ def leaves_before_removal_commits() -> Iterator[None]:
 
 @contextlib.contextmanager
 def old_members_count_again() -> Iterator[None]:
-    """Let a rejoining node act on the outdated configurations in its log."""
+    """Planted bug: let a rejoining node act on the outdated Raft configurations in its log."""
 
     def broken(before: Configuration, index: int, found: Configuration) -> Configuration:
         return found

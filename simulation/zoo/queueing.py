@@ -18,7 +18,7 @@ from dss.core.queueing.records import LEASED, READY, DeadLetter, Queue, Record, 
 
 @contextlib.contextmanager
 def release_counts_as_an_attempt() -> Iterator[None]:
-    """Count a release as a failed attempt, which brings the message closer to dead-lettering."""
+    """Planted bug: count a message that a consumer returns unprocessed as a failed attempt."""
 
     def broken(self: QueueMachine, command: Release) -> Result:
         return self._nack(Nack(command.queue, command.deliveries))
@@ -29,7 +29,7 @@ def release_counts_as_an_attempt() -> Iterator[None]:
 
 @contextlib.contextmanager
 def tries_lost_in_a_snapshot() -> Iterator[None]:
-    """Lose the attempt count on restore, so that every past delivery counts as an attempt."""
+    """Planted bug: after a snapshot restore, count every past delivery as a failed attempt."""
     original = snapshots._record
 
     def broken(item: snapshots.RecordState) -> Record:
@@ -41,7 +41,7 @@ def tries_lost_in_a_snapshot() -> Iterator[None]:
 
 @contextlib.contextmanager
 def leased_message_lost_in_a_snapshot() -> Iterator[None]:
-    """Drop leased messages when a snapshot is restored."""
+    """Planted bug: drop leased messages when a snapshot is restored."""
     original = snapshots.restore_queue
 
     def broken(saved: snapshots.QueueState) -> Queue:
@@ -54,7 +54,7 @@ def leased_message_lost_in_a_snapshot() -> Iterator[None]:
 
 @contextlib.contextmanager
 def batch_acknowledges_its_first() -> Iterator[None]:
-    """Apply only the first delivery of an ack, so that the others are redelivered."""
+    """Planted bug: acknowledge only the first message of a batch, so the rest are redelivered."""
     original = QueueMachine._ack
 
     def broken(self: QueueMachine, command: Ack) -> Result:
@@ -66,7 +66,7 @@ def batch_acknowledges_its_first() -> Iterator[None]:
 
 @contextlib.contextmanager
 def stale_receipt_is_accepted() -> Iterator[None]:
-    """Ignore an ack's delivery count, so that a stale receipt ends another consumer's lease."""
+    """Planted bug: accept an ack for an earlier delivery, which ends another consumer's lease."""
     original = QueueMachine._ack
 
     def broken(self: QueueMachine, command: Ack) -> Result:
@@ -83,7 +83,7 @@ def stale_receipt_is_accepted() -> Iterator[None]:
 
 @contextlib.contextmanager
 def one_attempt_too_few() -> Iterator[None]:
-    """Dead-letter a message one attempt too early."""
+    """Planted bug: dead-letter a message one attempt too early."""
     original = QueueMachine._requeue
 
     def broken(self: QueueMachine, queue: Queue, record: Record, *args: Any) -> None:
@@ -97,7 +97,7 @@ def one_attempt_too_few() -> Iterator[None]:
 
 @contextlib.contextmanager
 def retry_unblocks_its_key() -> Iterator[None]:
-    """Let later messages of a key overtake a failed message that is waiting for its retry."""
+    """Planted bug: messages overtake one with the same ordering key that awaits its retry."""
     original = QueueMachine._delay
 
     def broken(self: QueueMachine, queue: Queue, record: Record, until_ms: int) -> None:
@@ -115,7 +115,7 @@ def retry_unblocks_its_key() -> Iterator[None]:
 
 @contextlib.contextmanager
 def key_order_lost_in_a_snapshot() -> Iterator[None]:
-    """Reverse each key's wait queue on restore, so that its newest message is delivered first."""
+    """Planted bug: a snapshot restore reverses the order of the messages of each ordering key."""
     original = Queue.rebuild_indexes
 
     def broken(self: Queue) -> None:
@@ -129,7 +129,7 @@ def key_order_lost_in_a_snapshot() -> Iterator[None]:
 
 @contextlib.contextmanager
 def extend_by_half() -> Iterator[None]:
-    """Extend a lease by only half the requested time."""
+    """Planted bug: extend a lease by only half the requested time."""
     original = QueueMachine._extend
 
     def broken(self: QueueMachine, command: Any) -> Result:
@@ -142,7 +142,7 @@ def extend_by_half() -> Iterator[None]:
 
 @contextlib.contextmanager
 def dedup_ids_lost_in_a_snapshot() -> Iterator[None]:
-    """Lose the dedup ids on restore, so that a retried send is stored twice."""
+    """Planted bug: a snapshot restore loses the dedup ids, so a retried send is stored twice."""
     original = snapshots.restore_queue
 
     def broken(saved: snapshots.QueueState) -> Queue:
@@ -154,7 +154,7 @@ def dedup_ids_lost_in_a_snapshot() -> Iterator[None]:
 
 @contextlib.contextmanager
 def acked_message_frees_its_dedup_id() -> Iterator[None]:
-    """Ignore a dedup id once its message is acknowledged, so that a late retry is stored again."""
+    """Planted bug: forget an acknowledged message's dedup id, so a late retry is stored again."""
     original = QueueMachine._find_duplicate
 
     def broken(self: QueueMachine, queue: Queue, dedup_id: str) -> int | None:
@@ -167,7 +167,7 @@ def acked_message_frees_its_dedup_id() -> Iterator[None]:
 
 @contextlib.contextmanager
 def expired_message_is_delivered() -> Iterator[None]:
-    """Ignore the TTL of a visible message, so that it is delivered after it has expired."""
+    """Planted bug: deliver a message although its TTL has expired."""
 
     def broken(self: QueueMachine, queue: Queue, record: Record, state: int) -> None:
         queue.counts[state] += 1
@@ -180,7 +180,7 @@ def expired_message_is_delivered() -> Iterator[None]:
 
 @contextlib.contextmanager
 def failed_message_expires_without_a_dead_letter() -> Iterator[None]:
-    """Delete a message whose TTL expires after a failed attempt, instead of dead-lettering it."""
+    """Planted bug: delete a message that expires after a failed attempt, with no dead letter."""
 
     def broken(self: QueueMachine, queue: Queue, record: Record) -> None:
         self._delete(queue, record)
@@ -191,7 +191,7 @@ def failed_message_expires_without_a_dead_letter() -> Iterator[None]:
 
 @contextlib.contextmanager
 def leased_message_is_withdrawn() -> Iterator[None]:
-    """Allow a leased message to be withdrawn, so that its consumer's ack is refused."""
+    """Planted bug: let a producer withdraw a leased message, so its consumer's ack is refused."""
     original = QueueMachine._withdraw
 
     def broken(self: QueueMachine, command: Withdraw) -> Result:
@@ -211,7 +211,7 @@ def leased_message_is_withdrawn() -> Iterator[None]:
 
 @contextlib.contextmanager
 def redriven_message_keeps_its_tries() -> Iterator[None]:
-    """Keep the attempt count on redrive, so that the next failure dead-letters the message."""
+    """Planted bug: a redrive keeps the attempt count, so one failure dead-letters it again."""
     original = QueueMachine._enqueue_letter
 
     def broken(
@@ -226,7 +226,10 @@ def redriven_message_keeps_its_tries() -> Iterator[None]:
 
 @contextlib.contextmanager
 def redriven_record_breaks_the_heap() -> Iterator[None]:
-    """Make records incomparable, so a heap fails when a redriven message meets its tombstone."""
+    """Planted bug: make message records incomparable, which breaks a heap on equal keys.
+
+    Keys are equal when a redriven message meets its own stale entry in the heap.
+    """
 
     def broken(self: Record, other: Record) -> Any:
         return NotImplemented
@@ -237,7 +240,7 @@ def redriven_record_breaks_the_heap() -> Iterator[None]:
 
 @contextlib.contextmanager
 def failure_cause_lost_in_a_snapshot() -> Iterator[None]:
-    """Lose the cause and reason of dead letters on restore."""
+    """Planted bug: a snapshot restore loses the cause and reason of dead letters."""
     original = snapshots._letter
 
     def broken(item: snapshots.RecordState) -> DeadLetter:
@@ -249,7 +252,10 @@ def failure_cause_lost_in_a_snapshot() -> Iterator[None]:
 
 @contextlib.contextmanager
 def delivery_token_lost_in_a_snapshot() -> Iterator[None]:
-    """Reset the fencing token on restore, so that an old consumer's token can be the larger one."""
+    """Planted bug: a snapshot restore resets the counter for deliveries' fencing tokens.
+
+    An earlier consumer's token can then be larger than the current consumer's.
+    """
     original = QueueMachine._load
 
     def broken(self: QueueMachine, data: bytes) -> None:
@@ -262,7 +268,7 @@ def delivery_token_lost_in_a_snapshot() -> Iterator[None]:
 
 @contextlib.contextmanager
 def paused_queue_delivers() -> Iterator[None]:
-    """Deliver requeued messages even though the queue is paused."""
+    """Planted bug: deliver requeued messages even though the queue is paused."""
     original = QueueMachine._receive
 
     def broken(self: QueueMachine, command: Any) -> Result:
@@ -281,7 +287,10 @@ def paused_queue_delivers() -> Iterator[None]:
 
 @contextlib.contextmanager
 def range_ack_starts_at_its_batch() -> Iterator[None]:
-    """Acknowledge a range from the start of its batch, which deletes other consumers' messages."""
+    """Planted bug: apply a range ack from the start of the stored batch that contains the range.
+
+    This deletes other consumers' messages.
+    """
     original = QueueMachine._remove_range
 
     def broken(
@@ -295,7 +304,10 @@ def range_ack_starts_at_its_batch() -> Iterator[None]:
 
 @contextlib.contextmanager
 def batch_attempt_is_not_counted() -> Iterator[None]:
-    """Lose the attempt when a leased batch is expanded, so that a message gets one too many."""
+    """Planted bug: reset the attempt count when a leased batch is split into single messages.
+
+    A message then gets one attempt too many.
+    """
     original = RecordBatch.record
 
     def broken(self: RecordBatch, sequence: int) -> Record:

@@ -1,4 +1,4 @@
-"""Measure the memory that the pure cores allocate."""
+"""Measure the memory that the I/O-free state machines in `dss.core` allocate."""
 
 from __future__ import annotations
 
@@ -11,7 +11,10 @@ from pathlib import Path
 import dss.core
 
 SOURCES = (Path(dss.core.__file__).parent, Path(__file__).parents[1] / "unit/core")
-"""tracemalloc traces all threads, so only allocations by the cores and their tests count."""
+"""The directories whose allocations are counted: `dss.core` and its unit tests.
+
+The filter is needed because tracemalloc also traces unrelated threads.
+"""
 
 
 @contextmanager

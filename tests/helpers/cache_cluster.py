@@ -78,7 +78,7 @@ class Cluster:
         await self.nodes.pop(name).stop()
 
     def key_at(self, home: str) -> str:
-        """Return a key whose home is the node `home`."""
+        """Return a cache key that is assigned to the node named `home`."""
         return next(k for k in (f"key/{n}" for n in range(1_000)) if self.ring.home(k) == home)
 
     async def ready(self) -> None:

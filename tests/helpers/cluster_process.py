@@ -187,7 +187,7 @@ class Cluster:
         return reply.body["groups"] if reply.status == 200 else []
 
     def lock_leader(self) -> str:
-        """Wait for a leader of the lock group and return its name. The highest term wins."""
+        """Wait until a lock node leads, and return the name of the leader with the highest term."""
 
         def find_leader() -> str | None:
             found = [

@@ -32,11 +32,16 @@ from dss.client.clock import now_s
 TICK_S: Final = 0.01
 """The interval at which a thread records that the process is being scheduled."""
 GAP_MAX_NS: Final = 30_000_000
-"""In real mode, a longer gap between two ticks counts as only this long."""
+"""While the test clock follows real time, it advances by at most this much between two ticks.
+
+A longer gap means that the operating system did not schedule the process.
+"""
 IDLE_S: Final = 0.001
 IDLE_STEP_S: Final = 0.01
-"""The loop is idle after IDLE_S without I/O, and virtual time then advances by at most IDLE_STEP_S.
-A jump to the next timer could overtake bytes that the kernel has not delivered yet."""
+"""The most that virtual time advances each time the event loop has had no I/O for IDLE_S.
+
+A jump straight to the next timer could overtake bytes that the kernel has not delivered yet.
+"""
 ITERATION_S: Final = 0.000_02
 """The virtual duration of a loop iteration, so that timers also fire on a loop that never idles."""
 
@@ -51,7 +56,7 @@ os.register_at_fork(
 
 @contextmanager
 def external_server() -> Iterator[None]:
-    """Keep the clock in real mode while a server runs in another process."""
+    """Make the test clock follow real time while a server runs in another process."""
     global _external_servers
     _external_servers += 1
     try:
@@ -70,7 +75,9 @@ class Clock:
         self.gap_max_ns = GAP_MAX_NS
         self.executor_jobs = 0
         self.idle_threads = set(threading.enumerate())
-        """The threads that do not force real mode. Work in executor threads is counted separately.
+        """The threads that may exist while the clock runs on virtual time.
+
+        Any other thread makes it follow real time. Executor threads do so only while they work.
         """
 
     def loop_is_alone(self) -> bool:
@@ -78,9 +85,10 @@ class Clock:
         return not others_work and self.idle_threads.issuperset(threading.enumerate())
 
     def advance(self, seconds: float = 0, *, virtual: bool | None = None) -> int:
-        """Advance the clock, optionally switch the mode, and return the new time in nanoseconds.
+        """Advance the clock, and return the new time in nanoseconds.
 
-        The clock advances by `seconds` and, in real mode, by the real time since the last call.
+        The clock advances by `seconds` and, if it follows real time, by the real time since the
+        last call. `virtual` optionally switches between virtual and real time.
         """
         with _lock:
             real_ns = _real_ns(time.CLOCK_MONOTONIC)
@@ -106,7 +114,10 @@ class Clock:
         return self.advance() / 1e9
 
     def sleep(self, seconds: float) -> None:
-        """Block until this clock has advanced by `seconds`, which takes longer after a stall."""
+        """Block until this clock has advanced by `seconds`.
+
+        That takes longer in real time if the operating system stalls the process.
+        """
         end_ns = self.advance(virtual=False) + round(seconds * 1e9)
         _real_sleep(min(seconds, TICK_S))
         while (left_ns := end_ns - self.advance()) > 0:
@@ -154,13 +165,16 @@ def _counting_run_in_executor(clock: Clock) -> Callable[..., asyncio.Future[Any]
 
 
 def _rebind_now_s(clock_gettime: Callable[[int], float]) -> None:
-    """Change the SDK's `now_s` in place: it is a partial that several modules have imported."""
+    """Make the SDK's `now_s` function read the time from `clock_gettime`.
+
+    `now_s` is a partial that several modules have imported, so it is changed in place.
+    """
     now_s.__setstate__((clock_gettime, now_s.args, None, None))
 
 
 @contextmanager
 def controlled_clock() -> Iterator[None]:
-    """Install the clock for all code that calls `time`, and so for asyncio's event loops."""
+    """Replace `time.monotonic` and its relatives with the test clock, also for asyncio."""
     clock, ended = Clock(), threading.Event()
 
     def tick() -> None:

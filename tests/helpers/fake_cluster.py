@@ -27,7 +27,10 @@ class FakeCluster:
         self.refusals: list[tuple[int, dict[str, Any]]] = []
         """The (status, body) responses that the next lock commands get instead of being applied."""
         self.disconnect_on: str | None = None
-        """An op to apply once and then close the connection without responding."""
+        """A lock operation's name. Its next request is applied, but gets no response.
+
+        The connection is closed instead.
+        """
         self.refusals_after_disconnect: list[tuple[int, dict[str, Any]]] = []
         self.waits: dict[tuple[int, int], tuple[web.WebSocketResponse, int]] = {}
         self.messages: list[Any] = []

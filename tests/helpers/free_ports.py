@@ -18,11 +18,14 @@ from dss.local.port_owners import first_taken
 
 BLOCK_SIZE: Final = 500
 PEER_OFFSET: Final = 1_000
-"""A cluster's peer ports lie this far above its client ports, as does a block's second half."""
+"""The distance from a cluster's client ports to its peer ports.
+
+Each test process therefore reserves two port ranges that are this far apart.
+"""
 BLOCKS: Final = [first + n for first in range(12_000, 32_000, 2_000) for n in (0, BLOCK_SIZE)]
 CLUSTER_SIZE: Final = 50
 CLUSTERS: Final = 7
-"""Each half of a block holds the ports of this many clusters, followed by single ports."""
+"""How many clusters fit in a test process's port range. `free_port` uses the remaining ports."""
 
 _clusters = itertools.cycle(range(0, CLUSTERS * CLUSTER_SIZE, CLUSTER_SIZE))
 _SINGLES: Final = [
@@ -33,7 +36,7 @@ _singles = itertools.cycle(_SINGLES)
 
 @cache
 def _block() -> int:
-    """Reserve a block by keeping its first port bound until the process exits."""
+    """Reserve a block of ports for this process, by keeping its first port bound until exit."""
     guard = socket.socket()
     atexit.register(guard.close)
     for first in random.SystemRandom().sample(BLOCKS, len(BLOCKS)):

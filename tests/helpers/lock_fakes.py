@@ -17,7 +17,7 @@ from dss.engine.ports import Sink
 
 
 class FakeConsensus:
-    """A fake lock group that commits every proposal immediately. Tests set its time in `now_ms`."""
+    """A fake Raft group for locks that commits every proposal at once. Tests set `now_ms`."""
 
     def __init__(self, machine: LockMachine | None = None, leader: str | None = "lock-1") -> None:
         self.lock_machine = machine or LockMachine()

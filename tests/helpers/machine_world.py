@@ -24,7 +24,10 @@ def sid(number: int) -> str:
 
 
 class World:
-    """Applies one entry per call, encoded and decoded as the log would, and checks invariants."""
+    """Drives a lock state machine in tests, and checks its invariants.
+
+    Each call applies one log entry, which is encoded and decoded as in the real Raft log.
+    """
 
     def __init__(self, sessions: int = 0, ttl_ms: int = 10_000, level: int = 1) -> None:
         self.machine = LockMachine()
@@ -94,7 +97,7 @@ class World:
         return token
 
     def wait(self, *args: Any, wait_ms: int = 5_000, **kwargs: Any) -> int:
-        """Submit an acquire that must block. Return the entry index that identifies its wake."""
+        """Submit an acquire that must block. Return the log index that its later result carries."""
         assert self.acquire(*args, wait_ms=wait_ms, **kwargs) == PENDING
         return self.index
 

@@ -36,10 +36,11 @@ NEEDS = {
     "gunicorn": r"\bgunicorn\b",
     "apscheduler": r"\bapscheduler\b",
 }
-"""Maps each `needs=` word to a pattern that the example must contain.
+"""Maps each `needs=` word, which marks a manual example that tests cannot run, to a pattern.
 
-`time`: the example is slow, and another test runs it. `installation`: it changes the machine.
-`trouble`: it needs a faulty cluster, or it would damage the shared one.
+The example must contain that pattern. `time` means that the example is slow, and another test runs
+it. `installation` means that it changes the machine. `trouble` means that it needs a faulty
+cluster, or would damage the shared one.
 """
 
 
@@ -57,7 +58,7 @@ class Example(NamedTuple):
 
 
 def examples(page: Path) -> list[Example]:
-    """Return the examples of a page in order. Skip generated pages, whose text is the code's."""
+    """Return a manual page's examples in order, or none if the page is generated from code."""
     text = page.read_text()
     if text.startswith(GENERATED):
         return []

@@ -34,7 +34,10 @@ _UNIX_ONLY: Final = {
 }
 _UNIX_MODULES: Final = ("fcntl", "grp", "pty", "pwd", "resource", "termios", "tty", "uvloop")
 _IMPORTED_FIRST: Final = ("asyncio", "getpass", "multiprocessing", "subprocess", "tempfile", "uuid")
-"""These choose their implementation by `sys.platform`, so they need the names while they load."""
+"""Modules to import before the names that macOS or Windows lacks are removed.
+
+They choose their implementation by `sys.platform`, so they need those names while they load.
+"""
 
 
 def python_on(platform: str) -> list[str]:
@@ -48,7 +51,10 @@ def python_on(platform: str) -> list[str]:
 
 
 def remove_names(platform: str) -> None:
-    """Remove from this process what `platform` lacks. Call it before DSS is imported."""
+    """Remove the standard library modules and names that `platform` lacks from this process.
+
+    Call this before DSS is imported.
+    """
     for name in _IMPORTED_FIRST:
         importlib.import_module(name)
     for table in (_LINUX_ONLY, _UNIX_ONLY) if platform == "windows" else (_LINUX_ONLY,):

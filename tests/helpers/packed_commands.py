@@ -1,4 +1,4 @@
-"""Builders for lock commands in the item format of stream messages."""
+"""Build lock commands as a WebSocket stream carries them: [request id, operation, arguments]."""
 
 import msgspec
 from machine_world import sid

@@ -56,7 +56,7 @@ class Group:
 
 
 class World:
-    """A cluster of fake nodes. Every group starts at feature level `level`."""
+    """An in-process cluster on fake Raft groups, each of which starts at feature level `level`."""
 
     def __init__(
         self, locks: int = 1, queues: int = 3, level: int = FEATURE_LEVEL, **settings: Any
@@ -68,9 +68,9 @@ class World:
         self.cut: dict[str, None] = {}
         """Nodes whose links are down."""
         self.slow: dict[str, None] = {}
-        """Nodes that receive no data from the groups that they join, and so remain learners."""
+        """Nodes that receive no data from the Raft groups they join, and so remain learners."""
         self.bootstrapped: list[tuple[str, int]] = []
-        """A (node, group) pair for each time that a node bootstrapped a group."""
+        """A (node, Raft group) pair for each time that a node bootstrapped a group."""
         self.settings = {"partitions": 8, **settings}
         self.configs: dict[str, NodeConfig] = {}
         self.list_nodes(locks, queues)
@@ -146,7 +146,7 @@ class World:
         return results
 
     def change(self, number: int, member: Member, *, remove: bool) -> None:
-        """Commit a membership change in a group."""
+        """Commit a membership change in the fake Raft group `number`."""
         group = self.groups[number]
         before = group.configuration
         if remove:
@@ -166,7 +166,10 @@ class World:
         self.notify_applied(number)
 
     def catch_up(self, number: int) -> None:
-        """Copy the leader's state to new members, and promote a learner on the following tick."""
+        """Copy the leader's state to a Raft group's new members.
+
+        A learner that already has the state is promoted to voter.
+        """
         group = self.groups[number]
         voters, learners = group.configuration.voters, group.configuration.learners
         for member in voters + learners:
@@ -187,7 +190,7 @@ class World:
                 self.notify_applied(number)
 
     def notify_applied(self, number: int) -> None:
-        """Advance all members to the group's newest entry, and call their apply listeners."""
+        """Advance a Raft group's members to its newest entry, and call their apply listeners."""
         group = self.groups[number]
         for node_id in group.machines:
             group.ends[node_id] = group.index
@@ -195,7 +198,7 @@ class World:
                 self.nodes[node_id].consensus.applied(number)
 
     def lead(self, number: int, leader: str | None) -> None:
-        """Make `leader` the leader of a group, and notify the members."""
+        """Make `leader` the leader of the fake Raft group `number`, and notify the members."""
         group = self.groups[number]
         group.leader = leader
         for node_id, node in list(self.nodes.items()):
@@ -287,7 +290,7 @@ class Node:
 
 
 class FakeConsensus:
-    """A fake dss.engine.ports.Consensus that is backed by the world's groups."""
+    """A fake dss.engine.ports.Consensus that uses the in-memory Raft groups of a `World`."""
 
     def __init__(self, world: World, node_id: str) -> None:
         self.world = world

@@ -1,4 +1,4 @@
-"""A small in-memory cluster that executes the Raft core's effects, for tests.
+"""A small in-memory cluster that performs the I/O that the Raft core requests, for tests.
 
 Every step is explicit: a test decides which messages arrive, when disks sync and how time passes.
 After each step the cluster checks the core's invariants and its own: one leader per term, and the
@@ -286,7 +286,7 @@ class Cluster:
     # --- members ---------------------------------------------------------------------------
 
     def join(self, name: str, incarnation: str = "") -> Node:
-        """Create an empty node whose group has no configuration yet."""
+        """Create a node with an empty log and no Raft configuration, ready to be added."""
         assert name not in self.nodes
         node = self.nodes[name] = Node(self, name, (), incarnation, msg.Configuration(()))
         return node
@@ -316,7 +316,11 @@ class Cluster:
             self.wire.append((source, target, message))
 
     def deliver(self, source: str, target: str, message: msg.RaftMessage) -> None:
-        """Deliver a message. Like the engine, drop responses from an unlisted incarnation."""
+        """Deliver a Raft message, unless the link is cut.
+
+        Like the real engine, drop a response unless the target's configuration lists the sender
+        with its current disk id (incarnation).
+        """
         if (source, target) in self.cut or source not in self.nodes or target not in self.nodes:
             return
         listed = self.nodes[target].members.get(source)
@@ -326,7 +330,7 @@ class Cluster:
         self.settle_local()
 
     def settle_local(self) -> None:
-        """Deliver the pending local events: snapshot installations first, then Applied."""
+        """Deliver each node's pending internal events: snapshot installs, then `Applied`."""
         while self.now_first or self.later:
             node, event = (self.now_first or self.later).pop(0)
             node.step(event)
@@ -361,7 +365,7 @@ class Cluster:
         self.settle_local()
 
     def watch_nodes(self) -> None:
-        """Wake the quiescent groups that have an unreachable peer, as the engine does."""
+        """Wake each quiescent Raft node that has an unreachable peer, as the real engine does."""
         for name, node in list(self.nodes.items()):
             raft = node.raft
             if not raft.quiescent:

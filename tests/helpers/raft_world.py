@@ -1,4 +1,4 @@
-"""Runs several consensus hosts in one process, with real TCP links and simulated disks."""
+"""Runs several real Raft nodes in one process, with real TCP links and simulated disks."""
 
 import asyncio
 import random
@@ -42,7 +42,7 @@ def make_links(name, nodes, **options):
 
 
 class Sink:
-    """A sink that records every response, so that tests can detect duplicates."""
+    """Records every response to a proposal, so that tests can detect duplicates."""
 
     def __init__(self):
         self.responses = []
@@ -60,7 +60,7 @@ class Sink:
 
 
 class Process:
-    """One test node, with its links, host, Tally state machine and simulated disk."""
+    """One test node: its peer links, Raft host, simulated disk and `Tally` test state machine."""
 
     def __init__(self, name, nodes, *, disk=None, level=FEATURE_LEVEL):
         self.name = name
@@ -98,7 +98,7 @@ class Process:
 
 
 class Trio:
-    """Three members of one group."""
+    """Three in-process nodes that form one Raft group."""
 
     def __init__(self, members):
         self.members = members
@@ -147,7 +147,7 @@ async def trio(*, start=("n1", "n2", "n3")):
 
 
 def run_with_hosts(scenario):
-    """Run `scenario(world)` against three hosts that have elected a leader."""
+    """Run `scenario` against three in-process Raft nodes that have elected a leader."""
 
     async def within():
         async with trio() as world:

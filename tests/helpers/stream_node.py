@@ -69,7 +69,10 @@ class FakeNode:
 
 @asynccontextmanager
 async def running(node: FakeNode, role: str) -> AsyncIterator[Channel]:
-    """Serve `node` on a free local port, and yield a client channel for `role` connected to it."""
+    """Serve `node` on a free local port, and yield an SDK channel that is connected to it.
+
+    `role` is the kind of node that it imitates: "queue" or "cache".
+    """
     app = web.Application()
     path = f"/v1/{role}s:stream" if role == "queue" else "/v1/cache:stream"
     app.router.add_get(path, node.handle)
