@@ -25,9 +25,12 @@ from dss_operator.observe import api_of
 from dss_operator.state import CLUSTER_LABEL, FIELD_MANAGER, Action, Key, Object, owner_uid
 
 CONFLICT_WINDOW_S: Final = 600.0
-"""A change that returns within this time after the operator reverted it counts as a conflict."""
+"""If another field manager repeats a change this soon after its revert, that is a conflict."""
 UNKNOWN_MANAGER: Final = "another manager"
-"""The manager name reported for added fields. The API server names managers only in a 409."""
+"""The field manager name to report for fields that someone else added to an object.
+
+The real name is unknown, because the API server names a manager only in a 409 response.
+"""
 _MANAGER: Final = re.compile(r'conflict with "([^"]+)"')
 
 
@@ -44,7 +47,7 @@ class Conflict(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Outcome(msgspec.Struct, kw_only=True):
-    """The result of executing a plan."""
+    """The result of executing one reconcile's planned writes to Kubernetes objects."""
 
     done: list[Action] = msgspec.field(default_factory=list)
     conflicts: list[Conflict] = msgspec.field(default_factory=list)
@@ -83,7 +86,7 @@ class ConflictTracker:
         self._last_seen: dict[tuple[Key, str, str], float] = {}
 
     def record(self, key: Key, conflicts: Iterable[Conflict]) -> None:
-        """Record that these conflicts occurred now, which restarts their `CONFLICT_WINDOW_S`."""
+        """Record that these field conflicts occurred now. They are kept for `CONFLICT_WINDOW_S`."""
         for conflict in conflicts:
             self._last_seen[key, conflict.manager, conflict.field] = self._clock()
 
@@ -199,7 +202,7 @@ class Applier:
     async def _remove_extras(
         self, action: Action, live: Object, extras: Sequence[Difference]
     ) -> Object | None:
-        """Remove `extras` with a merge patch, and return the patched object.
+        """Remove the undeclared fields `extras` with a merge patch, and return the patched object.
 
         Return None if the object changed in the meantime. The next reconcile then retries.
         """
@@ -217,7 +220,10 @@ class Applier:
     async def _apply(
         self, action: Action, outcome: Outcome, *, record_result: bool = True
     ) -> Object | None:
-        """Apply an object and return the live result, or None if there is a recurring conflict."""
+        """Server-side apply an object, and return the live result.
+
+        Return None if another field manager keeps overwriting one of the object's fields.
+        """
         api, key = api_of(action.kind), (action.kind, action.name)
         try:
             live = await self._kube.apply(api, action.obj)
@@ -237,10 +243,11 @@ class Applier:
         return live
 
     def _record_result(self, action: Action, live: Object | None, outcome: Outcome) -> None:
-        """Record the action as done, or as refused if the live object still differs.
+        """Record the action as done, or as refused if the live object differs from the desired one.
 
         A remaining difference means that a webhook or the API server rewrites the object, so a
-        retry would not help. After a plain apply, extra fields are left for the next reconcile.
+        retry would not help. Undeclared fields count only for a `strip` action, whose job is to
+        remove them. After any other action they are left for the next reconcile.
         """
         remaining = differences(action.obj, live) if live is not None else []
         changed = [str(each) for each in remaining if action.verb == "strip" or not each.extra]

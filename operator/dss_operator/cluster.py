@@ -8,7 +8,7 @@ The task alternates between two activities:
 * A *sample* polls the nodes' Raft status, runs election remediation, and updates the status.
 
 The task survives every error, because each reconcile starts again from the observed state. It ends
-when the resource is deleted. This module only connects the stages: the rules are in plan.py,
+when the resource is deleted. This module only connects the steps: the rules are in plan.py,
 status.py and `dss.remediation`.
 """
 
@@ -75,7 +75,10 @@ RECONCILE_INTERVAL_MIN_S: Final = 2.0
 FOLLOW_UP_S: Final = 2.0
 """The delay before the next reconcile, if the last one changed something or left work pending."""
 FOLLOW_UP_MAX_S: Final = 120.0
-"""After the same work has been pending for this long, fall back to the resync interval."""
+"""How long the operator keeps reconciling every `FOLLOW_UP_S` while the same work is pending.
+
+After that, it reconciles only at the slower periodic resync interval.
+"""
 BACKOFF_FIRST_S: Final = 1.0
 BACKOFF_MAX_S: Final = 30.0
 
@@ -108,8 +111,9 @@ class ClusterReconciler:
         self._wake = asyncio.Event()
         self._uid = ""
         self.fingerprint: object = None
-        """The metadata of the latest watch event, used to ignore events that change only the
-        status.
+        """The DSSCluster's metadata in the latest watch event.
+
+        An event with the same metadata changed only the status, and is ignored.
         """
         self.failures = 0
         self.next_reconcile = 0.0
@@ -158,7 +162,7 @@ class ClusterReconciler:
     # --- the loop ---
 
     async def run(self) -> None:
-        """Reconcile and sample until the resource is deleted."""
+        """Reconcile the cluster and poll its nodes, until the DSSCluster is deleted."""
         try:
             # A wake-up that arrives as the resource is found deleted may be for a recreated one.
             while await self._run_once() or self._wake.is_set():
@@ -222,7 +226,7 @@ class ClusterReconciler:
         return alive
 
     def _next_reconcile_at(self) -> float:
-        """Return the time of the next reconcile, early enough for a rate-limited status write."""
+        """Return the time of the next reconcile, which is earlier if a status write is waiting."""
         return min(self._next_scheduled_at(), self._status_writer.due)
 
     def _next_scheduled_at(self) -> float:
@@ -299,7 +303,7 @@ class ClusterReconciler:
         return resource
 
     async def _converge(self, resource: Resource, observed: Observed) -> None:
-        """Advance multi-step changes, apply the desired state, and restart outdated pods."""
+        """Advance upgrades and scaling, apply the desired state, and restart outdated pods."""
         kube, context = self._deps.kube, self._new_context(resource, observed)
         findings = context.findings
         tokens = await self._user_tokens.reconcile(context)
@@ -394,8 +398,8 @@ class ClusterReconciler:
     async def _roll(self, context: ReconcileContext) -> None:
         """Restart outdated pods, then replace members that lost their disks.
 
-        A template changed by this reconcile is skipped, because the StatefulSet controller has not
-        observed it yet.
+        A pod template that this reconcile changed causes no restart yet, because the StatefulSet
+        controller has not observed it.
         """
         observed, poll, now = context.observed, context.poll, context.now
         spec = with_current_members(context.spec, observed)
@@ -427,7 +431,10 @@ class ClusterReconciler:
         return [*secrets, *render_stages(context, stages)]
 
     def _test_mode(self, resource: Resource) -> tuple[str, str]:
-        """Return the active test mode, and the reason if a requested mode was refused."""
+        """Return the election fault that the `dss.io/test-mode` annotation enables, or "".
+
+        The second value is the reason if the annotation was refused.
+        """
         requested = resource.annotations.get(TEST_MODE, "")
         if not requested:
             return "", ""
@@ -452,7 +459,7 @@ class ClusterReconciler:
     # --- sampling the nodes ---
 
     async def sample(self) -> None:
-        """Poll the members, run election remediation, and write the status if it changed."""
+        """Poll the members, act on any stuck Raft election, and write the status if it changed."""
         resource, observed = self._resource, self._observed
         if resource is None or observed is None or resource.deleting:
             return
@@ -493,7 +500,7 @@ class ClusterReconciler:
         return self._secrets.get(f"{self.name}-tokens", {}).get("operator", "")
 
     def _busy_reason(self, resource: Resource, observed: Observed) -> str:
-        """Return why remediation must not disrupt any member now, or "" if it may."""
+        """Return why no lock node may be disrupted now to end a stuck election, or ""."""
         if resource.paused:
             return "spec.paused is true"
         age_s = self._deps.clock() - self._observed_at
@@ -535,7 +542,10 @@ class ClusterReconciler:
     # --- status and events ---
 
     async def _store(self, record: Record) -> None:
-        """Persist the remediation record in the status immediately. A failure aborts the action."""
+        """Write the history of election remediation actions to the status immediately.
+
+        If the write fails, the action that was about to start is not executed.
+        """
         await self._write_status(immediate=True)
 
     async def _write_status(self, *, immediate: bool = False) -> None:

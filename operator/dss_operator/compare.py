@@ -19,7 +19,7 @@ Path = tuple[str | int, ...]
 EXACT_MAPS: Final = frozenset(
     {"data", "binaryData", "selector", "matchLabels", "nodeSelector", "limits", "requests"}
 )
-"""The maps in which an undeclared key changes the object's behaviour, and so counts as drift."""
+"""The Kubernetes map fields in which an undeclared key changes behaviour, and so is drift."""
 POD_ADDITIONS: Final = frozenset(
     {
         "affinity", "dnsConfig", "hostAliases", "hostIPC", "hostNetwork", "hostPID", "hostUsers",
@@ -39,7 +39,9 @@ CONTAINER_ADDITIONS: Final = frozenset(
 QUANTITIES: Final = frozenset({"limits", "requests", "sizeLimit"})
 """Values under these keys are compared as quantities, so that 1Gi equals 1024Mi."""
 ITEM_KEYS: Final = ("name", "mountPath", "uid", "topologyKey", "port", "containerPort")
-"""The keys that can identify an item in a list of maps. The first one that all items have is used.
+"""The keys that can identify an item in a list of maps, such as a container by its `name`.
+
+Declared and live items are paired by the first of these keys that is present and unique in all.
 """
 OPEN_LISTS: Final = frozenset({"ownerReferences", "finalizers", "secrets"})
 """The lists to which other managers may add items without causing drift."""
@@ -113,7 +115,10 @@ def _is_addition(path: Path, key: str) -> bool:
 
 
 def _blank(value: Any) -> Any:
-    """Return the empty value that replaces a missing field, so that its children are compared."""
+    """Return an empty value of the same type as `value`, to stand in for a missing live field.
+
+    The field's declared children are then compared, and reported, one by one.
+    """
     return {} if isinstance(value, dict) else [] if isinstance(value, list) else None
 
 

@@ -40,7 +40,9 @@ class InPlaceUpdater:
         """A cache of pod templates by revision name. Revisions are immutable."""
 
     async def update_pods(self, namespace: str, observed: Observed) -> None:
-        """Patch every outdated pod that needs no restart, and update `observed` to match.
+        """Patch the pods whose template changed only in labels or annotations.
+
+        The patched pods also replace their old entries in `observed`.
 
         Raises:
             ApiError: with status 409 if a pod changed meanwhile. The next reconcile retries.

@@ -1,7 +1,8 @@
 """A thin Kubernetes API client over `kubernetes.aio`, with retries. Objects are plain dicts.
 
 Every API call goes through `Kube.request`, which counts it, rejects writes once the Lease is lost,
-and provides the exit points for crash tests. Only kopf's two watches use a separate connection.
+and lets crash tests end the process at a chosen call. Only kopf's two watches use a separate
+connection.
 """
 
 from __future__ import annotations
@@ -21,11 +22,13 @@ import msgspec
 from dss_operator.state import FIELD_MANAGER, GROUP, PLURAL, VERSION, Object
 
 REQUEST_TIMEOUT_S: Final = 15.0
-"""The timeout of one attempt. The API server allows writes more time, but retrying is better than
-blocking a reconcile for a minute.
+"""The timeout of one attempt at a Kubernetes API call.
+
+The API server allows writes more time, but retrying is better than blocking a reconcile for a
+minute.
 """
 RETRIES_MAX: Final = 3
-"""Retries per API call. After the last one, the reconcile fails and the cluster backs off."""
+"""Retries per API call. After the last one, the reconcile fails and is retried with backoff."""
 RETRY_FIRST_S: Final = 0.2
 RETRY_AFTER_S_MAX: Final = 5.0
 LIST_LIMIT: Final = 500

@@ -2,9 +2,9 @@
 
 A changed `spec.image` must start an upgrade, whereas a manually edited StatefulSet must be
 reverted. The live object alone cannot distinguish the two cases. The operator therefore records
-what it last applied in annotations on each StatefulSet. It keeps a second copy on the peers
-ConfigMap, which survives if a StatefulSet is deleted. The modules in changes/ advance this state
-step by step. The annotation names call it "founded".
+what it last applied in annotations on each StatefulSet. It keeps a second copy on the ConfigMap of
+peer lists, which survives if a StatefulSet is deleted. The modules in changes/ advance this state
+step by step. In the annotation names, "founded" means last applied.
 """
 
 from __future__ import annotations
@@ -27,7 +27,10 @@ APPLIED_REPLICAS: Final = "dss.io/founded-replicas"
 """The StatefulSet annotation with the last-applied replica count."""
 LEVEL_MAX: Final = "dss.io/feature-level-max"
 IN_TRANSIT: Final = "dss.io/in-transit"
-"""The StatefulSet annotation for `Stage.in_transit`. Like `LEVEL_MAX`, it is omitted when 0."""
+"""The StatefulSet annotation with the number of pods that are joining or leaving the cluster.
+
+Like the `LEVEL_MAX` annotation, it is omitted when its value is 0.
+"""
 LAST_APPLIED: Final = "dss.io/founded"
 """The annotation on the peers ConfigMap: a JSON map of StatefulSet name to `LastApplied`."""
 _PEERS: Final = "-peers"
@@ -40,23 +43,29 @@ class LastApplied(msgspec.Struct, frozen=True):
     images: dict[str, str]
     """The image of each container, by container name."""
     maxmemory_mib: int = 0
-    """Redis's `maxmemory`. Recorded because an earlier release allowed more on small volumes."""
+    """The Redis `maxmemory` last applied, recorded so that the operator never lowers it.
+
+    An earlier DSS release allowed a higher value on small volumes.
+    """
     level_max: int = 0
     in_transit: int = 0
 
 
 class Stage(msgspec.Struct, frozen=True, kw_only=True):
-    """A role's current image and pod count, which lag behind the spec during a change."""
+    """The image and pod count that the lock, queue or cache nodes should have right now.
+
+    During an upgrade or scaling, these move towards the spec step by step.
+    """
 
     image: str
     level_max: int
     pods: int
     in_transit: int = 0
-    """How many of the highest-numbered pods are joining or leaving, so may not be members."""
+    """How many of the highest-numbered pods are joining or leaving the cluster's membership."""
 
 
 def stage_of(spec: DSSCluster, observed: Observed, role: str) -> Stage:
-    """Return a role's last-applied stage. For a new cluster, return the stage in `spec`."""
+    """Return the image and pod count last applied to a node role, or the spec's if none were."""
     last_applied = last_applied_of(observed, f"{spec.name}-{role}")
     if last_applied is None:
         return Stage(image=spec.image, level_max=spec.feature_level_max, pods=spec.replicas(role))
@@ -74,7 +83,7 @@ def with_counts(spec: DSSCluster, counts: Mapping[str, int]) -> DSSCluster:
 
 
 def with_current_members(spec: DSSCluster, observed: Observed) -> DSSCluster:
-    """Return `spec` with each replica count replaced by the number of established members.
+    """Return `spec` with each replica count set to the members that are not joining or leaving.
 
     The counts differ from the requested ones while the cluster is scaling.
     """
@@ -83,7 +92,10 @@ def with_current_members(spec: DSSCluster, observed: Observed) -> DSSCluster:
 
 
 def with_stage_annotations(obj: Object, stage: Stage) -> Object:
-    """Return a rendered StatefulSet annotated with the stage's `level_max` and `in_transit`."""
+    """Return a rendered StatefulSet with two values from `stage` added as annotations.
+
+    They are the cap on the feature level, and the number of pods that are joining or leaving.
+    """
     annotated = {LEVEL_MAX: stage.level_max, IN_TRANSIT: stage.in_transit}
     notes = {name: str(number) for name, number in annotated.items() if number}
     return obj | {"metadata": obj["metadata"] | {"annotations": notes}}
@@ -133,7 +145,10 @@ def last_applied_from_set(obj: Object) -> LastApplied:
 
 
 def with_last_applied(obj: Object, last_applied_by_set: Mapping[str, LastApplied]) -> Object:
-    """Annotate the peers ConfigMap with the last-applied state. Return other objects as is."""
+    """Annotate the ConfigMap of peer lists with what was last applied to each StatefulSet.
+
+    Any other object is returned unchanged.
+    """
     meta = obj["metadata"]
     if obj["kind"] != "ConfigMap" or not meta["name"].endswith(_PEERS):
         return obj

@@ -1,8 +1,8 @@
-"""Leader election among operator replicas, with one Lease per watch scope.
+"""Leader election among operator replicas, with one Lease per set of watched namespaces.
 
 Replicas that do not hold the Lease wait. A holder that fails to renew stops writing before another
-replica may take over: `Kube` checks the remaining time before every write. Another holder's renewal
-is timed with this process's own clock, so clock skew does not matter.
+replica may take over: `Kube` checks the remaining time before every write. A waiting replica
+measures the time since the holder's last renewal on its own clock, so clock skew does not matter.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ class Leadership:
 
     @property
     def remaining_s(self) -> float:
-        """The seconds for which this process may still write. Not positive without the Lease."""
+        """For how many more seconds the Lease lets this process write; 0 or less if not held."""
         return self._held_until - self._clock()
 
     async def wait(self) -> None:
@@ -131,7 +131,10 @@ class Leadership:
             log.info("lease %s/%s is held by %s: waiting", self.namespace, self.name, holder)
 
     def _body(self, lease: Object, holder: str) -> Object:
-        """Return `lease` renewed for `holder`. Its resourceVersion makes a compare-and-swap."""
+        """Return the Lease object to write, renewed for `holder`.
+
+        It keeps the resourceVersion that was read, so the write is a compare-and-swap.
+        """
         now = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
         spec: dict[str, Any] = dict(lease.get("spec") or {})
         if spec.get("holderIdentity") != holder:

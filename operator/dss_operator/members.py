@@ -157,7 +157,10 @@ def set_ready(observed: Observed, name: str) -> bool:
 
 
 def volatile_members(observed: Observed) -> frozenset[str]:
-    """Return the members whose data is not on a PVC. Remediation never acts on them."""
+    """Return the members whose data is not on a PVC, and so would be lost in a restart.
+
+    The operator never disrupts them to end a stuck election.
+    """
     volatile = set()
     for member, pod in pods_by_member(observed).items():
         volumes = pod["spec"].get("volumes") or []
@@ -173,10 +176,10 @@ def view_roles(
     leader: str,
     pod_problems: Mapping[str, str],
 ) -> dict[str, RoleView]:
-    """Build the `RoleView` of each role.
+    """Summarize the state of the members of each node role (lock, queue and cache).
 
     Args:
-        leader: the lock group's leader, or "" if there is none.
+        leader: the leader of the Raft group for locks, or "" if there is none.
         pod_problems: why each unready pod is not ready, by pod name.
     """
     cluster = resource.name
@@ -242,7 +245,7 @@ def _release_fields(pod: Object | None, member_status: MemberStatus | None) -> d
 def leader_of(
     group_id: int, diagnoses: Sequence[Diagnosis], statuses: Mapping[str, MemberStatus]
 ) -> tuple[str, int]:
-    """Return the leader and term of a lock nodes' Raft group, or ("", 0) if it is unhealthy."""
+    """Return the leader and term of a Raft group on the lock nodes, or ("", 0) without a leader."""
     if not any(d.group_id == group_id and d.state == "Healthy" for d in diagnoses):
         return "", 0
     latest = ("", 0)
@@ -289,7 +292,7 @@ def _raft_role(member: str, member_status: MemberStatus | None, leader: str) -> 
 def _replication(
     ids: Sequence[str], statuses: Mapping[str, MemberStatus]
 ) -> tuple[dict[str, int], int]:
-    """Return each member's worst lag in entries, and the number of under-replicated groups."""
+    """Return each member's worst Raft log lag, and the number of under-replicated Raft groups."""
     committed: dict[int, int] = {}
     voters: dict[int, set[str]] = {}
     for member in ids:

@@ -13,7 +13,7 @@ RECONCILE_BUCKETS_S: Final = (0.02, 0.05, 0.1, 0.2, 0.5, 1, 2, 5, 10, 30)
 
 
 class Metrics:
-    """The operator's metrics, in a registry of their own so that tests can create fresh ones."""
+    """The operator's metrics, in their own Prometheus registry so that tests can start afresh."""
 
     def __init__(self) -> None:
         self.registry = CollectorRegistry()

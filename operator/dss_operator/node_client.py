@@ -17,7 +17,10 @@ from dss_operator.state import Object
 REQUEST_TIMEOUT_S: Final = 2.0
 """The timeout of an ordinary request. A healthy node responds in milliseconds."""
 CHANGE_TIMEOUT_S: Final = 25.0
-"""The timeout of a membership change. It exceeds the time for which lock nodes retry one."""
+"""The timeout of a request to add or remove a member.
+
+It is longer than the time for which a lock node itself keeps retrying the change.
+"""
 RESPONSE_BYTES_MAX: Final = 4 * 1024 * 1024
 
 

@@ -27,10 +27,10 @@ CONCURRENT_LISTS_MAX: Final = 4
 """The most concurrent LISTs per namespace, to stay within API Priority and Fairness limits."""
 
 MISSING_KIND_RETRY_S: Final = 600.0
-"""How long to wait before listing an unavailable optional kind again."""
+"""How long to wait before trying again to list an optional kind, such as ServiceMonitor."""
 
 MANAGED: Final[Mapping[str, Api]] = {names[1]: Api(*names) for names in MANAGED_KINDS}
-"""The kinds that are listed. Secrets are read individually, as RBAC forbids listing them."""
+"""The Kubernetes kinds that the operator lists. Secrets are read by name, as RBAC requires."""
 OPTIONAL: Final[Mapping[str, Api]] = {names[1]: Api(*names) for names in OPTIONAL_KINDS}
 """The kinds defined by third-party CRDs, which may not be installed."""
 
@@ -70,7 +70,8 @@ def parse_resource(obj: Object) -> Resource:
 def _belongs(secret: Object, cluster: str) -> bool:
     """Return True if a Secret has the cluster's label or its owner reference.
 
-    Either is enough: a Secret that was mistaken for missing would get new values.
+    Either is enough, because the operator would generate new values for a Secret that it wrongly
+    considered missing.
     """
     meta = secret["metadata"]
     owners = meta.get("ownerReferences") or []
@@ -79,25 +80,28 @@ def _belongs(secret: Object, cluster: str) -> bool:
 
 
 class ListResult(msgspec.Struct, frozen=True):
-    """The result of listing every kind for a batch of clusters in one namespace."""
+    """The Kubernetes objects that were listed for a batch of clusters in one namespace."""
 
     by_cluster: dict[str, list[Object]]
     missing_kinds: frozenset[str]
 
 
 class Observer:
-    """Reads observed state, and batches concurrent requests into shared LISTs."""
+    """Reads clusters' live Kubernetes objects, and batches concurrent reads into shared LISTs."""
 
     def __init__(self, kube: Kube, clock: Callable[[], float]) -> None:
         self._kube = kube
         self._clock = clock
         self._missing: dict[tuple[str, str], float] = {}
-        """When each (namespace, kind) was found unavailable. Permissions differ by namespace."""
+        """When listing an optional kind failed, by (namespace, kind), as RBAC is per namespace."""
         self._pending: dict[str, dict[str, asyncio.Future[ListResult]]] = {}
         self._readers: dict[str, asyncio.Task[None]] = {}
 
     async def observe(self, namespace: str, name: str) -> Observed:
-        """Read all objects of one cluster. The reads start after this call. May raise ApiError."""
+        """Read all live Kubernetes objects of one cluster. May raise ApiError.
+
+        The result is never stale: it comes from API requests that start after this call.
+        """
         lists = await self._request(namespace, name)
         owned = {}
         pods, pvcs = {}, {}
@@ -131,7 +135,7 @@ class Observer:
         return await asyncio.shield(future)
 
     async def _read(self, namespace: str) -> None:
-        """Serve one namespace's pending requests in batches, until none is left."""
+        """List the objects of one namespace's waiting clusters, in batches, until none waits."""
         try:
             while pending := self._pending.get(namespace):
                 batch = {name: pending.pop(name) for name in list(pending)[:BATCH_CLUSTERS_MAX]}

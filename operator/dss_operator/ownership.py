@@ -21,8 +21,9 @@ from dss_operator.state import FIELD_MANAGER, Resource
 log = logging.getLogger(__name__)
 
 TAKEOVER_AFTER_S: Final = 60.0
-"""Take over after the other operator has not renewed its Lease for this long. This is longer than
-an operator upgrade takes.
+"""How long another operator's Lease must go unrenewed before this operator takes over its cluster.
+
+This is longer than an operator upgrade takes.
 """
 
 
@@ -39,7 +40,10 @@ class Ownership:
         self._seen_at = clock()
 
     async def other_owner(self, resource: Resource) -> str:
-        """Return the Lease name of the operator that manages the cluster, or "" if this one may."""
+        """Return the Lease name of another operator that manages the cluster.
+
+        Return "" if this operator may manage the cluster.
+        """
         other = str(resource.status.get("operator") or "")
         if (
             other.partition("/")[0] in ("", self._settings.pod_namespace)

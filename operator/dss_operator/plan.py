@@ -58,7 +58,8 @@ def desired_state(
     """Turn rendered objects into the desired state.
 
     StatefulSets keep the fields that must not change, and the last-applied state is recorded on
-    them and on the peers ConfigMap. Secrets are base64-encoded. All other objects get a digest.
+    them and on the peers ConfigMap. Secrets are base64-encoded. Every object except a Secret is
+    annotated with a digest of its content.
 
     Args:
         forming: True if the cluster has never been ready.
@@ -110,8 +111,8 @@ def decoded_secret(obj: Object) -> dict[str, str]:
 def mounted_secrets(observed: Observed) -> set[str]:
     """Return the names of the Secrets that live StatefulSets and pods still depend on.
 
-    Besides the mounted Secrets, this includes the tokens Secret while its hashes are mounted,
-    because the operator needs its token to call those nodes.
+    Besides the mounted Secrets, this includes the Secret with the API tokens, for as long as any
+    node mounts the hashes of those tokens. The operator needs its own token to call such a node.
     """
     specs = [
         live["spec"]["template"]["spec"]
@@ -128,7 +129,10 @@ def mounted_secrets(observed: Observed) -> set[str]:
 
 
 def plan(desired: Sequence[Object], observed: Observed, uid: str) -> list[Action]:
-    """Return the actions for `desired` in order, followed by prunes and PVC actions.
+    """Return the actions that turn the live Kubernetes objects into the `desired` ones.
+
+    Actions on desired objects come first, in the given order. Deletions of objects that are no
+    longer desired follow, and then the actions on PVCs.
 
     Args:
         uid: the UID of the DSSCluster.

@@ -27,7 +27,10 @@ INVESTIGATED_PODS_MAX: Final = 12
 QUERY_DELAY_S: Final = 5.0
 """Events and `/readyz` are queried only for pods that have been unready for this long."""
 STARTUP_GRACE_S: Final = 15.0
-"""A younger problem is not a failure yet: binding volumes and mounting Secrets take time."""
+"""How long a pod may be unready before its problem counts as a failure.
+
+Binding volumes and mounting Secrets take time.
+"""
 STARTING: Final = ("ContainerCreating", "PodInitializing")
 PULL_ERRORS: Final = ("ErrImagePull", "ImagePullBackOff")
 _PREEMPTION: Final = re.compile(r" (no new claims to deallocate, )?preemption: .*")
@@ -63,7 +66,10 @@ class PodProblems:
 
     @property
     def due(self) -> float:
-        """The next `clock` time at which a pod's query delay or grace period ends."""
+        """The next `clock` time at which an unready pod needs another check.
+
+        That is when the pod has been unready for `QUERY_DELAY_S` or for `STARTUP_GRACE_S`.
+        """
         now = self._clock()
         waited = (
             at + wait_s
@@ -182,7 +188,7 @@ def describe_pod(pod: Object) -> tuple[str, str]:
 
 
 def _out_of_memory(pod: Object) -> str:
-    """Return advice if a container was OOMKilled and has not started up since."""
+    """Return advice for the administrator if a container was OOMKilled and is still down."""
     labels, status = pod.get("metadata", {}).get("labels") or {}, pod.get("status") or {}
     component = labels.get("app.kubernetes.io/component")
     if component not in (*ROLES, *SUPPORT_SERVICES):

@@ -93,7 +93,10 @@ def describe_expansions(rendered: Iterable[Object], observed: Observed) -> list[
 
 
 def plan_expansions(rendered: Iterable[Object], observed: Observed) -> list[Action]:
-    """Plan to set each PVC's request to the size in the spec. The StorageClass may refuse."""
+    """Plan to set each PVC's storage request to the size in the spec.
+
+    The expansion may later be refused, if the StorageClass does not allow it.
+    """
     return [
         Action(
             verb="grow",
@@ -156,8 +159,8 @@ def plan_pvcs(desired: Iterable[Object], observed: Observed) -> list[Action]:
 def _differs_from_template(pvc: Object, template: Object) -> bool:
     """Return True if a PVC was created from a template with another size or StorageClass.
 
-    The annotation copied from the template decides. PVCs created by an earlier release lack it, so
-    their spec is compared instead.
+    The PVC's `dss.io/claimed` annotation records those two values, and is compared with the current
+    template's. PVCs created by an earlier release lack it, so their spec is compared instead.
     """
     desired = (template["metadata"].get("annotations") or {}).get(CLAIMED)
     created_with = (pvc["metadata"].get("annotations") or {}).get(CLAIMED)

@@ -40,7 +40,10 @@ REASONS: Final[Mapping[str, str]] = {
     "recovered": "RemediationRecovered",
 }
 SAMPLES_PER_WINDOW: Final = 6
-"""The samples taken per remediation window: twice the minimum that a diagnosis needs."""
+"""How often the lock nodes are polled per observation window (`spec.remediation.windowSeconds`).
+
+This is twice the minimum that the diagnosis of a stuck election needs.
+"""
 OUTCOME_UNKNOWN: Final = "unknown: the operator restarted during the action"
 
 
@@ -58,7 +61,10 @@ def policy_of(spec: DSSCluster | None) -> Policy:
 
 
 def sample_interval_s(policy: Policy, longest_s: float) -> float:
-    """Return the sampling interval, short enough for a window to tolerate a late sample."""
+    """Return the seconds between two polls of the lock nodes, at most `longest_s`.
+
+    The interval is short enough that an election can still be diagnosed if one poll is late.
+    """
     return min(longest_s, policy.window_ms / 1_000 / SAMPLES_PER_WINDOW)
 
 
@@ -126,7 +132,7 @@ class Remediator:
         now_ms: int,
         volatile: frozenset[str],
     ) -> list[Diagnosis]:
-        """Add one sample per member to the window, and return each Raft group's diagnosis."""
+        """Record the lock nodes' statuses, and return each Raft group's election diagnosis."""
         members = sorted(statuses)
         if self._window.window_ms != policy.window_ms:
             self._window = SampleWindow(policy.window_ms)
@@ -193,7 +199,7 @@ class Remediator:
             log.info("%s: nothing to do: %s: %s", self._cluster, action.reason, action.message)
 
     async def _execute(self, action: Action, target: Target) -> str:
-        """Execute a backoff or a restart. Return `DONE`, or why it failed."""
+        """Make a Raft candidate stop campaigning, or restart it. Return `DONE` or why it failed."""
         if action.kind == "backoff":
             return await self._back_off(action, target)
         try:

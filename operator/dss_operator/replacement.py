@@ -1,7 +1,8 @@
 """Decides whether a member that lost its disk can be replaced automatically. No I/O.
 
-Replacement is automatic only if a single member of the role is affected, the role can tolerate its
-loss, and all other members are healthy. Otherwise an administrator must decide.
+Replacement is automatic only if a single lock node or a single queue node is affected, the other
+nodes of that role can tolerate its loss, and all of them are healthy. Otherwise an administrator
+must decide.
 
 The decision is stateless. The result of each step is visible in the nodes' responses, so an
 operator that restarts at any point finds the remaining step. replacer.py executes the steps.
@@ -28,12 +29,12 @@ LOCK_GROUPS: Final = 2
 
 
 class ReplacementStep(msgspec.Struct, frozen=True):
-    """The next member replacement step for one role, and the message that explains it."""
+    """The next step in replacing a lock or queue node that lost its disk, and a status message."""
 
     message: str = ""
-    """The message for the status, or "" if no member of the role has lost its disk."""
+    """The message for the status, or "" if no node of this role (lock or queue) lost its disk."""
     member: str = ""
-    """The member to take the step for, or "" if no step may be taken now."""
+    """The member to replace, or "" if no replacement step may be taken now."""
     verb: Verb = "add"
 
 
@@ -56,7 +57,7 @@ def plan_replacement(
     view: Mapping[str, Any] | None,
     tolerated: int,
 ) -> ReplacementStep:
-    """Decide what to do about the members of one role that have no data.
+    """Decide what to do about the lock nodes, or the queue nodes, that have no data.
 
     Args:
         empty: the members that have no data.
@@ -84,10 +85,11 @@ def plan_replacement(
 
 
 def _lost(empty: Collection[str], view: Mapping[str, Any]) -> dict[str, Verb]:
-    """Return the next step for each empty member that needs to be replaced.
+    """Return the next replacement step for each member that has no data and must be replaced.
 
-    These are the members that are registered with a different disk, or not registered at all. Other
-    empty members are still bootstrapping or catching up.
+    A member must be replaced if its disk ID differs from the one in the cluster's membership, or if
+    it is a lock node that is missing from a Raft group. Other members without data are still
+    bootstrapping or catching up.
     """
     if "nodes" in view:
         lost = {row["node_id"] for row in view["nodes"] if row["lost_disk"]}

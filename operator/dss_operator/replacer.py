@@ -19,7 +19,7 @@ from dss_operator.state import Object, Observed
 LOCK_NODES: Final = "/v1/raft/members"
 QUEUE_NODES: Final = "/v1/queue-nodes"
 MEMBERSHIP_PATHS: Final[Mapping[str, str]] = {"lock": LOCK_NODES, "queue": QUEUE_NODES}
-"""The lock node endpoint that lists the members of each role."""
+"""The API path, served by the lock nodes, that lists the members of each node role."""
 
 
 class MemberReplacer:
@@ -36,7 +36,7 @@ class MemberReplacer:
         self._nodes = nodes
         self._emit = emit
         self._replacing: set[str] = set()
-        """The members for which the last reconcile took a step."""
+        """The members for which the last reconcile took a replacement step."""
         self.messages: tuple[str, ...] = ()
 
     async def reconcile(
@@ -49,7 +49,7 @@ class MemberReplacer:
         now: float,
         in_transit: set[str],
     ) -> None:
-        """Take at most one replacement step for each role. May raise LeaseNotHeld.
+        """Take at most one replacement step per node role. May raise LeaseNotHeld.
 
         Args:
             poll: fetches the members' current Raft status. It is called only if a member is running
@@ -107,10 +107,10 @@ class MemberReplacer:
             return None
 
     async def _execute(self, step: ReplacementStep, address: str, token: str) -> str:
-        """Execute one step. Return the text to append to the status message if it fails.
+        """Execute one replacement step. On failure, return text to append to the status message.
 
-        The call completes before the next reconcile starts, because a delayed removal would remove
-        the member's new disk.
+        The call is awaited, so it completes before the next reconcile starts. A removal that
+        arrived late could otherwise remove the member after it had rejoined with its new disk.
         """
         change, member = self._nodes.change, step.member
         try:

@@ -31,8 +31,9 @@ from dss_operator.state import Observed
 RESTART_GRACE_S: Final = 120.0
 """How long a restarted pod may take to become ready before it is reported as missing."""
 GONE_AFTER_S: Final = 600.0
-"""A pod that is unready for this long counts as gone. A rollout may proceed without it, if the role
-can tolerate that.
+"""A pod that is unready for this long counts as gone.
+
+A rollout may proceed without such a pod, if enough other nodes of its role remain to keep serving.
 """
 
 
@@ -47,10 +48,12 @@ class PodRoller:
         self._kube = kube
         self._clock = clock
         self._restarted: dict[str, tuple[str, float]] = {}
-        """The UID of the old pod and the time of the restart, by pod name."""
+        """For each recently restarted pod, by name: the old pod's UID and the restart time."""
         self._unproven: set[str] = set()
-        """The pods that were healthy until their restart, and have not been ready since. The new
-        template may be the cause, so they never count as gone, and they halt the rollout.
+        """The pods that were healthy until their restart, and have not been ready since.
+
+        The new pod template may be the cause, so the rollout halts for them however long they stay
+        unready.
         """
         self._inplace = InPlaceUpdater(kube)
         self._progress_at = float("-inf")
@@ -121,7 +124,10 @@ class PodRoller:
         return frozenset(self._restarted)
 
     async def _restart(self, namespace: str, restart: Restart) -> str:
-        """Evict or delete a pod. Return why that was refused, or "" if it worked or is obsolete."""
+        """Evict or delete a pod, and return why that was refused.
+
+        Return "" if it succeeded, or if the pod had already been deleted or changed.
+        """
         try:
             if restart.idle:
                 await self._kube.delete(
@@ -156,10 +162,11 @@ def gone_pods(observed: Observed, now: float) -> frozenset[str]:
 def max_unavailable(
     cluster: str, spec: DSSCluster, observed: Observed, now: float
 ) -> dict[str, int]:
-    """Return each role's `maxUnavailable` for its PodDisruptionBudget.
+    """Return the `maxUnavailable` of each node role's PodDisruptionBudget.
 
-    The value is one, plus the pods that are gone, up to the failures that the role tolerates.
-    Otherwise a lost member would block node drains forever.
+    The value is one, plus the number of pods that have been unready for `GONE_AFTER_S`. Otherwise a
+    lost member would block node drains forever. Values above one are capped at the number of
+    failures that the role tolerates.
     """
     gone = gone_pods(observed, now)
     limits = {}

@@ -7,7 +7,7 @@ label (see inplace.py).
 
 Here a pod restarts only while all other members of its role are healthy: ready, connected to their
 peers, and caught up. The plan is stateless, since the remaining work is always the set of pods with
-an old revision. Redis has no replica, so it restarts after all nodes have.
+an old revision. Redis has no replica, so it restarts last, after all DSS nodes.
 """
 
 from __future__ import annotations
@@ -113,7 +113,7 @@ def is_rolling(observed: Observed, name: str) -> bool:
 
 
 def tolerated_failures(spec: DSSCluster, role: str) -> int:
-    """Return how many members of a role can be down at once without causing an outage."""
+    """Return how many lock, queue or cache nodes can be down at once without an outage."""
     if role == "lock":
         return (spec.lock.replicas - 1) // 2
     if role == "queue":
@@ -281,7 +281,11 @@ def _next_restarts(
 
 
 def _displaced(new: MemberState, old: MemberState) -> bool:
-    """Return True if a change since `old` was created may have made `new` unschedulable."""
+    """Return True if the pod of `new` is unschedulable, and a spec change may be the cause.
+
+    That is the case if its placement rules differ from those of `old`'s pod, or if both pods have
+    the same node role but different resources.
+    """
     if new.pod is None or old.pod is None or not unschedulable(new.pod):
         return False
     specs = new.pod["spec"], old.pod["spec"]
@@ -294,9 +298,10 @@ def _displaced(new: MemberState, old: MemberState) -> bool:
 def _is_serving(
     component: str, states: Sequence[MemberState], statuses: Mapping[str, MemberStatus]
 ) -> bool:
-    """Return True if the role may still be serving, so that its unready pods may still matter.
+    """Return True if the lock, queue or cache service may still be available.
 
-    An unready lock or queue node can still vote.
+    Its unready pods must then not be restarted all at once, because an unready lock or queue node
+    can still vote.
     """
     if component == "cache":
         return any(not state.problem for state in states)

@@ -34,7 +34,10 @@ SECRET_BYTES: Final = 32
 
 
 def lease_name(namespaces: tuple[str, ...]) -> str:
-    """Return the Lease name for a watch scope. Several namespaces are hashed to keep it short."""
+    """Return the name of the leader election Lease for an operator that watches `namespaces`.
+
+    A list of several namespaces is hashed, to keep the name short.
+    """
     if len(namespaces) > 1:
         scope = hashlib.sha256(",".join(namespaces).encode()).hexdigest()[:12]
         return f"{FIELD_MANAGER}.{scope}"

@@ -23,13 +23,17 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """The operator's configuration. `VARIABLES` maps environment variables to these fields."""
 
     watch_namespaces: tuple[str, ...] = ()
-    """The namespaces to watch, or empty for all. This one setting determines the whole scope,
-    because a namespaced installation has no permissions elsewhere.
+    """The namespaces to watch, or empty for all.
+
+    The setting limits everything that the operator reads and writes, because an installation for
+    specific namespaces has no permissions in others.
     """
 
     pod_namespace: str = "dss-system"
-    """The operator's own namespace, from the downward API. It holds the Lease, and the clusters'
-    NetworkPolicies admit it. The default matches the manifests.
+    """The operator's own namespace, from the downward API. The default matches the manifests.
+
+    The leader election Lease is in this namespace, and the clusters' NetworkPolicies allow traffic
+    from the operator's pods in it.
     """
 
     pod_id: str = ""
@@ -51,8 +55,10 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     sample_s: float = 5.0
-    """The maximum seconds between two polls of the nodes. A sixth of the remediation window is used
-    if that is shorter, so that a window holds more than the three samples required.
+    """The maximum seconds between two polls of the nodes.
+
+    A sixth of `spec.remediation.windowSeconds` is used if that is shorter, so that the diagnosis of
+    a stuck election gets more than the three samples that it needs.
     """
 
     lease_s: float = 15.0

@@ -1,4 +1,4 @@
-"""The data passed between the stages of a reconcile: resource, observed state and actions.
+"""The data passed between the steps of a reconcile: the DSSCluster, its live objects and actions.
 
 observe.py reads the state, plan.py and status.py compute from it, and apply.py executes the
 actions.
@@ -68,7 +68,7 @@ class Observed(msgspec.Struct, frozen=True, kw_only=True):
     """The observed state of one cluster: its live objects, as read from the API server."""
 
     owned: dict[Key, Object]
-    """The objects of managed kinds that have the cluster's label, and the cluster's Secrets."""
+    """The cluster's Secrets, and its labelled objects of the kinds that the operator creates."""
     pods: dict[str, Object]
     """The pods of the nodes, Redis and monitoring, by name."""
     pvcs: dict[str, Object] = {}

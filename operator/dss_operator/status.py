@@ -43,11 +43,16 @@ GOOD: Final[Mapping[str, State]] = {
     "Restored": "True",
 }
 LEADERLESS_GRACE_MS: Final = 5_000
-"""Ready stays True for this long without a leader. A normal election takes one or two seconds."""
+"""How long the Ready condition stays True while a Raft group of the lock nodes has no leader.
+
+A normal election takes one or two seconds.
+"""
 LISTED_MAX: Final = 5
 FAILED_RECONCILES_MAX: Final = 4
-"""Failed reconciles are reported only beyond this count, unless a spec change is pending. A few
-seconds of API server trouble are not worth a condition change.
+"""How many reconciles in a row may fail before the Progressing condition reports it.
+
+A few seconds of API server trouble are not worth a condition change. While a spec change is
+pending, the first failure is reported.
 """
 
 
@@ -75,7 +80,7 @@ class StatusInputs(msgspec.Struct, frozen=True, kw_only=True):
     rollout: Rollout = Rollout()
     """The state of the rolling restart after the last reconcile."""
     lost_disks: Sequence[str] = ()
-    """One message for each role that has a member with a lost disk."""
+    """One message for each node role (lock or queue) in which a member has lost its disk."""
     restarting: frozenset[str] = frozenset()
     """The pods that a rollout restarted recently, and that are not ready again yet."""
     pod_problems: Mapping[str, str] = {}
@@ -87,9 +92,9 @@ class StatusInputs(msgspec.Struct, frozen=True, kw_only=True):
     changes: Findings = msgspec.field(default_factory=Findings)
     """The progress of upgrades, scaling and other multi-step changes, and any refusals."""
     test_mode: str = ""
-    """The active test mode, or ""."""
+    """The election fault that the `dss.io/test-mode` annotation has enabled, or ""."""
     test_mode_refused: str = ""
-    """Why a requested test mode was refused, or ""."""
+    """Why the `dss.io/test-mode` annotation was refused, or ""."""
     record_error: str = ""
     """Why `status.remediation` cannot be parsed, or "". Remediation is suspended while it is set.
     """
@@ -181,8 +186,9 @@ def _conditions(
 ) -> list[dict[str, Any]]:
     """Build the status conditions, keeping the transition time of those that did not change.
 
-    `kubectl wait` accepts a condition only if it has the latest generation. Ready therefore gets
-    the applied generation, so that a refused change is not mistaken for a finished rollout.
+    `kubectl wait` accepts a condition only if its `observedGeneration` is the latest. The Ready
+    condition gets the last generation that was fully applied, so that `kubectl wait` does not
+    mistake a refused change for a finished rollout.
     """
     old = {each["type"]: each for each in resource.status.get("conditions") or []}
     conditions = []
@@ -208,7 +214,10 @@ def _conditions(
 
 
 def _ready(inputs: StatusInputs, roles: Mapping[str, RoleView]) -> Verdict:
-    """Evaluate Ready: whether the cluster serves requests. Degraded covers tolerated failures."""
+    """Evaluate the Ready condition: whether the cluster serves requests.
+
+    Failures that the cluster tolerates are reported in the Degraded condition instead.
+    """
     counts = ", ".join(f"{role} {view.ready}/{view.replicas}" for role, view in roles.items())
     problem = (
         _lock_problem(inputs, roles["lock"])
@@ -396,7 +405,7 @@ def _unschedulable(inputs: StatusInputs) -> list[str]:
 
 
 def _layout(inputs: StatusInputs) -> dict[str, int]:
-    """Return the partition count and replication factor of the data, if they are known."""
+    """Return the queue partition count and replication factor of the stored data, if known."""
     known = inputs.resource.status.get("queue", {}) | inputs.changes.layout
     return {key: known[key] for key in ("partitions", "replicationFactor") if key in known}
 
@@ -427,7 +436,10 @@ def _data_mismatch(inputs: StatusInputs) -> list[tuple[str, str]]:
 
 
 def _restored(inputs: StatusInputs) -> Verdict | None:
-    """Evaluate Restored, which exists only with `spec.restoreFrom`. Its result is final."""
+    """Evaluate the Restored condition, which exists only if `spec.restoreFrom` is set.
+
+    Once the condition is True or False, it never changes.
+    """
     spec, previous = inputs.resource.spec, _previous_condition(inputs.resource, "Restored")
     if inputs.changes.restored:
         restored, message = inputs.changes.restored
@@ -447,7 +459,7 @@ def _restored(inputs: StatusInputs) -> Verdict | None:
 
 
 def _election_stuck(inputs: StatusInputs, forming: bool) -> Verdict:
-    """Evaluate ElectionStuck from the Raft group with the worst diagnosis."""
+    """Evaluate the ElectionStuck condition from the Raft group with the worst diagnosis."""
     if inputs.resource.spec is None:
         return Verdict(
             "Unknown", "InvalidSpec", "elections are not monitored while the spec is invalid"
@@ -477,7 +489,10 @@ def _election_stuck(inputs: StatusInputs, forming: bool) -> Verdict:
 
 
 def _with_stable_message(resource: Resource, verdict: Verdict) -> Verdict:
-    """Keep the previous message if the reason is unchanged, because it contains durations."""
+    """Keep the ElectionStuck condition's previous message if its status and reason are unchanged.
+
+    The message contains durations, so updating it would cause constant status writes.
+    """
     previous = _previous_condition(resource, "ElectionStuck")
     if previous and (previous["status"], previous["reason"]) == (verdict.status, verdict.reason):
         return msgspec.structs.replace(verdict, message=previous["message"])

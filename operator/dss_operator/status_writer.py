@@ -30,7 +30,7 @@ class StatusWriter:
         self.due = float("inf")
 
     def overwritten(self, resource: Resource) -> bool:
-        """Return True if another Lease holder or a user has changed the status since our write."""
+        """Return True if a user or another operator replica changed the status we last wrote."""
         return bool(self._returned) and resource.status != self._returned
 
     async def write(

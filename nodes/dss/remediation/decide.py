@@ -1,10 +1,11 @@
 """Chooses the next remediation action from the diagnoses, the policy and the history.
 
-Each Raft group escalates separately: `backoff` of a competing candidate, then `restart` of the
-candidate, then `alert`, then nothing more. Each step is taken at most once per episode, whatever
-its outcome. An *episode* lasts from a group's first history row until its rows are marked as
-recovered. It is derived from the history alone, so a caller that restarts loses nothing. A group
-that has been leaderless for two windows without a split vote only gets an `alert`.
+Each Raft group escalates separately: `backoff` (a competing candidate stops campaigning for a
+while), then `restart` of the candidate, then `alert`, then nothing more. Each step is taken at most
+once per episode, whatever its outcome. An *episode* lasts from the first action for a group until
+the group has a leader again. It is derived from the history alone, so a caller that restarts loses
+nothing. A group that has been leaderless for two observation windows (`Policy.window_ms`) without a
+split vote only gets an `alert`.
 
 Three limits apply:
 
@@ -25,8 +26,10 @@ from dss.remediation.model import HISTORY_MAX, Action, ActionKind, Attempt, Diag
 
 HOUR_S: Final = 3_600.0
 ACTIONS_PER_HOUR_MAX: Final = HISTORY_MAX - 4
-"""The upper bound on `max_per_hour`. The history must hold an hour's actions, plus the other
-group's open episode (backoff, restart, alert) and this group's alert.
+"""The upper bound on `Policy.max_per_hour`, so that the action history is never too short.
+
+The history must hold an hour's backoffs and restarts, and four more rows: this Raft group's alert,
+and the backoff, restart and alert of the other lock node group if that has not recovered yet.
 """
 DRY_RUN: Final = "dry-run"
 DISRUPTIVE: Final[tuple[ActionKind, ...]] = ("backoff", "restart")
@@ -40,7 +43,7 @@ def decide(
     busy: str,
     now: float,
 ) -> Action:
-    """Return the next action. Its `kind` is `none` if there is nothing to do now.
+    """Return the next action against a stuck election. Its `kind` is `none` if none is due.
 
     Args:
         history: the past actions, oldest first.
@@ -71,17 +74,20 @@ def decide(
 
 
 def effective_history(history: Sequence[Attempt], policy: Policy) -> list[Attempt]:
-    """Return the history rows that count under the policy. Dry runs count only in DryRun mode."""
+    """Return the past actions that count for escalation. Dry runs count only in DryRun mode."""
     return [row for row in history if policy.mode == "DryRun" or row.outcome != DRY_RUN]
 
 
 def is_open(row: Attempt) -> bool:
-    """Return True if the row's Raft group has not recovered since the action."""
+    """Return True if the Raft group has not regained a leader since this recorded action."""
     return row.recovered_at <= 0
 
 
 def cooldown_until(history: Sequence[Attempt], policy: Policy) -> float:
-    """Return the Unix time at which the last restart's cooldown ends, or 0 if there was none."""
+    """Return the Unix time until which no lock node may be told to back off or be restarted.
+
+    Each restart in the history starts such a cooldown. The result is 0 if there was no restart.
+    """
     until, restarts = 0.0, 0
     before: list[Attempt] = []
     for row in effective_history(history, policy):
@@ -98,7 +104,7 @@ def cooldown_until(history: Sequence[Attempt], policy: Policy) -> float:
 
 
 def _recovered_an_hour_ago(rows: Sequence[Attempt], now: float) -> bool:
-    """Return True if every row's episode ended at least an hour ago."""
+    """Return True if the Raft groups of all these actions regained a leader an hour ago or more."""
     return not any(map(is_open, rows)) and now - max(r.recovered_at for r in rows) >= HOUR_S
 
 
@@ -121,13 +127,19 @@ def _recovered(diagnoses: Sequence[Diagnosis], history: Sequence[Attempt]) -> Ac
 
 
 def _disrupted_recently(rows: Sequence[Attempt], policy: Policy, now: float) -> bool:
-    """Return True if a member was disrupted within two windows, and so may still be down."""
+    """Return True if a member may still be down from a recent backoff or restart.
+
+    Recent means within the last two observation windows (`policy.window_ms`).
+    """
     since = now - 2 * policy.window_ms / 1000
     return any(row.action in DISRUPTIVE and is_open(row) and row.at > since for row in rows)
 
 
 def _in_flight(rows: Sequence[Attempt], policy: Policy, now: float) -> Action | None:
-    """Return a `none` action if an earlier action, in any group, is still within its window."""
+    """Return a `none` action while an earlier backoff or restart has time left to take effect.
+
+    Each gets one observation window (`policy.window_ms`), during which no Raft group is acted on.
+    """
     effect_s = policy.window_ms / 1000
     for row in rows:
         if row.action in DISRUPTIVE and is_open(row) and now < row.at + effect_s:
@@ -145,7 +157,11 @@ def _while_busy(
     busy: str,
     now: float,
 ) -> Action:
-    """Take no disruptive action, but alert on a long outage, since the busy state may never end."""
+    """Choose the action while disruption is forbidden, for example during a rollout.
+
+    The action is `none`, or `alert` if a Raft group has long had no leader. The alert is not
+    postponed, because the cluster may stay busy forever.
+    """
     for diagnosis in leaderless:
         long = diagnosis.leaderless_ms >= 2 * policy.window_ms
         if long and not _disrupted_recently(rows, policy, now):
@@ -202,7 +218,7 @@ def _disruptive_action(kind: ActionKind, diagnosis: Diagnosis, policy: Policy) -
 def _alert(
     diagnosis: Diagnosis, policy: Policy, episode: Sequence[Attempt], reason: str, prefix: str
 ) -> Action:
-    """Return an alert, or a `none` action if the episode's last action was already an alert."""
+    """Return an alert, or a `none` action if this outage's last action was already an alert."""
     if episode and episode[-1].action == "alert":
         return _none("Alerted", f"{prefix}{diagnosis.message}; an alert has been raised")
     return Action(

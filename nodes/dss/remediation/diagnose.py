@@ -67,13 +67,16 @@ class _GroupView(msgspec.Struct, frozen=True):
 
 
 class _Window(msgspec.Struct, frozen=True):
-    """The samples of one observation window. `runs` has those of each member's current process."""
+    """The Raft status samples from the observation window, the period that a diagnosis covers.
+
+    `runs` maps each member to the samples taken since that member last restarted.
+    """
 
     policy: Policy
     now_ms: int
     members: tuple[str, ...]
     samples: tuple[Sample, ...]
-    """All samples in time order, including those of earlier processes and before the window."""
+    """All samples in time order, even those from before a restart or the observation window."""
     runs: Mapping[str, tuple[Sample, ...]]
 
     @classmethod
@@ -90,15 +93,15 @@ class _Window(msgspec.Struct, frozen=True):
 
     @property
     def gap_ms(self) -> int:
-        """The longest allowed gap between two samples of a member.
+        """The longest allowed gap between two status samples of a member.
 
-        It is two thirds of the window, so that a caller who takes the minimum number of samples
-        need not be punctual.
+        It is two thirds of the observation window, so a caller that polls only the minimum number
+        of times may still poll a little late.
         """
         return self.policy.window_ms * 2 // 3
 
     def unavailability(self, member: str) -> str:
-        """Return why there is no current sample of a member, or "" if there is one."""
+        """Return why the member's latest status poll is missing, failed or too old, or ""."""
         run = self.runs.get(member, ())
         if not run:
             return "has not been polled yet"
@@ -108,7 +111,10 @@ class _Window(msgspec.Struct, frozen=True):
         return f"was last polled {_seconds(age_ms)} ago" if age_ms > self.gap_ms else ""
 
     def covered(self, member: str) -> bool:
-        """Return True if the member's current process was sampled throughout the window."""
+        """Return True if the member was polled regularly for the whole observation window.
+
+        Polls from before the member's last restart do not count.
+        """
         run = self.runs.get(member, ())
         if len(run) < self.policy.min_samples:
             return False
@@ -118,7 +124,7 @@ class _Window(msgspec.Struct, frozen=True):
 
 
 class _GroupDiagnoser:
-    """Diagnoses one Raft group from the samples in a window."""
+    """Diagnoses the election state of one Raft group from its members' recent status samples."""
 
     def __init__(self, window: _Window, group_id: int, volatile: frozenset[str]) -> None:
         self.window = window
@@ -183,7 +189,7 @@ class _GroupDiagnoser:
     # --- Healthy: the group has a leader ---
 
     def _leader(self) -> _GroupView | None:
-        """Return the view of a leader that a quorum of voters follows in its term, or None."""
+        """Return the leader's own status if a quorum of voters follows it in its term, or None."""
         for view in self.latest.values():
             if view.group.role != _LEADER:
                 continue
@@ -251,7 +257,10 @@ class _GroupDiagnoser:
         return None
 
     def _has_group(self, member: str) -> bool:
-        """Return True if all the member's samples list the group. A new one is bootstrapping."""
+        """Return True if every recent status sample of the member lists this Raft group.
+
+        A member that has only just started to list the group is still bootstrapping.
+        """
         return sum(s.member == member for s in self.seen) == len(self.window.runs[member])
 
     def _lost_links(self) -> tuple[str, str] | None:
@@ -301,13 +310,13 @@ class _GroupDiagnoser:
         return None
 
     def _base_term(self) -> int:
-        """Return the highest term of any voter at the start of the window."""
+        """Return the highest Raft term of any voter at the start of the observation window."""
         return self._highest_term(
             next(s for s in self.seen if s.member == voter) for voter in self.voters
         )
 
     def _candidates(self) -> tuple[str, ...]:
-        """Return the voters that campaigned in a term that began within the window."""
+        """Return the voters that campaigned in a term that began within the observation window."""
         base = self._base_term()
         campaigned = {
             seen.member: None
@@ -343,9 +352,10 @@ class _GroupDiagnoser:
         )
 
     def _choose_candidate(self, candidates: Sequence[str]) -> str | None:
-        """Return the eligible candidate with the least recent log, or None if none is eligible.
+        """Choose the candidate to back off or restart: the eligible one with the least recent log.
 
-        Another voter's log must be at least as recent, so that disrupting the candidate is safe.
+        A candidate is eligible if it has a persistent volume, is not a learner, and another voter's
+        log is at least as recent. Return None if no candidate is eligible.
         """
         allowed = [
             member
@@ -366,9 +376,10 @@ class _GroupDiagnoser:
 
 
 def _current_process_samples(samples: Sequence[Sample], since_ms: int) -> tuple[Sample, ...]:
-    """Return the samples of a member's current process, from the last one before the window.
+    """Return a member's status samples since `since_ms`, plus the last one before that time.
 
-    Samples of an earlier process are dropped, because they are no evidence about the current one.
+    Samples from before the member's latest restart are dropped, because they are no evidence about
+    the process that runs now.
     """
     before = [sample for sample in samples if sample.at_ms <= since_ms][-1:]
     recent = [*before, *(sample for sample in samples if sample.at_ms > since_ms)]

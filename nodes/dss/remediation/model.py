@@ -1,4 +1,7 @@
-"""The data types of remediation. Fields ending in `_ms` are milliseconds on a monotonic clock."""
+"""The data types for diagnosing and ending stuck Raft elections.
+
+Fields ending in `_ms` are milliseconds on a monotonic clock.
+"""
 
 from __future__ import annotations
 
@@ -52,22 +55,29 @@ class Diagnosis(msgspec.Struct, frozen=True, kw_only=True):
     group_id: int
     state: State
     reason: str
-    """A CamelCase code for conditions and metrics."""
+    """A CamelCase code for the diagnosis, used in Kubernetes conditions and in metrics."""
     message: str
     """A human-readable explanation of the diagnosis."""
     candidates: tuple[str, ...] = ()
     """The members that are competing in the split vote."""
     candidate: str | None = None
-    """The candidate to act on: the one with the least recent log, then the highest ordinal."""
+    """The candidate to back off or restart: the one with the least recent Raft log.
+
+    On a tie, it is the one whose ID ends in the highest number.
+    """
     boot_id: str = ""
-    """The boot ID of the candidate's process, so that an action never hits a restarted one."""
+    """The ID of the candidate's current process, so that no action is applied after a restart."""
     term: int = 0
     leaderless_ms: int = 0
-    """For how long the samples show no leader, or 0 if there is one."""
+    """For how long the status samples show no leader, or 0 if the Raft group has one."""
 
 
 ActionKind = Literal["none", "backoff", "restart", "alert", "recovered"]
-"""The kinds of action. `backoff` and `restart` disrupt a member; the others are only reported."""
+"""The kinds of remediation action for a stuck Raft election.
+
+`backoff` makes a candidate stop campaigning for a while, and `restart` restarts it. The other kinds
+are only reported.
+"""
 
 
 class Attempt(msgspec.Struct, frozen=True, kw_only=True):
@@ -82,11 +92,11 @@ class Attempt(msgspec.Struct, frozen=True, kw_only=True):
     outcome: str
     """The result: `started` (stored before acting), `done`, `dry-run`, or why the action failed."""
     recovered_at: float = 0.0
-    """The Unix time at which the group regained a leader, or 0 while the episode is open."""
+    """The Unix time at which the Raft group regained a leader, or 0 if it has not yet."""
 
 
 class Policy(msgspec.Struct, frozen=True, kw_only=True):
-    """The remediation settings: `spec.remediation`, plus the thresholds for a diagnosis."""
+    """The settings for ending stuck elections: `spec.remediation` and diagnosis thresholds."""
 
     mode: Literal["Enforce", "DryRun", "Off"] = "Enforce"
     window_ms: int = 30_000
@@ -109,11 +119,14 @@ class Action(msgspec.Struct, frozen=True, kw_only=True):
     boot_id: str = ""
     term: int = 0
     reason: str = ""
-    """A CamelCase code for Events and metrics."""
+    """A CamelCase code for the decision, used in Kubernetes Events and in metrics."""
     dry_run: bool = False
     message: str = ""
     """A human-readable explanation of the decision."""
 
 
 HISTORY_MAX: Final = 10
-"""The most rows in the history: enough for the rate limits (see record.py), yet readable."""
+"""The most rows in the history of remediation actions.
+
+That is enough to enforce the rate limits (see record.py), and few enough to read in the status.
+"""

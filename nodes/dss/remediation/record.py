@@ -62,7 +62,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
         return msgspec.structs.replace(counted, **{name: getattr(self, name) + 1})
 
     def finish(self, outcome: str) -> Record:
-        """Return the record with the outcome of the started action: `done`, or why it failed."""
+        """Return the record with the last action's outcome set: `done`, or why it failed."""
         if not self.history or self.history[-1].outcome != STARTED:
             return self
         last = msgspec.structs.replace(self.history[-1], outcome=outcome)
@@ -136,8 +136,9 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
 def _trimmed(rows: Sequence[Attempt], now: float) -> tuple[Attempt, ...]:
     """Trim the history to `HISTORY_MAX` rows, dropping first those that `decide` does not need.
 
-    `decide` needs the last hour's actions (at most `ACTIONS_PER_HOUR_MAX`) and the rows of open
-    episodes, but only each group's newest alert. The newest row is always kept.
+    `decide` needs the last hour's actions (at most `ACTIONS_PER_HOUR_MAX`), and the actions for
+    Raft groups that have not regained a leader. Of the alerts, it needs only each group's newest.
+    The newest row is always kept.
     """
     kept = list(rows)
     while len(kept) > HISTORY_MAX:
@@ -146,7 +147,10 @@ def _trimmed(rows: Sequence[Attempt], now: float) -> tuple[Attempt, ...]:
 
 
 def _retention_rank(index: int, rows: Sequence[Attempt], now: float) -> tuple[int, int]:
-    """Return a row's sort key for trimming. The lowest is dropped first, the oldest on a tie."""
+    """Return the sort key that decides which history row is dropped when the history is full.
+
+    The row with the lowest key is dropped first. Among equally important rows, that is the oldest.
+    """
     row = rows[index]
     if row.action == "alert":
         newer = any(

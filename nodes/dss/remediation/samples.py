@@ -11,9 +11,11 @@ import msgspec
 from dss.remediation.model import GroupSample, Sample
 
 SAMPLES_MAX: Final = 2_048
-"""The most samples kept per member. At one sample every 5 s, that is two windows of 85 minutes, and
-the longest window is an hour. If a caller samples so often that a window does not fit, the window
-is never complete and no action is taken.
+"""The most status samples kept per member.
+
+Two observation windows must fit. At one sample every 5 s, that allows windows of 85 minutes, and
+the longest configurable window is an hour. If a caller samples so often that a window does not fit,
+the window is never complete and no action is taken.
 """
 
 
@@ -22,7 +24,7 @@ class _Link(msgspec.Struct):
 
 
 class _Group(msgspec.Struct, kw_only=True):
-    """The fields of a `groups` item in the status response that a diagnosis needs."""
+    """The fields that a diagnosis needs from one `groups` item of `GET /v1/raft/status`."""
 
     group_id: int
     role: str
@@ -82,9 +84,11 @@ def failed_sample(member: str, at_ms: int, reason: str) -> Sample:
 
 
 class SampleWindow:
-    """Keeps each member's samples for the last two windows, plus the newest one before them.
+    """Keeps each member's recent Raft status samples.
 
-    A diagnosis is based on one window. The second shows for how long a group has been leaderless.
+    It keeps those of the last two observation windows (`window_ms` each), and the newest sample
+    before them. A diagnosis uses only the latest window. The earlier one shows for how long a Raft
+    group has had no leader.
     """
 
     def __init__(self, window_ms: int) -> None:

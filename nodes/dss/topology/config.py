@@ -73,7 +73,7 @@ def load_node_config(environ: Mapping[str, str]) -> NodeConfig:
 
 
 def parse_watched(name: str, path: str, text: str) -> Any:
-    """Parse the new content of a watched variable's file and return the value.
+    """Parse the new content of a setting's `*_FILE`, which changed while the node was running.
 
     Raises:
         ConfigProblem: the content is invalid; the message has one line per problem.
@@ -97,9 +97,10 @@ def check(environ: Mapping[str, str]) -> list[Problem]:
 
 
 class Settings:
-    """Parses the variables of the given scopes, and collects their values and problems.
+    """Parses environment variables, and collects their values and validation errors.
 
     Args:
+        scopes: which variables to parse: those of one `node`, the `cluster` or the Compose `stack`.
         origins: where each variable's value came from, for use in messages.
         reported: variables to skip, because the caller has already reported a problem for them.
     """

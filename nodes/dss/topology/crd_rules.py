@@ -29,7 +29,7 @@ def _rule(rule: str, message: str, field: str = "") -> Schema:
 
 
 def _immutable(path: str, reason: str, field: str = "") -> Schema:
-    """Return a transition rule that makes `field` (or the value itself) immutable."""
+    """Return a CEL transition rule that makes `field` immutable, or the whole value without one."""
     new, old = (f"self.{field}", f"oldSelf.{field}") if field else ("self", "oldSelf")
     message = f"spec.{path} cannot change: {reason}; put the old value back"
     found: Schema = {"rule": f"{new} == {old}", "message": message}

@@ -95,7 +95,7 @@ class _SchemaBuilder:
         return schema
 
     def typed(self, kind: Type, value: Any, path: str) -> Schema:
-        """Return the schema of one type, without its default."""
+        """Return the OpenAPI schema of one msgspec type, without a `default` keyword."""
         if isinstance(kind, StructType):
             nested = value if isinstance(value, kind.cls) else None
             return self.struct(kind, nested, path)
@@ -136,7 +136,7 @@ def _expected(path: str, extra: dict[str, Any]) -> str:
 
 
 def _plain(kind: Type) -> Schema:
-    """Return the schema of a type, without the schemas of its items or values."""
+    """Return the OpenAPI schema of a msgspec type, without the schemas of list or dict elements."""
     if isinstance(kind, BoolType):
         return {"type": "boolean"}
     if isinstance(kind, IntType):

@@ -165,7 +165,7 @@ def _end(pattern: re.Pattern[str], text: str, at: int) -> int:
 
 
 def _quote_start(row: str) -> str:
-    """Quote the start of an invalid line, stopping before anything that could be a secret."""
+    """Quote the start of an invalid line for an error message, omitting what could be a secret."""
     word = re.match(r"[A-Za-z0-9_ .-]{1,40}", row)
     return f'"{word.group().rstrip()}"' if word else f'"{ascii(row[0])[1:-1]}"'
 

@@ -61,7 +61,7 @@ class ListReader:
         raise NotImplementedError
 
     def accept(self, fields: Fields) -> None:
-        """Collect an object whose fields are valid, and record errors such as duplicates."""
+        """Collect an object whose fields are each valid, or record an error such as a duplicate."""
         raise NotImplementedError
 
     def read(self, *, chars_max: int) -> bool:

@@ -51,7 +51,7 @@ HTTP_PORT: Final = 8_000
 """The HTTP port of a node that runs in a container."""
 PEER_PORT: Final = 9_000
 BASE_PORT: Final = 8_000
-"""The base for ports on the host: node i of a role uses BASE_PORT + the role's offset + i."""
+"""The base for node ports on the host: node i uses BASE_PORT + `ROLE_PORT_OFFSET[role]` + i."""
 ROLE_PORT_OFFSET: Final = {"lock": 0, "queue": 10, "cache": 20}
 PEER_PORT_OFFSET: Final = 1_000
 """A local node's peer port is its HTTP port plus this offset."""

@@ -70,7 +70,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     log_format: str = "text"
     """The log format: `text` or `json`."""
     test_mode: str = ""
-    """The election fault that this lock node injects in tests; empty for none."""
+    """The election fault, such as `split-vote`, that this lock node injects in tests, if any."""
     allow_test_mode: bool = False
 
     def __repr__(self) -> str:

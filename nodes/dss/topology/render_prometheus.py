@@ -106,7 +106,7 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True):
     summary: str
     meaning: str
     action: str
-    """Markdown for the runbook page only. Links are relative to that page."""
+    """What to do about the alert, as Markdown for the runbook page. Links are relative to it."""
     operator: bool = False
     """True if the alert uses the operator's metrics, which the Compose stack does not have."""
     shared: str = ""

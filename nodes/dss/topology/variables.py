@@ -24,7 +24,10 @@ from dss.topology.peers import ID_EXPECTED, ID_PATTERN
 from dss.topology.spec import REDIS_MIB, REDIS_MIB_MIN, RedisPolicy
 
 TEST_MODES: Final = ("split-vote", "split-vote-no-backoff")
-"""The values of TEST_MODE (consensus/split_vote.py). The second also ignores backoff requests."""
+"""The values of TEST_MODE, which forces a split vote in tests (consensus/split_vote.py).
+
+With `split-vote-no-backoff`, the node also ignores requests to stop campaigning.
+"""
 _LEVEL: Final = f"newest, or a level from {BASE_LEVEL} to {FEATURE_LEVEL}"
 QUEUE_MIB: Final = 512
 """The default QUEUE_MEMORY_MIB under `dss up` and Compose."""
@@ -86,7 +89,10 @@ def _odd(low: int, high: int) -> Callable[[str], int]:
 
 
 def _choice(*words: str, **others: str) -> Callable[[str], str]:
-    """Return a case-insensitive parser for `words`. `others` are aliases, like warn=warning."""
+    """Return a case-insensitive parser that accepts one of the given words.
+
+    Keyword arguments define aliases, such as `warn="warning"`.
+    """
 
     def parse(text: str) -> str:
         word = others.get(text.lower(), text.lower())

@@ -50,10 +50,10 @@ class BackupController:
         self._deps = deps
         self._kube = deps.kube
         self._listed: dict[str, list[Object]] = {}
-        """The metadata from the last successful LIST, by namespace ("" for all namespaces)."""
+        """The metadata of the DSSBackups last listed, by namespace ("" for all namespaces)."""
         self._unreadable: set[str] = set()
         self._idle_until: dict[tuple[str, int], float] = {}
-        """When to reconcile each backup that has no active Job again, by (UID, generation)."""
+        """The time of the next reconcile of each idle DSSBackup, by (UID, generation)."""
 
     async def run(self) -> None:
         while True:
@@ -159,7 +159,10 @@ class BackupController:
         return runs
 
     async def _warning(self, meta: Object) -> str:
-        """Return a Warning Event's text for an object. Quota and mount errors appear only there."""
+        """Return the text of a Warning Event about a Job or pod, or "" if there is none.
+
+        Quota and volume mount errors appear only in Events.
+        """
         fields = f"involvedObject.uid={meta['uid']},type=Warning"
         events = await self._kube.list(EVENTS, meta["namespace"], fields=fields)
         return describe_event(events[0]) if events else ""
@@ -167,7 +170,10 @@ class BackupController:
     async def _converge(
         self, backup: Backup, cluster: Resource | None, runs: list[Run]
     ) -> State | None:
-        """Create or update the backup's Job or CronJob. Return the state that blocks it, if any."""
+        """Create or update the backup's Job or CronJob.
+
+        If that is not possible, return the reason and message for the Ready condition.
+        """
         spec, namespace, name = backup.spec, backup.namespace, backup.cron_job_name
         live = await self._kube.get(CRON_JOBS, namespace, name) if spec.schedule else None
         if live is not None and owner_uid(live) != backup.uid:
@@ -196,7 +202,10 @@ class BackupController:
         return None
 
     async def _with_running_image(self, namespace: str, cluster: DSSCluster) -> DSSCluster:
-        """Return the spec with a ready lock node's image, since `spec.image` may be broken."""
+        """Return the cluster's spec with the image that a ready lock node runs.
+
+        The backup Job uses that image, because `spec.image` may name one that does not work.
+        """
         pods = await self._kube.list(PODS, namespace, labels=f"{CLUSTER_LABEL}={cluster.name}")
         images = [
             container["image"]

@@ -17,7 +17,7 @@ SUCCESS: Final = "lastSuccessfulBackup"
 FAILURE: Final = "lastFailure"
 PREVIOUS: Final = "previousClusters"
 GOOD: Final = ("Succeeded", "Scheduled")
-"""The reasons for which the Ready condition is True."""
+"""The condition reasons for which a DSSBackup's Ready condition is True."""
 ALARMING: Final = ("Stalled", "Failed", "Overdue", "Refused", "NoCluster")
 
 
@@ -63,7 +63,7 @@ def with_finished_runs(status: Object, runs: Sequence[Run]) -> Object:
 
 
 def previous_clusters_note(status: Object) -> str:
-    """Describe the newest backup that belongs to another incarnation of the cluster, if any."""
+    """Describe the last backup of an earlier cluster that had the same name, or return ""."""
     if not status.get(PREVIOUS):
         return ""
     last = status[PREVIOUS][0]
@@ -82,7 +82,10 @@ def due_at(backup: Backup, status: Object, created: str) -> float | None:
 
 
 def choose_state(backup: Backup, status: Object, runs: Sequence[Run], *, overdue: bool) -> State:
-    """Choose the state to report. A healthy schedule stays Ready while its next backup runs."""
+    """Choose the reason and message of a DSSBackup's Ready condition.
+
+    A scheduled backup without problems stays Ready while its next Job runs.
+    """
     spec, success, failure = backup.spec, status.get(SUCCESS, {}), status.get(FAILURE, {})
     message = f"backed up to {success.get('path', backup.folder)}"
     succeeded = State(

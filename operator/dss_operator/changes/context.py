@@ -25,15 +25,21 @@ class Findings(msgspec.Struct, kw_only=True):
     degraded: list[tuple[str, str]] = []
     """The problems found, as (reason, message) for the Degraded condition."""
     hints: dict[str, str] = {}
-    """Advice for each unschedulable pod, by pod name."""
+    """Advice for the administrator on each unschedulable pod, by pod name."""
     layout: dict[str, int] = {}
-    """The data's `partitions` and `replicationFactor`, in the reconcile that discovers them."""
+    """The queue `partitions` and `replicationFactor` of the data on the volumes.
+
+    Empty except in the reconcile that first reads them from the queue nodes.
+    """
     restored: tuple[bool, str] | None = None
-    """Whether `spec.restoreFrom` was restored, and a message, in the reconcile that finds out."""
+    """Whether the backup in `spec.restoreFrom` was restored, and a message for the status.
+
+    None except in the reconcile that first learns the result.
+    """
     in_transit: set[str] = set()
-    """The members that are joining or leaving. They do not count towards Ready or Degraded."""
+    """The members that are joining or leaving. The Ready and Degraded conditions ignore them."""
     withdrawn: set[str] = set()
-    """The StatefulSets whose rollout is suspended, because its image is no longer desired."""
+    """The StatefulSets whose rollout is suspended, because `spec.image` has changed again."""
     events: list[Event] = []
     members_changed: bool = False
     """True if this reconcile changed the membership, so the polled Raft status is stale."""
@@ -63,13 +69,13 @@ class ReconcileContext(msgspec.Struct, frozen=True, kw_only=True):
         return {m: pod["status"]["podIP"] for m, pod in sorted(pods.items()) if pod_ready(pod)}
 
     def retained_members(self, role: str, stage: Stage) -> list[str]:
-        """Return the role's established members that the spec also keeps."""
+        """Return the members of a node role that have fully joined and that the spec also keeps."""
         return member_ids(role, min(self.spec.replicas(role), stage.pods - stage.in_transit))
 
     async def describe_unhealthy(self, members: Iterable[str]) -> str:
-        """Describe the members that are not ready, connected and caught up, or return "".
+        """Describe the members that are unready, disconnected or behind, or return "" if none is.
 
-        All `members` must have the same role.
+        All `members` must have the same node role (lock, queue or cache).
         """
         members = list(members)
         ready, statuses = self.addresses().keys() & members, await self.poll()

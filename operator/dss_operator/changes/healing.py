@@ -30,7 +30,10 @@ from dss_operator.rollout import pods_of, tolerated_failures
 from dss_operator.state import Object
 
 INVESTIGATE_AFTER_S: Final = 60.0
-"""A pod is investigated only after being stuck for this long. Before that it may just be slow."""
+"""How long a pod must be unschedulable or terminating before the operator checks its machine.
+
+Until then, the pod may just be slow.
+"""
 
 
 class Healer:
@@ -135,7 +138,7 @@ def _discard_command(pod: Object) -> str:
 
 
 async def _reason_to_keep_volume(context: ReconcileContext, component: str, pod: Object) -> str:
-    """Return why a person must decide, or "" if the cluster can do without the volume."""
+    """Return why the operator must not delete a lost machine's volume, or "" if it may."""
     if not context.spec.healing.after_seconds:
         return "spec.healing.afterSeconds is 0"
     if component == "redis":

@@ -1,8 +1,9 @@
-"""Compares a new DSSCluster with the data on its volumes, which an earlier one may have left.
+"""Compares a new DSSCluster with the data that an earlier cluster may have left on its volumes.
 
-The member counts in the data become the starting point of an ordinary scaling (scaling.py). The
-partition count and the replication factor cannot change: they are recorded in the status, and
-status.py reports a difference. Once they are recorded, the comparison is not repeated.
+If the data has other member counts than the spec, the cluster starts with the data's counts and is
+then scaled as usual (scaling.py). The partition count and the replication factor cannot change: the
+data's values are recorded in the status, and status.py reports if the spec differs. Once they are
+recorded, the comparison is not repeated.
 """
 
 from __future__ import annotations
@@ -23,7 +24,10 @@ from dss_operator.replacer import QUEUE_NODES
 async def adopt_layout(
     context: ReconcileContext, stages: Mapping[str, Stage], nodes: NodeClient
 ) -> dict[str, Stage]:
-    """Return the stages, corrected to the members that the data has."""
+    """Return `stages` with each node role's pod count corrected to the members in the stored data.
+
+    The counts differ if a new DSSCluster reuses the volumes of an earlier one.
+    """
     after = dict(stages)
     recorded = "partitions" in context.status.get("queue", {})
     scaling = any(stage.in_transit for stage in stages.values())
@@ -50,7 +54,10 @@ async def adopt_layout(
 
 
 async def _lock_stage(context: ReconcileContext, stage: Stage) -> tuple[Stage, str]:
-    """Return the lock stage corrected to the stored membership, and the leader if there is one."""
+    """Correct the lock pod count in `stage` to the Raft membership stored on the volumes.
+
+    Return the corrected stage, and the ID of the lock group's leader or "" if there is none.
+    """
     views = [
         (member, group)
         for member, member_status in (await context.poll()).items()
@@ -75,7 +82,7 @@ async def _lock_stage(context: ReconcileContext, stage: Stage) -> tuple[Stage, s
 
 
 def _with_members(stage: Stage, count: int) -> Stage:
-    """Return a stage with a pod for each of `count` members. Any further pods must still join."""
+    """Return `stage` with at least `count` pods. Any beyond `count` are marked as joining."""
     return replace(stage, pods=max(stage.pods, count), in_transit=max(0, stage.pods - count))
 
 

@@ -25,7 +25,10 @@ class _Metadata(msgspec.Struct):
 
 
 async def check_restore(context: ReconcileContext, nodes: NodeClient, created: float) -> None:
-    """Set `context.findings.restored`, unless the result is already recorded or not yet known.
+    """Find out whether the backup in `spec.restoreFrom` was restored.
+
+    The result goes into `context.findings.restored`. Nothing is set if the status already has the
+    result, or if the nodes cannot report it yet.
 
     Args:
         created: the Unix time at which the DSSCluster was created.

@@ -1,9 +1,10 @@
-"""Scales a role: adds members after their pods start, and removes them before their pods stop.
+"""Scales the lock, queue or cache nodes.
 
-First the role's highest-numbered pods are marked as *in transit*, in an annotation on the
-StatefulSet. Each reconcile then makes at most one membership call, which moves one of those members
-towards what the spec currently requests. A change can therefore be reversed at any time. Once the
-nodes report that the membership is complete, the annotation and any surplus pods are removed.
+Members are added after their pods start, and removed before their pods stop. First an annotation on
+the StatefulSet marks its highest-numbered pods as *in transit*, that is, joining or leaving. Each
+reconcile then makes at most one membership call, which adds or removes one of those members as the
+spec currently requests. A change can therefore be reversed at any time. Once the nodes report that
+the membership change is complete, the annotation and any surplus pods are removed.
 """
 
 from __future__ import annotations
@@ -29,7 +30,10 @@ MEMBERSHIP_LEVEL: Final = 3
 async def scale(
     context: ReconcileContext, role: str, stage: Stage, nodes: NodeClient, *, upgrading: bool
 ) -> Stage:
-    """Take the next scaling step for a role, and return the role's new stage."""
+    """Take the next step in scaling the lock, queue or cache nodes.
+
+    Return `stage` updated with the new number of pods, and how many of them are joining or leaving.
+    """
     requested, findings = context.spec.replicas(role), context.findings
     if requested == stage.pods and not stage.in_transit:
         return stage
@@ -75,7 +79,7 @@ async def scale(
 
 
 class _ScalingStep:
-    """One reconcile's scaling step for the members of a role that are joining or leaving."""
+    """One reconcile's step in adding or removing the lock, queue or cache nodes being scaled."""
 
     def __init__(
         self, context: ReconcileContext, role: str, stage: Stage, nodes: NodeClient
@@ -89,7 +93,7 @@ class _ScalingStep:
         self._address = next(locks, "")
 
     async def step(self) -> str:
-        """Take one step. Return what scaling is waiting for, or "" if it is complete."""
+        """Take one scaling step. Return what scaling is waiting for, or "" if it is complete."""
         try:
             if self._role == "cache":
                 progress = await self._caches()
@@ -110,9 +114,10 @@ class _ScalingStep:
         return await self._nodes.change(method, self._address, path, self._context.token, body)
 
     async def _caches(self) -> str:
-        """Return a message until every cache node has loaded the new peer list, then "".
+        """Return a progress message until every cache node has loaded the new peer list, then "".
 
-        If a node stopped while still listed, the other cache nodes would wait for it.
+        If a removed node stopped while still in their peer lists, the other cache nodes would wait
+        for it.
         """
         for member, address in self._context.addresses().items():
             if member.startswith("cache-"):
@@ -186,7 +191,10 @@ class _ScalingStep:
 
 
 def _replica_counts(statuses: Mapping[str, MemberStatus]) -> Counter[str]:
-    """Count the partitions in which each queue node votes, according to the latest leaders."""
+    """Count the partitions in which each queue node is a Raft voter.
+
+    Each partition's voters are taken from the leader with the highest term.
+    """
     led = [
         group
         for member, member_status in statuses.items()

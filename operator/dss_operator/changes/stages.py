@@ -1,4 +1,7 @@
-"""Advances each role's stage (image and pod count) towards the spec, and renders the objects."""
+"""Moves each node role's image and pod count towards the spec, and renders the objects for them.
+
+A *stage* is the image and pod count that the lock, queue or cache nodes should have right now.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +34,7 @@ FILES_CHANGED: Final = "dss.io/files-changed"
 
 
 async def next_stages(context: ReconcileContext, kube: Kube, nodes: NodeClient) -> dict[str, Stage]:
-    """Take the next upgrade and scaling steps, and return each role's new stage.
+    """Take the next upgrade and scaling steps. Return each node role's new image and pod count.
 
     May raise ApiError or LeaseNotHeld.
     """
@@ -43,7 +46,10 @@ async def next_stages(context: ReconcileContext, kube: Kube, nodes: NodeClient) 
 
 
 def render_stages(context: ReconcileContext, stages: Mapping[str, Stage]) -> list[Object]:
-    """Render all objects except Secrets for the given stages. May raise ConfigProblem."""
+    """Render the cluster's Kubernetes objects, except Secrets. May raise ConfigProblem.
+
+    Each node role gets its image and pod count from `stages`, not from the spec.
+    """
     spec = with_counts(context.spec, {role: stage.pods for role, stage in stages.items()})
     spec, ref = _with_running_defaults(spec, context), context.ref
     objects = {key_of(obj): obj for obj in render_objects(spec, ref)}

@@ -31,7 +31,10 @@ to guess, and a token must fit in an HTTP header.
 """
 CAPACITY: Final = AUTH_TOKENS_MAX - len(TOKENS)
 USER_TOKENS_MAX: Final = CAPACITY // 2
-"""The most user tokens: half the capacity, so that all of them can be rotated at once."""
+"""The most user-provided API tokens in a cluster.
+
+It is half of what the nodes can hold, so that old and new tokens both fit during a full rotation.
+"""
 _USER_TOKEN_NAME: Final = re.compile(r"own\.|gone-(\d+)\.")
 
 
@@ -45,9 +48,10 @@ class UserTokens:
         """The hashes of the tokens that every node is known to accept."""
 
     async def reconcile(self, context: ReconcileContext) -> list[TokenSpec]:
-        """Return the tokens that the nodes must accept besides the generated ones.
+        """Return the user-provided API tokens that the nodes must accept.
 
-        The list includes removed tokens that are still in their overlap period. May raise ApiError.
+        The list includes tokens that were removed less than `spec.auth.overlapSeconds` ago. May
+        raise ApiError.
         """
         if not context.spec.auth.enabled:
             return []
@@ -66,7 +70,10 @@ class UserTokens:
         return [*present.values(), *retiring][:CAPACITY]
 
     async def _read(self, context: ReconcileContext) -> dict[str, TokenSpec]:
-        """Read the tokens from their Secrets, keyed by value. A duplicate keeps its first role."""
+        """Read the API tokens from the user's Secrets, keyed by the token's text.
+
+        A token that appears twice keeps the role (`admin` or `client`) of its first appearance.
+        """
         tokens: dict[str, TokenSpec] = {}
         problems = []
         for source in context.spec.auth.token_secrets:

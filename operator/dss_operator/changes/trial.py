@@ -1,7 +1,7 @@
-"""Runs a trial pod that reports an image's version before any node is upgraded to that image.
+"""Runs a short-lived trial pod that reports an image's version before any node is upgraded to it.
 
-The pod is kept while the image is requested but refused, because its termination message is the
-evidence for the refusal.
+If the operator refuses the image, the pod is kept for as long as the spec names that image, because
+its termination message is the evidence for the refusal.
 """
 
 from __future__ import annotations
@@ -18,17 +18,20 @@ from dss_operator.state import Object, owner_uid
 
 
 class Release(msgspec.Struct, frozen=True):
-    """The version and feature level that an image reports in its trial pod."""
+    """The DSS version and feature level of an image, as reported by a pod that ran the image."""
 
     version: str
     level: int
     """The highest feature level that the image supports."""
     failure: str = ""
-    """Why the trial pod reported no version, or "" if it succeeded."""
+    """Why the pod that ran the image reported no version, or "" if it did report one."""
 
 
 async def try_image(context: ReconcileContext, kube: Kube) -> Release | str:
-    """Return the release in `spec.image`, or a progress message while the trial is running."""
+    """Run `spec.image` in a short-lived pod to learn its DSS version and feature level.
+
+    Until that pod has finished, return a progress message instead.
+    """
     desired, pod = trial_pod(context.spec, context.ref), _pod(context)
     progress = f"pod {desired['metadata']['name']} is checking the image"
     if pod is None:

@@ -1,8 +1,8 @@
-"""Upgrades the roles one after another, and refuses incompatible images.
+"""Upgrades the lock, queue and cache nodes one role after another, and refuses incompatible images.
 
-A role's template keeps the old image until the preceding roles have finished, so a pod that is lost
-in the meantime comes back with its old image. Within a role, rollout.py chooses the order. The lock
-nodes go first, so an image in their template is known to have passed its trial.
+A role's pod template keeps the old image until the preceding roles have finished, so a pod that is
+lost in the meantime comes back with its old image. Within a role, rollout.py chooses the order. The
+lock nodes go first, so an image in their template has already passed the version check (trial.py).
 """
 
 from __future__ import annotations
@@ -27,7 +27,10 @@ from dss_operator.state import Object
 async def upgrade(
     context: ReconcileContext, stages: Mapping[str, Stage], kube: Kube
 ) -> dict[str, Stage]:
-    """Return the stages, with the requested image set for the next role if that role may start."""
+    """Take the next upgrade step, and return each node role's image and pod count.
+
+    The roles get `spec.image` in the order lock, queue, cache, each after the previous one is done.
+    """
     image, level_max = context.spec.image, context.spec.feature_level_max
     goals = {role: replace(stages[role], image=image, level_max=level_max) for role in ROLES}
     if not context.ever_ready:
@@ -111,7 +114,8 @@ def _adjacent_versions(one: str, other: str) -> bool:
 async def _scaling_can_finish(context: ReconcileContext, stages: Mapping[str, Stage]) -> bool:
     """Return True if scaling is in progress and can finish, so that an upgrade should wait.
 
-    If a remaining member is down, it may need the new image first.
+    Scaling cannot finish while a member that stays in the cluster is down. The upgrade then goes
+    first, because that member may need the new image to start.
     """
     retained = [
         m
@@ -138,9 +142,9 @@ async def _unfinished(context: ReconcileContext, role: str, stage: Stage) -> str
 
 
 def _rolls_to(context: ReconcileContext, role: str, image: str) -> bool:
-    """Return True if a role's rollout is in progress, and some pod does not run `image` yet.
+    """Return True if a node role's rollout is in progress, and some pod does not run `image` yet.
 
-    Comparing images is not enough, because an admission webhook may rewrite their names.
+    Comparing images alone is not enough, because an admission webhook may rewrite image names.
     """
     pods = [pod for m, pod in pods_by_member(context.observed).items() if m.startswith(role)]
     differs = any(image_of(pod) != image for pod in pods)

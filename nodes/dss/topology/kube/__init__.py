@@ -1,8 +1,10 @@
 """Render a DSSCluster as Kubernetes objects.
 
 Rendering is deterministic and never contacts the API server. Comparing the result with the live
-objects is the job of `dss_operator`. A change to a pod template, or to a ConfigMap whose checksum
-is in one, restarts those pods in every cluster at the next operator upgrade.
+objects is the job of `dss_operator`.
+
+Take care when changing how a pod template is rendered, or a ConfigMap whose checksum is in a pod
+template: the next operator upgrade then restarts those pods in every cluster.
 """
 
 from __future__ import annotations
@@ -56,7 +58,10 @@ MANAGED_KINDS: Final = (
 Secrets are not listed here, because the operator reads them by name.
 """
 OPTIONAL_KINDS: Final = (("monitoring.coreos.com/v1", "ServiceMonitor", "servicemonitors"),)
-"""Owned kinds whose CRD may not be installed. A 404 on listing them means there are none."""
+"""The Kubernetes kinds that a cluster may own, but whose third-party CRD may not be installed.
+
+A 404 on listing such a kind means that there are no objects of it.
+"""
 
 
 def render_objects(cluster: DSSCluster, ref: ClusterRef) -> list[Object]:

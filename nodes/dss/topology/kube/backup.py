@@ -21,13 +21,19 @@ BACKUP_LABEL: Final = "dss.io/backup"
 MADE_FROM: Final = "dss.io/made-from"
 """The Job annotation that records the `uid/generation` of the Job's DSSBackup."""
 FOLDER: Final = "dss.io/folder"
-"""The Job annotation that records the destination folder, which the spec may later change."""
+"""The Job annotation that records the backup's destination folder.
+
+The DSSBackup's spec may name another folder by the time the Job finishes.
+"""
 CLAIM_PATH: Final = "/backup"
 _CA_PATH: Final = "/etc/dss/s3"
 RETRIES_MAX: Final = 2
 """The Job's `backoffLimit`. Retries after 10 s and 20 s outlast an election or a node restart."""
 JOB_TTL_S: Final = 86_400
-"""How long a finished Job is kept for its log. Its pod blocks deletion of the PVC meanwhile."""
+"""How long a finished backup Job is kept so that its log can be read.
+
+During that time, the Job's pod blocks deletion of the backup's PVC.
+"""
 
 _COPIED_POD_FIELDS: Final = (
     "serviceAccountName", "automountServiceAccountToken", "enableServiceLinks", "securityContext",
@@ -46,7 +52,7 @@ class Backup(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def folder(self) -> str:
-        """The destination folder. It is unique per DSSBackup, so retention affects no other."""
+        """The destination folder, unique per DSSBackup so that pruning spares others' backups."""
         return "/".join(filter(None, (self.spec.to.path, self.namespace, self.name)))
 
     @property
@@ -107,7 +113,10 @@ def s3_environment(s3: S3Spec, *, optional: bool = False) -> list[Object]:
 
 
 def mount_s3_ca(s3: S3Spec, pod: Object, container: Object, *, optional: bool = False) -> None:
-    """Mount the server's CA bundle, if any. With `optional` the pod starts without the Secret."""
+    """Mount the S3 server's CA bundle in the container, if one is configured.
+
+    With `optional`, the pod starts even if the bundle's Secret is missing.
+    """
     if s3.bucket and s3.ca_secret_name:
         volume = secret_volume("s3-ca", s3.ca_secret_name, "ca.crt")
         volume["secret"]["optional"] = optional

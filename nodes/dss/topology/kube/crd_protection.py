@@ -16,11 +16,14 @@ from dss.topology.kube.policies import OPERATOR_LABELS
 
 CRD: Final = f"{PLURAL}.{GROUP}"
 BACKUP_CRD: Final = f"{backup_crd.PLURAL}.{GROUP}"
-"""The DSSBackup CRD is protected too, so that the remaining clusters are still backed up."""
+"""The name of the DSSBackup CRD.
+
+It is protected from deletion too, so that clusters that outlive an uninstall are still backed up.
+"""
 MANIFEST_POLICY: Final = f"keep-{CRD}.once"
-"""The name of the policy in the manifests."""
+"""The name of the CRD-protecting admission policy that ships in the manifests."""
 OPERATOR_POLICY: Final = f"keep-{CRD}"
-"""The name of the policy that the operator creates."""
+"""The name of the CRD-protecting admission policy that the operator creates at startup."""
 _API: Final = "admissionregistration.k8s.io/v1"
 POLICY_KINDS: Final = (
     (_API, "ValidatingAdmissionPolicy", "validatingadmissionpolicies"),
@@ -31,7 +34,7 @@ UNPROTECT_COMMAND: Final = (
     f"kubectl delete {','.join(plural for *_, plural in POLICY_KINDS)} "
     f"-l app.kubernetes.io/name={OPERATOR_LABELS['app.kubernetes.io/name']}"
 )
-"""The command that removes both policies and their bindings."""
+"""The command that removes both CRD-protecting admission policies and their bindings."""
 
 
 def protection_objects(name: str) -> list[Object]:

@@ -17,7 +17,7 @@ PREFIXES: Final = {
     "/v1/queues": "queue",
     "/v1/cache": "cache",
 }
-"""Maps each path prefix to the role that serves it."""
+"""Maps each API path prefix to the node role (lock, queue or cache) that serves it."""
 COLON_ROUTES: Final = {
     "/v1/locks:acquire": "lock",
     "/v1/locks:events": "lock",
@@ -37,9 +37,9 @@ COLON_ROUTES: Final = {
     "/v1/cache:touch": "cache",
     "/v1/cache:value": "cache",
 }
-"""Maps each route with a colon to the role that serves it.
+"""Maps each API route that contains a colon to the node role that serves it.
 
-This layer cannot import the routes from dss.api, so a test checks that the two lists agree.
+This package may not import the routes from dss.api, so a test checks that the two lists agree.
 """
 STREAMS: Final = tuple(path for path in COLON_ROUTES if path.endswith(":stream"))
 

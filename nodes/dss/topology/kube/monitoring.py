@@ -203,7 +203,10 @@ def nodes_endpoint() -> Object:
 
 
 def operator_endpoint() -> Object:
-    """Return a ServiceMonitor endpoint for the operator that keeps its series' cluster labels."""
+    """Return a ServiceMonitor endpoint that scrapes the operator.
+
+    The operator's series keep their own labels, which name the DSS cluster that each is about.
+    """
     return {
         "port": "metrics",
         "path": "/metrics",

@@ -73,8 +73,8 @@ def selector(ref: ClusterRef, component: str) -> dict[str, str]:
 def stateful_set_selector(ref: ClusterRef, component: str) -> dict[str, str]:
     """Return a StatefulSet's pod selector.
 
-    Kubernetes copies these labels to the PVCs, so the instance label is omitted, for the same
-    reason as in the PVC template's labels.
+    It omits `app.kubernetes.io/instance`, because Kubernetes copies the selector's labels to the
+    PVCs. Argo CD would treat PVCs with that label as its own, and prune them.
     """
     found = selector(ref, component) | {CLUSTER_LABEL: ref.name}
     del found[INSTANCE_LABEL]
@@ -84,8 +84,8 @@ def stateful_set_selector(ref: ClusterRef, component: str) -> dict[str, str]:
 def pvc_labels(ref: ClusterRef, component: str) -> dict[str, str]:
     """Return the labels of a component's PVCs.
 
-    Retained PVCs have no owner. With the instance label, Argo CD would treat them as its own and
-    prune them, because they are not in its repository.
+    Retained PVCs have no owner. With the `app.kubernetes.io/instance` label, Argo CD would treat
+    them as its own and prune them, because they are not in its repository.
     """
     found = labels(ref, component)
     del found[INSTANCE_LABEL]

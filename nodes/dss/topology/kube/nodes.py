@@ -66,7 +66,7 @@ def peers_config_map(cluster: DSSCluster, ref: ClusterRef) -> Object:
 
 
 def node_services(cluster: DSSCluster, ref: ClusterRef) -> list[Object]:
-    """Return two Services per role: a headless one for pod DNS names, and one for clients."""
+    """Return two Services per node role: a headless one for pod DNS names, and one for clients."""
     found = []
     families = {"ipFamilyPolicy": "PreferDualStack"} if cluster.network.ipv6 else {}
     for role in ROLES:
@@ -162,7 +162,10 @@ def node_environment(cluster: DSSCluster, ref: ClusterRef, role: str) -> list[Ob
 
 
 def memory_secret(cluster: DSSCluster, ref: ClusterRef) -> tuple[str, str] | None:
-    """Return the (Secret, key) that holds the backing store's URL, or None for `externalUrl`."""
+    """Return the (Secret, key) that holds the URL of the cache's backing store.
+
+    Return None if the spec gives the URL directly, in `spec.redis.externalUrl`.
+    """
     if cluster.redis.secret_ref.name:
         return cluster.redis.secret_ref.name, cluster.redis.secret_ref.key
     if cluster.redis.external_url:
@@ -177,7 +180,7 @@ def memory_url(ref: ClusterRef, password: str) -> str:
 
 
 def _default_resources(cluster: DSSCluster, role: str) -> tuple[Object, Object]:
-    """Return a role's default (requests, limits). See docs/operations/production.md."""
+    """Return a role's default resource requests and limits (docs/operations/production.md)."""
     limit_mib = 512
     if role == "cache":
         limit_mib = 256 + cluster.cache.capacity_mib * 3 // 2

@@ -91,7 +91,10 @@ def nodes_only_policy(ref: ClusterRef, component: str, port: int) -> Object:
 
 
 def _web(ref: ClusterRef, component: str, port: int) -> Object:
-    """Return a policy that opens a port to the namespace. Users use `kubectl port-forward`."""
+    """Return a NetworkPolicy that opens Prometheus's or Grafana's port to its own namespace.
+
+    Users outside the namespace connect with `kubectl port-forward`.
+    """
     spec = {
         "podSelector": {"matchLabels": selector(ref, component)},
         "policyTypes": ["Ingress"],

@@ -33,9 +33,12 @@ class Grant(msgspec.Struct, frozen=True):
 
 
 _PERMANENT_VERBS: Final = ("list", "create", "patch")
-"""The verbs for kinds that every cluster has. Only the garbage collector deletes those."""
+"""The RBAC verbs for the Kubernetes kinds that every cluster has.
+
+`delete` is not needed, because only the garbage collector deletes those objects.
+"""
 _DELETABLE_VERBS: Final = (*_PERMANENT_VERBS, "delete")
-"""The verbs for kinds that the operator deletes when the spec no longer needs them."""
+"""The RBAC verbs for kinds of object that the operator deletes once the spec drops them."""
 
 GRANTS: Final = (
     Grant("dss.io", "dssclusters", ("get", "list", "watch"), "read the desired state"),
@@ -87,7 +90,10 @@ GRANTS: Final = (
 
 
 def rules(scope: str) -> list[Object]:
-    """Return the Role or ClusterRole rules for one scope."""
+    """Return the Role or ClusterRole rules for one scope: `watched`, `own` or `everywhere`.
+
+    These stand for the watched namespaces, the operator's namespace, and cluster-scoped resources.
+    """
     return [
         {"apiGroups": [grant.group], "resources": [grant.resource], "verbs": list(grant.verbs)}
         | ({"resourceNames": list(grant.names)} if grant.names else {})

@@ -1,9 +1,9 @@
 """Render `spec.restoreFrom`: an init container restores each lock and queue node's volume.
 
-The pod template is the same during and after the restore, so finishing it restarts nothing. A
-ConfigMap records whether the cluster has been ready, which happens only after every node has the
-backup. From then on the init container exits immediately, and a member with an empty volume gets
-its data from the other members.
+The pod template is the same during and after the restore, so no pod restarts when the restore ends.
+A ConfigMap records whether the cluster has ever been ready, which first happens after every node
+has loaded the backup. From then on the init container exits immediately, and a member with an empty
+volume gets its data from the other members.
 
 The nodes do not mount the backup's PVC, because most PVCs attach to one machine and would force all
 members onto it. Instead, one pod mounts the PVC and serves the backup over HTTP until the cluster
@@ -24,7 +24,10 @@ from dss.topology.kube.policies import nodes_only_policy
 from dss.topology.model import HTTP_PORT, DSSCluster
 
 RESTORE: Final = "restore"
-"""The name of the init container, and the component label of the restore's objects."""
+"""The name of the init container that restores a backup.
+
+It is also the component label of the other objects that are rendered for `spec.restoreFrom`.
+"""
 RESTORED_ROLES: Final = ("lock", "queue")
 
 _SCRATCH_PATH: Final = "/restore"
@@ -78,7 +81,7 @@ def _with_init_container(nodes: Object, cluster: DSSCluster, ref: ClusterRef) ->
 
 
 def _courier(cluster: DSSCluster, ref: ClusterRef) -> list[Object]:
-    """Return the objects that serve the backup from its PVC. An S3 backup needs none."""
+    """Return the objects that serve the backup over HTTP from its PVC. An S3 backup needs none."""
     place = cluster.restore_from
     if not place.claim_name:
         return []

@@ -19,7 +19,7 @@ from dss.topology.model import DSSCluster
 from dss.topology.nodes import TokenSpec
 
 TOKENS: Final = {"admin": "admin", "client": "client", "operator": "admin"}
-"""Maps the name of each generated token to its role."""
+"""Maps the name of each API token that the operator generates to its role, `admin` or `client`."""
 _KINDS: Final = ("cluster", "tokens", "auth", "redis", "grafana")
 
 Existing = Mapping[str, Mapping[str, str]]

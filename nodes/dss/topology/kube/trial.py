@@ -16,17 +16,26 @@ from dss.topology.model import DSSCluster
 
 TRIAL: Final = "trial"
 TRIED: Final = "dss.io/tried"
-"""The annotation with a digest of the pod's spec. A new image or pull secret needs a new trial."""
+"""The annotation with a digest of the spec of the pod that checks an image's version.
+
+If the digest changes, for example with a new image or pull secret, the check is run again.
+"""
 PROGRAM: Final = """\
 import json, pathlib, sys, dss, dss.base.levels as levels
 said = {"version": dss.__version__, "level": levels.FEATURE_LEVEL}
 pathlib.Path(sys.argv[1]).write_text(json.dumps(said))
 """
-"""The trial pod's program. It uses only names that exist in every release."""
+"""The Python program that reports a node image's DSS version and feature level.
+
+It uses only names that exist in every DSS release.
+"""
 
 
 def trial_pod(cluster: DSSCluster, ref: ClusterRef) -> Object:
-    """Return the trial pod, with a lock node's settings so that it passes the same admission."""
+    """Return the short-lived pod that reports the DSS version of `cluster.image`.
+
+    The pod copies a lock node's settings, so that admission control treats the two alike.
+    """
     node = node_stateful_set(cluster, ref, "lock")["spec"]["template"]["spec"]
     taken = ("image", "imagePullPolicy", "securityContext", "resources")
     container = {key: node["containers"][0][key] for key in taken}
