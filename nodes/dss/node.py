@@ -1,7 +1,7 @@
 """The composition root of a node process.
 
-This module selects the components of each role, wires them together, and defines the order in which
-they start and stop.
+This module selects the components of a lock, queue or cache node, wires them together, and defines
+the order in which they start and stop.
 """
 
 from __future__ import annotations
@@ -66,7 +66,10 @@ if TYPE_CHECKING:
 log = logging.getLogger("dss.node")
 
 QUIESCE_AFTER: Final = 20
-"""A partition's group quiesces after this many idle heartbeats: 1 s, or 2 s on Kubernetes."""
+"""A queue partition's Raft group suspends its heartbeats after this many idle ones in a row.
+
+That takes 1 s, or 2 s on Kubernetes.
+"""
 SWITCH_INTERVAL_S: Final = 0.0005
 
 
@@ -103,7 +106,7 @@ def run(environ: Mapping[str, str]) -> int:
 
 
 class Node:
-    """A node process: builds the services of its role, runs them and shuts them down."""
+    """A lock, queue or cache node process: builds its services, runs them and shuts them down."""
 
     def __init__(self, config: NodeConfig) -> None:
         self.config = config

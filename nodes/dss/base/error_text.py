@@ -11,11 +11,17 @@ import re
 from typing import Final
 
 NEW_SESSION_ADVICE: Final = ": create a new one"
-"""The advice in `session_expired`. The SDK replaces it with advice for its own users."""
+"""The end of a node's `session_expired` message. The SDK replaces it with its own advice."""
 RAISE_ACK_ADVICE: Final = ": raise `ack`"
-"""The advice when a session has too many unacknowledged results. The SDK replaces it."""
+"""The end of a node's error message when a session has too many unacknowledged results.
+
+The SDK replaces it with its own advice.
+"""
 CREATE_QUEUE_ADVICE: Final = ": create it with PUT "
-"""The advice in `unknown_queue`, followed by the queue's path. The SDK and the CLI replace it."""
+"""The part of a node's `unknown_queue` message that precedes the queue's URL path.
+
+The SDK and the CLI replace it with their own advice.
+"""
 CAPACITY_COMMANDS: Final = (
     ("redrive",),
     ("purge", "--dead"),
@@ -29,7 +35,10 @@ _ITEM_PATH: Final = re.compile(r"\w+\[[^\]]*\]")
 
 
 def is_unknown_route(message: str) -> bool:
-    """Return True if a 404 is about the path. Older nodes use the code of a missing key for it."""
+    """Return True if a 404's message says that the node has no such HTTP route.
+
+    Older nodes use the same error code for an unknown route and for a missing key.
+    """
     return message.startswith("no route ")
 
 
@@ -49,7 +58,7 @@ def is_about_item(message: str, field: str) -> bool:
 
 
 def with_item_index(message: str, field: str, index: int) -> str:
-    """Return the message with its item path changed to `field[index]`."""
+    """Return the error message with its first list reference, like `x[3]`, as `field[index]`."""
     return _ITEM_PATH.sub(f"{field}[{index}]", message, count=1)
 
 

@@ -104,7 +104,10 @@ class Conflict(DssError):
 
 
 class WrongRole(DssError):
-    """The request was sent to a node of the wrong role. The message names the right nodes."""
+    """The request went to the wrong kind of node, such as a lock request to a cache node.
+
+    The error message names the nodes that can serve the request.
+    """
 
     code = "wrong_role"
     status = 421

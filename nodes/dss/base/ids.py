@@ -13,18 +13,20 @@ LogIndex = NewType("LogIndex", int)
 """A position in a group's log. The first entry is 1; 0 means "before the first entry"."""
 
 LogMs = NewType("LogMs", int)
-"""Log time in ms: the clock that leaders stamp on entries (core/raft/leadership.py).
+"""Log time in ms: the clock whose readings leaders store in Raft log entries.
 
-It is unrelated to wall-clock time.
+It advances only while the group has a leader, and is unrelated to wall-clock time
+(core/raft/leadership.py).
 """
 
 Token = NewType("Token", int)
 """A fencing token: the lock group's grant counter, below 2**53."""
 
 META_GROUP: Final = GroupId(0)
-"""The Raft group for cluster metadata: members, partition table and queue registry.
+"""The Raft group for cluster metadata. It runs on the lock nodes.
 
-It runs on the lock nodes.
+It stores the cluster's nodes, the assignment of partitions to queue nodes, and the queue
+definitions.
 """
 LOCK_GROUP: Final = GroupId(1)
 """The Raft group for sessions and locks. It runs on the lock nodes."""

@@ -11,12 +11,12 @@ from __future__ import annotations
 from typing import Final
 
 BASE_LEVEL: Final = 1
-"""The level of a group whose log has no LEVEL entry, and of a node that announces no level."""
+"""The initial feature level of a Raft group, also assumed for a node that announces none."""
 FEATURE_LEVEL: Final = 4
-"""The highest level that this release supports. All lower levels are supported too."""
+"""The highest feature level that this release supports. It supports all lower ones too."""
 
 CACHE_HAND_OVER_LEVEL: Final = 3
-"""The lowest level at which cache nodes can hand over their keys during a graceful shutdown."""
+"""The lowest feature level at which a stopping cache node passes its keys to another node."""
 
 LEVELS: Final[dict[int, str]] = {
     1: "everything before there were levels",

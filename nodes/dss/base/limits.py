@@ -42,15 +42,17 @@ ones complete.
 # --- connections ---
 HEAD_MS_MAX: Final = 10_000
 """The node closes a connection that has not sent complete request headers within this time, so that
-silent clients cannot use up its connections. The time counts from the connect, or from the first
-byte of a later request.
+silent clients cannot use up its connections. For a connection's first request the time starts when
+the connection opens; for later requests, at their first byte.
 """
 BODY_IDLE_MS_MAX: Final = 30_000
 """The node responds with 408 if a request body stalls for this long. A slow upload may continue as
 long as it makes progress.
 """
 BODY_MS_MAX: Final = 600_000
-"""This is enough time to upload the largest request body at 2 KiB per second."""
+"""The time allowed for uploading one request body. It is enough for the largest body at 2 KiB per
+second.
+"""
 IDLE_CONNECTIONS_MAX: Final = 10_000
 """Each idle HTTP connection costs the node up to 14 KiB. At this limit, or when file descriptors
 run short, the node closes the longest-idle connection to accept a new one.
@@ -72,10 +74,11 @@ several entries.
 APPEND_BYTES_MAX: Final = 4 * MIB
 """The size of the entries in one append message. A larger message would delay heartbeats."""
 LAZY_BYTES_MAX: Final = 512 * KIB
-"""Thrifty replication sends its buffered entries before LAZY_MS is over once they reach this size.
+"""The leader batches entries for followers that the quorum does not need. It sends a batch once it
+reaches this size, even if LAZY_MS has not passed.
 """
 LAZY_MS: Final = 10
-"""How long thrifty replication buffers entries for a follower that the quorum does not need.
+"""How long the leader batches entries for a follower that the quorum does not need.
 
 If a follower that the quorum does need is silent for this long, the leader sends to all followers
 immediately. In measurements, 5 ms gave half the benefit and 20 ms gave no more.
@@ -97,7 +100,9 @@ UNCOMMITTED_BYTES_MAX: Final = 64 * MIB
 writes with 503 `overloaded`.
 """
 APPLY_STEP_EFFORT: Final = 10_000
-"""How many queue messages may be leased or acknowledged before apply yields to the event loop."""
+"""How many queue messages a state machine may lease or acknowledge before it yields to the event
+loop.
+"""
 APPLY_STEP_BYTES: Final = 128 * KIB
 """How much payload a group applies before it yields to the event loop (at least one whole entry).
 
@@ -119,10 +124,10 @@ BACKOFF_MS_MAX: Final = 60_000
 even if the tool that requested it crashes.
 """
 SNAPSHOT_ALIGN_ENTRIES: Final = 1_024
-"""Snapshots are taken only at log indexes that are multiples of this number.
+"""Snapshots are normally taken at log indexes that are multiples of this number.
 
 All replicas then produce identical snapshots, so a new leader can resume a transfer that the
-previous leader started. Apply steps stop at these indexes.
+previous leader started. Each batch of applied entries stops at such an index.
 """
 SNAPSHOT_KEEP_MS: Final = 60_000
 """How long a leader keeps an outdated snapshot for a transfer that makes no progress.
@@ -145,7 +150,9 @@ SNAPSHOT_INLINE_ROWS: Final = 2_000
 less time than pausing apply for a background snapshot.
 """
 TRACE_LINES_MAX: Final = 64
-"""How many recent events a core keeps in its debug trace, which is printed on a failure."""
+"""How many recent events a state machine keeps in its debug trace, which is printed on a
+failure.
+"""
 
 # --- storage ---
 WAL_SEGMENT_BYTES: Final = 16 * MIB
@@ -157,7 +164,7 @@ SNAPSHOT_BLOCK_BYTES: Final = 64 * KIB
 file.
 """
 SNAPSHOT_BYTES_MAX: Final = 2 * 1024 * MIB
-"""The snapshot of a Raft group is built and restored in memory."""
+"""The size of a Raft group's snapshot is limited because it is built and restored in memory."""
 BACKUP_READERS_MAX: Final = 2
 """Each running backup holds a copy of one group's state in the node's memory. Further backups are
 told to retry later.
@@ -167,7 +174,9 @@ BACKUP_IDLE_MS_MAX: Final = 60_000
 long.
 """
 BACKUPS_KEPT_MAX: Final = 10_000
-"""The manifest of every retained backup is read whenever old backups are deleted."""
+"""The number of retained backups is limited because the manifest of each one is read whenever old
+backups are deleted.
+"""
 
 # --- peer transport ---
 FRAME_BYTES_MAX: Final = 16 * MIB
@@ -186,7 +195,9 @@ other is the leader.
 
 # --- state machines ---
 LOCKS_MAX: Final = 1_000_000
-"""Every held lock is kept in the memory of every lock node, and in each snapshot."""
+"""The number of held locks is limited because each is kept in the memory of every lock node, and in
+each snapshot.
+"""
 SESSIONS_MAX: Final = 100_000
 """Every session is kept in the memory of every lock node. Use one session per process, not one per
 lock.
@@ -194,19 +205,23 @@ lock.
 WAITERS_PER_LOCK_MAX: Final = 10_000
 """Prevents one contended lock from using up the cluster's capacity for waiters."""
 SEMAPHORE_PERMITS_MAX: Final = 10_000
-"""Every lock node tracks each holder of a semaphore individually."""
+"""The permits of a semaphore are limited because every lock node tracks each holder
+individually.
+"""
 LIST_ITEMS_MAX: Final = 1_000
 LIST_STEP_NAMES: Final = 1_000
 """How many names a list request scans before it yields to the event loop: about 0.3 ms of work."""
 LIST_STEP_ITEMS: Final = 100
 """How many items a list request renders before it yields to the event loop."""
 QUEUES_MAX: Final = 1_000
-"""Every partition stores the settings of every queue."""
+"""The number of queues is limited because every partition stores the settings of every queue."""
 PARTITIONS_MAX: Final = 256
-"""Each partition is a Raft group on three nodes, with its own heartbeats."""
+"""The number of partitions is limited because each is a Raft group on three nodes, with its own
+heartbeats.
+"""
 NODES_PER_ROLE_MAX: Final = 9
-"""Every write waits for a majority of the voters, so a larger group is slower for little gain in
-safety.
+"""The number of nodes of each kind. Every Raft write waits for a majority of the voters, so
+a larger group is slower for little gain in safety.
 """
 
 # --- configuration ---
@@ -247,8 +262,9 @@ TOKEN_MAX: Final = 2**53 - 1
 """Fencing tokens stay within the integers that a JSON number (an IEEE double) represents exactly.
 """
 TOKEN_FLOOR_MAX: Final = 2**52
-"""A restored cluster starts its fencing tokens at the current Unix time in microseconds. This limit
-is reached in the year 2112, and still leaves half of the token range.
+"""The highest value at which a restored cluster may start its fencing tokens. They start at the
+current Unix time in microseconds, which reaches this limit in the year 2112. Half of the token
+range then remains.
 """
 LABEL_CHARS_MAX: Final = 128
 """Session ids, session names and owners are labels for identification, not a place to store data.
@@ -256,11 +272,13 @@ LABEL_CHARS_MAX: Final = 128
 LIST_ITEMS_DEFAULT: Final = 100
 """A list request without `limit` returns about two screens of items."""
 SESSION_HOLDS_MAX: Final = 10_000
-"""When a session ends, all its locks and waits are released in one step, which must stay short. The
-limit applies to locks and to waits separately.
+"""How many locks one session may hold and, separately, wait for. When a session ends, all its locks
+and waits are released in one step, which must stay short.
 """
 WAITERS_MAX: Final = 100_000
-"""Each waiter uses about 0.5 KiB on every lock node."""
+"""The number of waiting lock requests in the cluster. Each uses about 0.5 KiB on every lock
+node.
+"""
 EXPIRY_BATCH_MAX: Final = 500
 """How many sessions and waits one log entry may expire, so that it applies within milliseconds."""
 EXPIRY_RETRY_MS: Final = 1_000
@@ -270,14 +288,15 @@ WAITERS_SHOWN_MAX: Final = 100
 waiter's position.
 """
 PRIORITY_MAX: Final = 9
-"""Each priority level is worth one second of waiting. The highest priority overtakes waiters that
-arrived up to nine seconds earlier, so low priorities cannot starve.
+"""The highest priority of a lock request. Each priority level counts as one second already spent
+waiting. A request can therefore overtake only waiters that arrived up to nine seconds earlier, so
+low priorities cannot starve.
 """
 PRIORITY_STEP_MS: Final = 1_000
 """Each priority level queues a waiter as if it had arrived this much earlier."""
 LOCKS_PER_ACQUIRE_MAX: Final = 100
-"""A request for several locks acquires all or none, and waits in the wait queue of every one of
-them.
+"""The number of locks in one request. The request acquires all of them or none, and takes a
+position in the wait queue of each.
 """
 DEADLOCK_EDGES_MAX: Final = 10_000
 """Deadlock detection examines at most this many edges of the wait-for graph per wait, which takes
@@ -292,48 +311,56 @@ SAVED_POSITIONS_MAX: Final = 64
 for the retry. At this limit the session's oldest saved position is dropped.
 """
 SAVED_POSITION_TTL_MS: Final = 30_000
-"""A client must retry within this time to resume its saved position in a wait queue. That allows
-for one other wait of maximum length; a later retry would unfairly overtake newer waiters.
+"""A client whose lock wait was aborted must retry within this time to keep its position in the wait
+queue. That leaves time for one other wait of maximum length; a later retry would unfairly overtake
+newer waiters.
 """
 WAITER_BYTES: Final = 512
 """The bytes accounted for one waiter or saved queue position, excluding its strings."""
 WAITER_ITEM_BYTES: Final = 128
 """The bytes accounted for each lock that a waiter requests, excluding the lock's name."""
 WAITS_BYTES_MAX: Final = 128 * MIB
-"""Waiters and saved queue positions are kept in memory; above this size, new waits get 429. It fits
-the maximum number of waiters with 600 bytes of name and owner each. A request for many locks with
-long names can take 40 KiB.
+"""The memory for all lock waiters and their saved wait queue positions. Above this size, new waits
+get 429. It fits the maximum number of waiters with 600 bytes of lock name and owner each. One
+request for many locks with long names can take 40 KiB.
 """
 HOLDS_MAX: Final = 2 * LOCKS_MAX
-"""Shared locks and semaphores have several holders each, so this limit is twice the limit on locks.
+"""The number of lock holders in the cluster. It is twice the limit on locks, because shared locks
+and semaphores have several holders each.
 """
 WAITER_REQUESTS_MAX: Final = 8
-"""Retries of a waiting request (same sequence number or idempotency key, on any node) all receive
-the same result. At this limit the oldest retry is told that it was superseded.
+"""How many retries of one waiting lock request (same sequence number or idempotency key, on any
+node) may be open at once. All of them receive the same result. At this limit, the oldest retry gets
+an error saying that it was superseded.
 """
 CONFIRM_MS_MAX: Final = 30_000
-"""A grant that its client never confirms blocks the other waiters for `confirm_ms`."""
+"""The longest `confirm_ms`, the time that a client has to confirm a granted lock. A grant that is
+never confirmed blocks the other waiters for that long.
+"""
 SEQUENCE_WINDOW: Final = 1_024
-"""To deduplicate retries, the result of each sequenced command is stored until the session
-acknowledges it.
+"""How many results of lock commands with sequence numbers one session may leave unacknowledged.
+Each result is stored until it is acknowledged, to deduplicate retries.
 """
 RESULT_BYTES: Final = 128
-"""The bytes accounted for a typical stored result: the snapshot size of a grant or a release,
-rounded up.
+"""The bytes accounted for a typical lock command result that is stored to deduplicate retries. This
+is the size of a grant or a release in a snapshot, rounded up.
 """
 RESULT_ITEM_BYTES: Final = 48
-"""The bytes accounted for each item of a multi-item stored result, excluding its strings."""
+"""The bytes accounted for each item, excluding its strings, when a result with several items (such
+as a grant of several locks) is stored to deduplicate retries.
+"""
 SESSION_RESULTS_BYTES_MAX: Final = 1 * MIB
-"""Results are stored until the session acknowledges them. This fits a full window of typical
-results, or 30 grants of 100 locks with the longest names.
+"""The size of one session's unacknowledged results, which are stored to deduplicate retries. It
+fits the maximum number of typical results, or 30 grants of 100 locks with the longest names.
 """
 RESULTS_BYTES_MAX: Final = 128 * MIB
-"""This fits ten typical stored results for each of the maximum number of sessions, and is a
-sixteenth of the largest snapshot.
+"""The size of the results that all sessions together store to deduplicate retries. It fits ten
+typical results for each of the maximum number of sessions, and is a sixteenth of the largest
+snapshot.
 """
 IDEMPOTENCY_KEYS_BYTES_MAX: Final = 128 * MIB
-"""This fits the maximum number of idempotency keys at 1 KiB per key and result. Above it, requests
-with a new key get 429.
+"""The memory for all idempotency keys and their stored results. It fits the maximum number of keys
+at 1 KiB each. Above it, requests with a new key get 429.
 """
 IDEMPOTENCY_KEYS_MAX: Final = 100_000
 """Each idempotency key uses about 0.5 KiB on every lock node. At this limit, requests with a new
@@ -344,7 +371,9 @@ IDEMPOTENCY_KEEP_MS: Final = 600_000
 HISTORY_PER_LOCK_MAX: Final = 20
 """A lock's history shows only its most recent holders."""
 HISTORY_MAX: Final = 10_000
-"""The history of all locks is part of every snapshot."""
+"""The number of history records across all locks. It is limited because they are part of every
+snapshot.
+"""
 EVENTS_MAX: Final = 10_000
 """Each node buffers recent lock events (about 2 MB), so that a subscriber can resume after a
 reconnect.
@@ -354,11 +383,13 @@ STREAM_WATCHES_MAX: Final = 10_000
 loss from their next keepalive.
 """
 EVENT_STREAMS_MAX: Final = 1_000
-"""Every event subscription on a node (`locks:events`, or `events` on a stream) is checked after
-each change to a lock.
+"""The number of lock event subscriptions on a node (`locks:events`, or `events` on a stream). Each
+one is checked after every change to a lock.
 """
 STREAM_EVENTS_MAX: Final = 16
-"""A subscription selects locks by prefix, so one stream needs only a few."""
+"""The number of lock event subscriptions on one WebSocket stream. Each selects locks by prefix, so
+a few are enough.
+"""
 STREAM_EVENTS_UNREAD_BYTES: Final = 1 * MIB
 """Event delivery to a stream pauses while the client has more than this many bytes unread.
 
@@ -370,7 +401,8 @@ EVENTS_COMMENT_S: Final = 10.0
 connections that are idle for 15 s.
 """
 WAITS_LEADERLESS_MS: Final = 5_000
-"""How long a waiting request stays open while its group has no leader.
+"""How long a waiting request, such as a lock acquire, stays open while its Raft group has no
+leader.
 
 The wait is replicated, so the next leader can complete it. This is longer than an election and
 shorter than a client's timeout.
@@ -384,8 +416,9 @@ STREAM_OUTBOX_BYTES_MAX: Final = 16 * MIB
 exhaust the node's memory.
 """
 STREAM_IN_FLIGHT_BYTES_MAX: Final = 64 * MIB
-"""Above this size of pending requests, a queue or cache stream gets 429. It equals the amount of
-uncommitted data that a leader accepts; a client with small messages never gets near it.
+"""The total size of the pending requests on one queue or cache stream. Above it, further requests
+get 429. It equals the amount of uncommitted data that a leader accepts; a client with small
+messages never gets near it.
 """
 STREAM_HEARTBEAT_S: Final = 10.0
 """The WebSocket ping interval. Pings detect clients that vanished without closing the connection,
@@ -398,81 +431,92 @@ STREAM_CLOSE_S: Final = 2.0
 CACHE_TTL_MS_MAX: Final = 366 * 24 * 3_600_000
 """The longest TTL is one leap year. For a value that never expires, omit `ttl_ms`."""
 CACHE_TTL_MS_MIN: Final = 100
-"""Cached copies are protected by leases, which cannot enforce a shorter TTL."""
+"""The shortest TTL of a cached value. Nodes serve their copies under time-limited leases, which
+cannot enforce a shorter TTL.
+"""
 CACHE_LOAD_MS_MIN: Final = 100
 CACHE_LOAD_MS_MAX: Final = 600_000
-"""Other readers of the key wait while a load lease is held. Work that takes more than ten minutes
-belongs in a queue.
+"""The longest time that one client may take to load a missing cache value, while other readers of
+the key wait for it. Work that takes more than ten minutes belongs in a queue.
 """
 CACHE_TAGS_MAX: Final = 8
-"""Every tag of a value is looked up each time the value is read."""
+"""The number of tags on one cached value. Each tag is looked up every time the value is read."""
 CACHE_TAG_BYTES_MAX: Final = 200
 """A tag is stored as a cache key with a reserved prefix, and must fit the limit for keys."""
 CACHE_TAG_MS: Final = 30 * 24 * 3_600_000
-"""A tag expires this long after its first use or its latest invalidation. Values with the tag
+"""A cache tag expires this long after its first use or its latest invalidation. Values with the tag
 expire with it.
 """
 CACHE_REQUEST_MS: Final = 5_000
-"""A request to a key's home node times out after this long, which is well above one lease period
-plus one fsync.
+"""A request to a cache key's home node (the node that coordinates the key) times out after this
+long. That leaves ample time to wait for another node's lease to expire and for one fsync.
 """
 CACHE_HAND_OVER_MS: Final = 2_000
-"""In a graceful shutdown, a cache node has this long to hand over its keys, and requests wait this
-long to learn which node serves them. It exceeds one lease period plus the time to take ownership.
+"""In a graceful shutdown, a cache node has this long to pass its keys to another node, and requests
+wait this long to learn which node that is. It is enough for existing leases to expire and for the
+other node to take ownership.
 """
 CACHE_LINE_QUEUE_MAX: Final = 1_024
-"""Requests for one key are queued, both at its home node and at every other node. When such a queue
-is full, requests get 429.
+"""The number of requests for one cache key that may be queued on a node. When that queue is full,
+requests get 429.
 """
 CACHE_COMBINED_MAX: Final = 1_024
 """How many reads or writes of one key a node coalesces into one request. This bounds the work
 caused by one response.
 """
 CACHE_PENDING_MAX: Final = 16_384
-"""Each request that waits for a key's home node uses memory. Further requests get 429."""
+"""The number of requests on a cache node that may wait for the nodes that coordinate their keys.
+Each uses memory, so further requests get 429.
+"""
 CACHE_LOAD_LEASES_MAX: Final = 16_384
-"""Each home node tracks this many load leases. Further values are loaded by their clients, but not
-cached.
+"""A cache node tracks this many load leases, each of which lets one client load a missing value
+while others wait. Further values are loaded by their clients, but not cached.
 """
 CACHE_LOAD_WAITERS_MAX: Final = 65_536
-"""Each home node lets this many reads wait for values that are being loaded. Further readers load
-the value themselves.
+"""A cache node lets this many reads in total wait for values that other clients are loading.
+Further readers load the value themselves.
 """
 CACHE_LOAD_KEY_WAITERS_MAX: Final = 16_384
 """This many reads can wait for one value that is being loaded. Further readers load the value
 themselves.
 """
 CACHE_DIRECTORY_LINES_MAX: Final = 1_000_000
-"""A home node's directory tracks which nodes cache each key. When it is full, other keys are still
-served, but nodes do not cache them.
+"""For this many of the keys that it coordinates, a cache node tracks which nodes hold a copy.
+Further keys are still served, but nodes do not cache them.
 """
 CACHE_LINE_OVERHEAD_BYTES: Final = 850
-"""The bytes counted against a cache's capacity for each copy, in addition to its key and value.
+"""The bytes counted against a node's cache capacity for each cached value, besides its key and
+data.
 
-Measured: 350 bytes on the caching node and 500 at the key's home. Homes are spread evenly, so each
-node pays about as much for others as they pay for it.
+Measured: 350 bytes on the caching node, and 500 on the key's home node, which tracks the copies.
+Keys are spread evenly over home nodes, so each node can count both amounts against its own
+capacity.
 """
 CACHE_CAST_BYTES_MAX: Final = 4 * MIB
 """The size of the coherence messages in one peer frame. Larger batches are split, so that they do
 not delay lease renewals.
 """
 CACHE_NEAR_MS: Final = 300
-"""The lease of a client's near cache. A write waits at most this long for an unresponsive client.
+"""How long a client may serve reads from its in-process (near) cache without renewing its lease. A
+write waits at most this long for an unresponsive client.
 """
 CACHE_NEAR_COOLDOWN_MS: Final = 2_000
-"""After a write invalidates a key in near caches, no client may cache the key for this long,
-because it is likely to be written again.
+"""After a write invalidates a key in the clients' in-process (near) caches, no client may cache the
+key for this long, because it is likely to be written again.
 """
 CACHE_NEAR_COOLDOWN_KEYS_MAX: Final = 10_000
-"""How many recently written keys a node tracks for the near cache cooldown."""
+"""How many recently written keys a node tracks, in order to keep them out of the clients'
+in-process (near) caches for a while.
+"""
 CACHE_NEAR_KEYS_MAX: Final = 1_000
-"""The number of keys in one message between a near cache and its node."""
+"""The number of keys in one message between a client's in-process (near) cache and its node."""
 MEMORY_BATCH_OPS_MAX: Final = 512
 """Operations in one transaction or pipeline of the backing store. A larger batch would delay its
 first operation too long.
 """
 MEMORY_MIB_MIN: Final = 4
-"""The smallest size of a backing store. It fits the largest value and the slot ownership records.
+"""The smallest size of the cache's backing store. It fits the largest value, plus the records of
+which cache node owns which keys.
 """
 MEMORY_MIB_MAX: Final = 65_536
 """The largest size of a backing store. A larger setting was probably meant as bytes, not MiB."""
@@ -500,12 +544,12 @@ WORKER_PROCESSES_MAX: Final = 256
 which there are usually 1,024.
 """
 QUEUE_LENGTH_MAX: Final = 10_000_000
-"""Messages and dead letters are held in memory. The limit applies to each of the two, summed over
-all partitions of a queue.
+"""The number of messages in one queue, summed over its partitions. The same limit applies
+separately to its dead letters. Both are held in memory.
 """
 PARTITION_MESSAGES_MAX: Final = 500_000
-"""The messages of all queues in a partition are held in memory, and this many take about 150 MB
-without their bodies.
+"""The number of messages in one partition, across all queues. They are held in memory, and this
+many take about 150 MB without their bodies.
 """
 PARTITION_BYTES_MAX: Final = 128 * MIB
 """Message bodies are held in memory and in the partition's snapshot. Above this size, sends fail
@@ -513,9 +557,11 @@ with `queue_full`.
 """
 PARTITION_SMALL_QUEUE_DIVISOR: Final = 32
 PARTITION_OVERDRAFT_DIVISOR: Final = 8
-"""Queues that each hold at most 1/32 of a partition's limit may together exceed it by 1/8."""
+"""A full partition still accepts messages for small queues, until it is 1/8 over its limit. A queue
+counts as small if it holds at most 1/32 of that limit.
+"""
 QUEUE_BYTES_MAX: Final = 2**53 - 1
-"""This is the largest integer that a JSON number represents exactly."""
+"""The largest `max_bytes` of a queue: the largest integer that a JSON number represents exactly."""
 RECEIVE_BYTES_MAX: Final = 8 * MIB
 """The response to a receive, including headers and keys, must fit into one frame between nodes."""
 DELAY_MS_MAX: Final = 366 * 24 * 3_600_000
@@ -540,9 +586,13 @@ DEDUP_IDS_MAX: Final = 100_000
 DEDUP_SWEEP_MS_MAX: Final = 60_000
 """An expired `dedup_id` stays in memory for at most this long."""
 QUEUE_EXPIRES_MS_MIN: Final = 60_000
-"""A queue that is in use must not expire during a node restart or the longest poll."""
+"""The shortest idle time after which a queue may be set to expire. A queue that is in use must not
+expire during a node restart or a long poll.
+"""
 RECORD_BATCH_MESSAGES_MIN: Final = 8
-"""The smallest record batch. Fewer messages are cheaper to store individually."""
+"""The fewest messages that are stored together as one record batch. Fewer messages are cheaper to
+store individually.
+"""
 SWEEP_ITEMS_MAX: Final = 1_000
 """How many messages one log entry purges, redrives or drops, so that it applies within a few
 milliseconds.
@@ -554,12 +604,12 @@ DEAD_LETTER_HEADERS_ADDED: Final = 4
 HEADER_CHARS_MAX: Final = 1_024
 """Header names and values are metadata, and are held in memory with every message."""
 DUE_ITEMS_MAX: Final = 1_000
-"""How many expired leases and delays one log entry processes. Those that are due in the same
-millisecond are processed together, even above this limit.
+"""How many expired visibility timeouts and message delays one log entry processes. Those that are
+due in the same millisecond are processed together, even above this limit.
 """
 LONG_POLLS_MAX: Final = 10_000
-"""Each long poll uses memory on its node; further receives get 429. The same limit applies to the
-queues that one peer may be waiting for.
+"""The number of long polls waiting on one node. Each uses memory, so further receives get 429. The
+same limit applies to the number of queues for which one other node awaits messages from this node.
 """
 RECEIVE_PARTITIONS_MAX: Final = 8
 """How many partitions one receive takes messages from. With one message of the largest size from
@@ -576,8 +626,8 @@ QUEUE_MEMORY_MIB_MAX: Final = 1_048_576
 NODE_BASE_BYTES: Final = 56 * MIB
 """The memory of an idle queue node: the interpreter, its modules and the empty partitions."""
 LOG_BUDGET_BYTES_MAX: Final = 64 * MIB
-"""A queue node keeps the recent Raft log of all its partitions in memory. A node with less than 512
-MiB uses 1/8 of its memory instead, and takes snapshots more often.
+"""The memory in which a queue node keeps the recent Raft log of all its partitions. A node with
+less than 512 MiB uses 1/8 of its memory instead, and takes snapshots more often.
 """
 LOG_ENTRY_BYTES: Final = 200
 """The memory of a log entry apart from its payload."""
@@ -586,10 +636,12 @@ QUEUE_HEADROOM_RATIO: Final = 16
 can therefore use 16/17 of the capacity, and the rest stays available to the others."""
 NODE_SMALL_QUEUE_DIVISOR: Final = 128
 NODE_OVERDRAFT_DIVISOR: Final = 16
-"""Queues that each take at most 1/128 of a node's capacity may together exceed it by 1/16. Sends in
-flight and a slow snapshot can use up the capacity that a large queue has left."""
+"""A queue node at its memory capacity still accepts messages for small queues, until it is 1/16
+over. A queue counts as small if it takes at most 1/128 of the capacity. This is needed because
+sends in flight and a slow snapshot can use up the headroom that a large queue leaves.
+"""
 DISK_RESERVE_BYTES: Final = 128 * MIB
-"""Sends are rejected before the disk is full, because receives, acks and purges also write to the
-log. The reserve is in addition to the space for rewriting all snapshots. On a volume below 1 GiB it
-is 1/8 of the volume.
+"""The free disk space below which a queue node rejects sends, because receives, acks and purges
+must still be able to write to the log. The reserve is in addition to the space for rewriting all
+snapshots. On a volume below 1 GiB it is 1/8 of the volume.
 """

@@ -1,6 +1,7 @@
 """Validation of lock names, queue names and cache keys.
 
-A name has 1 to NAME_BYTES_MAX bytes of UTF-8 and no dot segment. Each caller raises its own error.
+A name has 1 to NAME_BYTES_MAX bytes of UTF-8, and none of its slash-separated segments is empty,
+`.` or `..`. These functions only check names; each caller raises its own error.
 """
 
 from __future__ import annotations

@@ -17,9 +17,10 @@ from dss.consensus.host import Host
 from dss.transport.ports import Transport
 
 BACKOFF_ELECTIONS: Final = 2
-"""The default length of a backoff, as a multiple of the maximum election timeout.
+"""How long a member that is told to back off does not campaign, in maximum election timeouts.
 
-Every other voter campaigns within one such timeout, so this member sits out at least one round.
+This is the default. Every other voter campaigns within one such timeout, so the member sits out at
+least one election.
 """
 TRANSFER_POLL_S: Final = 0.01
 
@@ -72,7 +73,7 @@ class RaftAdmin:
 
         Args:
             wait_ms: defaults to BACKOFF_ELECTIONS times the maximum election timeout.
-            boot_id: if given, the request applies only to the process with this boot id.
+            boot_id: if given, the request applies only to the run of the node that has this id.
 
         Raises:
             NotFound: this node has no such group.

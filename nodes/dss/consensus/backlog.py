@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 class Batch(msgspec.Struct):
-    """A batch of submitted commands, and the sink to which this node owes their responses."""
+    """A batch of submitted commands, and the destination (`sink`) of their responses."""
 
     group: int
     rids: list[int]

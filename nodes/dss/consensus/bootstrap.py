@@ -1,11 +1,12 @@
 """Bootstraps the lock nodes' Raft groups, exactly once, and lets other nodes join them later.
 
 The lock node with the smallest id is the bootstrap coordinator. It creates the groups once *every*
-listed lock node has responded and reported an empty data directory. The bootstrap record (the ids
-and incarnations of the members) is durable on the coordinator before any other node sees it.
-Another node adopts the record only if its own data directory is empty and the record names its
-incarnation. As a result, two different bootstraps cannot both gain members, and a node that lost
-its disk never votes under its old identity.
+listed lock node has responded and reported an empty data directory. The bootstrap record lists the
+initial members, each with its node id and its incarnation (the random id of its data directory).
+The record is durable on the coordinator before any other node sees it. Another node adopts the
+record only if its own data directory is empty and the record names its incarnation. As a result,
+two different bootstraps cannot both gain members, and a node that lost its disk never votes under
+its old identity.
 
 A node that lost its disk, or a new node, waits until a leader invites it to join (members.py). It
 then creates groups with an empty configuration, and learns everything from the log.
@@ -43,7 +44,10 @@ log = logging.getLogger("dss.raft")
 GROUPS: Final = (META_GROUP, LOCK_GROUP)
 STATUS: Final = "found.status"
 RESTORE: Final = "found.restore"
-"""The call that offers a bootstrap record like `found.adopt`, plus the origin of a restore."""
+"""The peer call that tells a lock node to create its Raft groups from a backup.
+
+It carries the initial members, the backup's name and the starting value for fencing tokens.
+"""
 JOIN: Final = "found.join"
 POLL_INTERVAL_S: Final = 0.1
 POLL_INTERVAL_S_MAX: Final = 2.0
@@ -53,7 +57,11 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class BootstrapStatus(msgspec.Struct, frozen=True, array_like=True):
-    """A node's response to the coordinator: its incarnation, and whether it has no groups yet."""
+    """A node's response to the lock node that coordinates the cluster's bootstrap.
+
+    `incarnation` is the id of the node's data directory. `empty` is True if the node has no Raft
+    groups yet.
+    """
 
     incarnation: str
     empty: bool
@@ -62,7 +70,10 @@ class BootstrapStatus(msgspec.Struct, frozen=True, array_like=True):
 
 
 def serve_bootstrap_status(host: Host, links: Links, seeding: Seeding | None) -> None:
-    """Respond to the coordinator's status requests on a queue node, as a restore requires."""
+    """Make a queue node report whether it is empty, and which backup it is ready to restore.
+
+    The lock node that coordinates a restore needs this from every queue node.
+    """
 
     def on_status(peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
         empty = not host.engine.groups and not host.recovered_groups()
@@ -200,9 +211,9 @@ class Bootstrap:
         reply(200, self._status())
 
     def _on_join(self, peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
-        """Create empty groups at the request of a leader that is about to add this node.
+        """Create empty Raft groups at the request of a leader that is about to add this node.
 
-        The request names the incarnation that the leader will add, which must be the current one.
+        The request is ignored unless it names the id of this node's current data directory.
         """
         incarnation = msgspec.msgpack.decode(body, type=str)
         if (self._config.role_of(peer.node_id) or peer.role) != "lock":
@@ -247,7 +258,7 @@ class Bootstrap:
                 await self._seeding.discard()
 
     async def _coordinate(self) -> None:
-        """Bootstrap the cluster if necessary, then deliver the bootstrap record to every member."""
+        """Bootstrap the cluster if necessary, then send the initial member list to all members."""
         delay_s = POLL_INTERVAL_S
         while True:
             statuses = await self._statuses(self._host.others(LOCK_GROUP, self._voters))
@@ -313,7 +324,10 @@ class Bootstrap:
             log.info("bootstrapped the cluster with %s", ", ".join(self._voters))
 
     async def _restore_blocker(self, statuses: dict[str, BootstrapStatus]) -> str:
-        """Return what keeps the nodes from starting with the same backup (or none), or ""."""
+        """Return why the nodes cannot bootstrap yet, or "" if they can.
+
+        Either all nodes must be ready to restore the same backup, or none may have a backup.
+        """
         if self._backup:
             queue_nodes = [node.id for node in self._config.queue_nodes]
             statuses = statuses | await self._statuses(queue_nodes)
@@ -331,7 +345,7 @@ class Bootstrap:
         return ""
 
     async def _distribute_record(self, statuses: dict[str, BootstrapStatus]) -> bool:
-        """Offer the bootstrap record to the empty members. Return True if all members have it."""
+        """Send the initial member list to members that lack it. Return True if all have it."""
         configuration = self._host.engine.groups[LOCK_GROUP].configuration
         metadata = self._host.machine(META_GROUP)
         origin = metadata.origin if isinstance(metadata, MetaMachine) else None

@@ -23,7 +23,10 @@ log = logging.getLogger("dss.raft")
 
 PING_INTERVAL_S: Final = 0.5
 MISSED_ROUNDS_MAX: Final = 2
-"""The number of consecutive pings that a voter must miss. A single miss may be a short pause."""
+"""A voter counts as unreachable after it misses this many pings in a row.
+
+A single miss may be only a short pause.
+"""
 
 
 class BridgeMonitor(Monitor):
@@ -58,7 +61,10 @@ class BridgeMonitor(Monitor):
     async def _transfer_to_bridge(
         self, led: dict[int, tuple[str, ...]], reachable: dict[str, None], others: list[str]
     ) -> None:
-        """Transfer each group to the voter that reaches the most voters, unless this node does."""
+        """Transfer each group's leadership to the voter that can reach the most voters.
+
+        This node stays the leader if it can reach as many.
+        """
         host = self._host
         requests = [
             probe_via(host.links, node, others, 2 * self._ping_timeout_ms) for node in reachable

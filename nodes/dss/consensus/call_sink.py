@@ -1,4 +1,4 @@
-"""A sink that delivers responses through futures, for HTTP handlers and calls by services."""
+"""Delivers the responses to Raft commands through futures, for HTTP handlers and services."""
 
 from __future__ import annotations
 

@@ -33,7 +33,10 @@ class ForwardResponse(msgspec.Struct, frozen=True, array_like=True):
     forward_id: int
     responses: list[tuple[int, int, Any]]
     blocked: list[tuple[int, int, int]] = []
-    """The (request id, entry index, position) of each request that is blocked in the machine."""
+    """(request id, log index, position in the entry) of each request that is still waiting.
+
+    Such a request is blocked in the state machine, for example on a held lock.
+    """
 
 
 decode_forward = msgspec.msgpack.Decoder(Forward).decode

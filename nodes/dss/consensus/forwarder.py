@@ -45,7 +45,10 @@ OUTGOING_MS_MAX: Final = limits.WAIT_MS_MAX + 5_000
 """The deadline for all responses to a forwarded batch: a command's longest wait, plus a margin."""
 SWEEP_EVERY_S: Final = 5.0
 HOP_BACKOFF_S: Final = 0.05
-"""How long a batch is held after it reaches the hop limit: about one heartbeat interval."""
+"""How long a batch that was forwarded too many times waits before it is routed again.
+
+This is about one heartbeat interval, in which the nodes can learn who the leader is.
+"""
 
 
 class _Outgoing(msgspec.Struct):
@@ -140,7 +143,7 @@ class Forwarder:
                 self._release(group)
 
     def _awaits_response(self, leader: str) -> bool:
-        """Return True if any request awaits a response from `leader`, or is held for it."""
+        """Return True if any request was forwarded to `leader` or is waiting to be forwarded."""
         return any(
             out.waiting and out.leader == leader for out in reversed(self._outgoing.values())
         ) or any(self._host.leader_of(group) == leader for group in self._backlog.groups())
@@ -292,10 +295,10 @@ class Forwarder:
             del self._outgoing[forward_id]
 
     def _expire_blocked(self, forward_id: int) -> None:
-        """Forget an expired batch, and fail any of its requests that are still blocked.
+        """Forget a forwarded batch whose deadline has passed, and fail its blocked requests.
 
-        This is a safety net: the waits have ended by now unless this node has stopped applying
-        entries.
+        This is a safety net. Blocked requests, such as lock waits, have timed out by now unless
+        this node has stopped applying entries.
         """
         out = self._outgoing.pop(forward_id, None)
         if out is None:

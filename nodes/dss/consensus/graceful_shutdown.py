@@ -26,9 +26,10 @@ The new leader must commit this node's entries and respond to forwarded requests
 this long on a busy machine.
 """
 DRAIN_QUIET_MS: Final = 150
-"""The drain ends once no request has been in flight for this long.
+"""A shutdown stops waiting for requests once none has been in flight for this long.
 
-It does not end immediately, because peers keep forwarding here until they learn of the new leader.
+It does not stop waiting immediately, because peers keep forwarding requests to this node until they
+learn of the new leader.
 """
 
 
@@ -66,7 +67,7 @@ class GracefulShutdown:
         return node_id in self._leaving
 
     def _transferable_groups(self) -> list[int]:
-        """Return the groups that this node leads and that have a possible successor."""
+        """Return the Raft groups that this node leads and that another voter could take over."""
         return [gid for gid in self._host.engine.groups
                 if self._host.is_leader(gid) and self._successors(gid)]  # fmt: skip
 

@@ -40,7 +40,7 @@ class GroupViews:
 
     @property
     def stopped(self) -> bool:
-        """True once the host has stopped writing, sending and responding."""
+        """True once this node's Raft groups have stopped writing, sending and responding."""
         raise NotImplementedError
 
     async def read(self, group: int) -> None:
@@ -157,11 +157,14 @@ class GroupViews:
         return True
 
     def adopt_wait(self, group: int, command_id: CommandId, sink: Sink, request_id: int) -> None:
-        """Register a forwarded request as blocked, so that the local log provides its response."""
+        """Register a forwarded request that the leader has reported as blocked.
+
+        This node responds to it when it applies the log entry that unblocks it.
+        """
         self.engine.groups[group].waits.adopt(command_id, sink, request_id)
 
     def remove_wait(self, group: int, command_id: CommandId) -> bool:
-        """Remove an adopted wait. Return False if it has already received its response."""
+        """Stop tracking a blocked request. Return False if it has already got its response."""
         return self.engine.groups[group].waits.remove(command_id)
 
     def local_waits(self, group: int) -> list[CommandId]:
@@ -176,6 +179,9 @@ class GroupViews:
         ]
 
     def caught_up(self, group: int) -> bool:
-        """Return True if this node has applied the first commit index that a leader sent it."""
+        """Return True if this node has applied everything that was committed when it started.
+
+        The target is the first commit index that a leader sent to this node.
+        """
         local = self.engine.groups[group]
         return local.applied_index >= (local.first_leader_commit or 0)

@@ -1,8 +1,8 @@
 """Runs the Raft engine of one process on an asyncio loop, and implements `ports.Consensus`.
 
-The host runs at most one engine cycle per loop iteration and decides whether the fsync runs in a
-thread. It forwards proposals to leaders on other nodes, and holds them for up to one election
-timeout while there is no leader.
+The host runs at most one group commit (an engine cycle) per loop iteration, and decides whether the
+fsync runs in a thread. It forwards proposals to leaders on other nodes, and holds them for up to
+one election timeout while there is no leader.
 """
 
 from __future__ import annotations
@@ -43,9 +43,15 @@ from dss.transport.ports import Peer
 log = logging.getLogger("dss.raft")
 
 LINGER_FROM_SUBMISSIONS: Final = 4
-"""If a cycle completes at least this many submissions, the next cycle lingers to batch more."""
+"""If a group commit completes at least this many client batches, the next one is delayed.
+
+The delay lets the next requests of those clients share one fsync.
+"""
 LINGER_ITERATIONS: Final = 3
-"""The number of loop iterations that a cycle lingers (docs/internals/decisions.md#group-commit)."""
+"""The number of event loop iterations by which a group commit is delayed to batch more requests.
+
+See docs/internals/decisions.md#group-commit.
+"""
 RECLAIM_EVERY_S: Final = 5.0
 SPARE_EVERY_BYTES: Final = limits.WAL_SEGMENT_BYTES // 2
 """Reclaim space and prepare a spare WAL segment each time this many bytes have been written.
@@ -61,8 +67,8 @@ class Host(GroupViews):
         stop_node: called with a reason when the node must stop, after a storage error or a violated
             invariant. Continuing could lose acknowledged writes.
         split_vote: forces split votes, in TEST_MODE only.
-        linger_on_call: if True, the first `call` of a cycle delays the cycle by LINGER_ITERATIONS,
-            so that related proposals made in the next few loop iterations share its fsync.
+        linger_on_call: if True, `call` delays the next group commit once, by LINGER_ITERATIONS loop
+            iterations, so that related proposals share its fsync.
     """
 
     def __init__(
@@ -96,10 +102,10 @@ class Host(GroupViews):
         self._wal = wal
         self._scheduled = False
         self._linger_iterations = 0
-        """The loop iterations that remain until the scheduled cycle runs."""
+        """The event loop iterations that remain until the scheduled group commit starts."""
         self.linger_on_call = linger_on_call
         self._called = False
-        """True if `call` has already made the next cycle linger."""
+        """True if `call` has already delayed the next group commit, which it may do only once."""
         self._syncing = False
         self._stopped = False
         self._timer: asyncio.TimerHandle | None = None
@@ -374,7 +380,7 @@ class Host(GroupViews):
 
     @property
     def stopped(self) -> bool:
-        """True once the host has stopped writing, sending and responding."""
+        """True once this node's Raft groups have stopped writing, sending and responding."""
         return self._stopped
 
     def _received(self, peer: Peer, messages: list[RaftMessage]) -> None:

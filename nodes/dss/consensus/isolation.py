@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("dss.raft")
 
 MISSED_ROUNDS_MAX: Final = 2
-"""The node counts as isolated after this many consecutive ping rounds without a quorum."""
+"""The node counts as isolated after a quorum has failed to answer this many pings in a row."""
 STARTUP_GRACE_S: Final = 10.0
 """How long a newly started node may take to reach its peers before isolation is detected."""
 
@@ -96,7 +96,10 @@ class IsolationMonitor(Monitor):
         )
 
     async def _reaches_majority(self) -> bool:
-        """Return True if a quorum of any group responds to a ping. Takes at least one interval."""
+        """Ping the other voters, and return True if a quorum of any Raft group responds.
+
+        The call takes at least one polling interval, so it can be used in a loop.
+        """
         host = self._host
         memberships = [group.raft.membership for group in host.engine.groups.values()]
         others = dict.fromkeys(voter for membership in memberships for voter in membership.voters)

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("dss.raft")
 
 POLL_INTERVAL_S: Final = 0.5
-"""The interval between checks, which bounds how soon the level rises after a rolling upgrade."""
+"""How often a leader checks whether all members support a higher feature level."""
 
 
 class LevelUpgrader:

@@ -26,9 +26,10 @@ from dss.transport.reachability import ECHO
 log = logging.getLogger("dss.transport")
 
 CHECKS: Final = 6
-"""The number of checks that must see traffic but no ping response before a link counts as one-way.
+"""A link counts as one-way after this many checks saw traffic from the peer but no ping response.
 
-The checks are spread evenly over the allowed time, so a long pause of either node counts only once.
+The checks are spread evenly over the time that a peer has to respond, so a long pause of either
+node counts as only one check.
 """
 PING_TIMEOUT_MS: Final = 10_000
 """The timeout of a ping, after which a new one is sent."""

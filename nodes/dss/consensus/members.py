@@ -2,8 +2,8 @@
 
 The node that receives a request coordinates the change, one group after another. Each step runs on
 that group's leader, through the peer call `raft.members`. A new member does not have to be in the
-other nodes' RAFT_PEERS: it dials them, and once it belongs to group 0, that group records its
-address (services/metadata/service.py).
+other nodes' RAFT_PEERS: it dials them, and once it belongs to the metadata Raft group, that group
+records its address (services/metadata/service.py).
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ VIEW, ADD, REMOVE = "view", "add", "remove"
 
 RETRY_INTERVAL_S: Final = 0.1
 RETRY_TIMEOUT_S: Final = 5.0
-"""How long a change is retried while it is blocked by a leader change or by another change."""
+"""How long a membership change is retried while an election or another change blocks it."""
 
 _TRANSIENT_CODES: Final = frozenset(("not_leader", "transferring", "not_ready", "change_under_way"))
 """The Raft core's refusal codes for conditions that are temporary."""
@@ -126,7 +126,7 @@ class RaftMembers:
             raise Invalid(f"{node_id} is a cache node: it belongs to no Raft group; just start it")
 
     def _role_of(self, node_id: str) -> str:
-        """Return the node's role, or "" if the node is neither configured nor connected."""
+        """Return "lock", "queue" or "cache", or "" if the node is not configured or connected."""
         peer = self._links.peer(node_id)
         return self._config.role_of(node_id) or (peer.role if peer is not None else "")
 

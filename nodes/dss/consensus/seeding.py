@@ -1,9 +1,9 @@
-"""Bootstraps groups from a backup instead of an empty state. Implements `ports.Seeds`.
+"""Bootstraps Raft groups from a backup instead of an empty state. Implements `ports.Seeds`.
 
 The seed is the copy of the backup that `dss restore` leaves in the data directory. Every initial
-member converts it into the same snapshot, at index 1 and term 1. The initial members are determined
-by incarnation, as in any other cluster. A node that joins later therefore starts empty and gets its
-state from the leader, whether or not it has a seed.
+member converts it into the same snapshot, at index 1 and term 1. As in any other cluster, the
+initial members are identified by the ids of their data directories. A node that joins later
+therefore starts empty and gets its state from the leader, whether or not it has a seed.
 """
 
 from __future__ import annotations
@@ -57,12 +57,14 @@ def check_restorable(manifest: Manifest, config: NodeConfig) -> None:
 
 
 def origin_at(manifest: Manifest, now_us: int) -> Origin | None:
-    """Return the Origin of a cluster restored at Unix time `now_us`, or None if the clock is wrong.
+    """Return the backup name and fencing token start for a restore at Unix time `now_us`.
 
-    The restored cluster's fencing tokens start above `now_us`. No group issues a million tokens per
-    second over its lifetime, so the clock is ahead of every earlier cluster, however often it was
-    restored. A fixed offset from the backup's counters would give two restores of the same backup
-    the same tokens.
+    Return None if the clock is behind the backup, or far in the future.
+
+    The restored cluster's fencing tokens start above `now_us`. No Raft group issues a million
+    tokens per second over its lifetime, so this value exceeds the tokens of every earlier cluster,
+    even a restored one. A fixed offset from the backup's counters would give two restores of the
+    same backup the same tokens.
     """
     least = max(manifest.counter_max, int(manifest.created.timestamp() * 1_000_000))
     return Origin(manifest.name, now_us) if least < now_us <= TOKEN_FLOOR_MAX else None
@@ -117,7 +119,10 @@ class Seeding:
         self.backup = seed.manifest.name
 
     def new_origin(self) -> Origin | None:
-        """Return the Origin of a cluster restored now, or None if the clock is clearly wrong."""
+        """Return the backup name and fencing token start for a restore that happens now.
+
+        Return None if the clock is behind the backup, or far in the future.
+        """
         return origin_at(self._seed.manifest, time.time_ns() // 1_000)
 
     async def bootstrap(
@@ -143,10 +148,11 @@ class Seeding:
     def _prepare(
         self, group: int, machine: Machine, configuration: Configuration, origin: Origin
     ) -> tuple[SnapshotMeta, Callable[[], None]]:
-        """Save the group's first snapshot. This method runs in a thread.
+        """Convert the group's state from the backup into its first snapshot, and save that.
 
-        Return the snapshot's metadata and a function that loads the snapshot into `machine`. At
-        most two copies of the state exist at a time, as on the node that was backed up.
+        Return the snapshot's metadata and a function that loads the snapshot into `machine`. This
+        method runs in a thread. At most two copies of the state are in memory at a time, so a
+        restore needs no more memory than the backup did.
         """
         seed, log_ms = self._seed.read(group)
         old = machine_from(group, seed)

@@ -19,10 +19,11 @@ import msgspec
 from dss.core.raft.settings import RaftSettings
 
 BOOTSTRAP_PHASE = 0.6
-"""The point within a period, as a fraction, at which the groups are bootstrapped.
+"""When the Raft groups are bootstrapped, as a fraction of the wall-clock election period.
 
-The first deadline is the next multiple of the period after 0.6 + 1.5 periods. All members round up
-to the same multiple even if they are bootstrapped a few hundred milliseconds apart.
+In this test mode, all nodes campaign at multiples of that period. The first election is at the next
+multiple after 0.6 + 1.5 periods. All members round up to the same multiple even if they are
+bootstrapped a few hundred milliseconds apart.
 """
 
 
@@ -45,29 +46,32 @@ class SplitVote:
         self.period_ms = period_ms
         self.wall_ms = wall_ms
         self.vote_delay_s = period_ms / 4_000
-        """The delay of vote requests: a quarter period, so that slower members self-vote first."""
+        """The delay of vote requests, which lets every member vote for itself before one
+        arrives.
+        """
 
     def timeouts(self) -> AlignedTimeouts:
         """Return the random source for one Raft core, which uses it only for election timeouts."""
         return AlignedTimeouts(self)
 
     def bootstrap_delay_s(self) -> float:
-        """Return the seconds until the wall clock reaches BOOTSTRAP_PHASE of a period."""
+        """Return the seconds to delay the bootstrap, so that all first elections coincide."""
         phase_ms = self.wall_ms() % self.period_ms
         return (BOOTSTRAP_PHASE * self.period_ms - phase_ms) % self.period_ms / 1_000
 
 
 class AlignedTimeouts:
-    """A RandomSource whose timeouts all end at a multiple of the period."""
+    """A fake random source that makes the election timeouts of all nodes expire together."""
 
     def __init__(self, split_vote: SplitVote) -> None:
         self._split_vote = split_vote
         self._started = False
 
     def randrange(self, start: int, stop: int, /) -> int:
-        """Return the time until a later multiple of the period, ignoring `start` and `stop`.
+        """Return the time until a later multiple of the election period on the wall clock.
 
-        The first timeout lasts at least 1.5 periods, so that a restarted node misses a round.
+        `start` and `stop` are ignored. The first timeout lasts at least 1.5 periods, so that a
+        restarted node misses one election.
         """
         period_ms, now_ms = self._split_vote.period_ms, self._split_vote.wall_ms()
         earliest_ms = now_ms + (period_ms // 4 if self._started else 3 * period_ms // 2)

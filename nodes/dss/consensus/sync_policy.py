@@ -5,13 +5,16 @@ from __future__ import annotations
 from typing import Final
 
 SYNC_WINDOW: Final = 128
-"""The number of syncs that are measured for each decision."""
+"""The number of fsyncs that are timed before each decision to run them inline or in a thread."""
 SYNC_SLOW_NS: Final = 1_000_000
-"""A sync that takes longer than this is slow: a thread would gain more than the switch costs."""
+"""An fsync that takes longer than this counts as slow: it is worth moving to a thread."""
 SYNC_STALL_MEAN_NS: Final = 4_000_000
 """If the mean sync time exceeds this, syncs move to a thread even if most of them are fast."""
 THREADED_WINDOWS: Final = 16
-"""After this many windows in a thread, one window runs inline to test if the disk has recovered."""
+"""After this many times SYNC_WINDOW fsyncs in a thread, fsyncs run inline again.
+
+That tests whether the disk has become fast again.
+"""
 
 
 class SyncPolicy:
@@ -30,7 +33,7 @@ class SyncPolicy:
         self._sum_ns = 0
 
     def record(self, ns: int) -> None:
-        """Record the duration of one sync, and update `threaded` at the end of a window."""
+        """Record the duration of one fsync, and periodically decide whether to use a thread."""
         self._seen += 1
         if self.threaded:
             if self._seen == SYNC_WINDOW * THREADED_WINDOWS:

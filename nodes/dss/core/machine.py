@@ -72,7 +72,10 @@ class Machine(Protocol):
         ...
 
     def take_wakes(self) -> list[Wake]:
-        """Return and clear the final results that recent entries produced for blocked commands."""
+        """Return and clear the final results of commands that were blocked and have now ended.
+
+        An example is a waiting acquire that a recent entry has granted.
+        """
         ...
 
     def leader_changed(self, index: int, log_ms: int) -> None:
@@ -80,15 +83,18 @@ class Machine(Protocol):
         ...
 
     def set_level(self, index: int, log_ms: int, level: int) -> None:
-        """Switch to feature level `level`, as the LEVEL entry at `index` requires.
+        """Switch to feature level `level`, as the log entry at `index` requires.
 
-        The level never decreases. If the new level needs a different state layout, convert the
-        state here, as deterministically as in `apply`.
+        The feature level never decreases. If the new one needs a different state layout, convert
+        the state here, as deterministically as in `apply`.
         """
         ...
 
     def next_due_ms(self) -> int | None:
-        """Return the log time at which the next timer fires, or None if no timer is scheduled."""
+        """Return when the next timer fires, or None if no timer is scheduled.
+
+        The time is on the leader's clock as recorded in the Raft log (`log_ms`).
+        """
         ...
 
     def due(self, log_ms: int) -> list[Any]:
@@ -101,9 +107,10 @@ class Machine(Protocol):
         ...
 
     def snapshot(self) -> bytes:
-        """Serialize the whole state, including `level`, for `restore`.
+        """Serialize the whole state, including the feature level, for `restore`.
 
-        At BASE_LEVEL the format must be readable by releases that predate feature levels.
+        At the initial feature level (BASE_LEVEL), the format must be readable by releases that
+        predate feature levels.
         """
         ...
 
@@ -145,10 +152,10 @@ class PreparedMachine(Protocol):
 
 
 def effort_of(machine: Machine) -> int:
-    """Return the machine's running count of work done, or 0 if the machine keeps no count.
+    """Return the state machine's `effort` counter, or 0 if it has none.
 
-    A machine whose small commands can touch many items counts those items in `effort`, so that the
-    engine knows when to yield to the event loop. The count is not replicated state.
+    One small command can touch many items, such as queue messages. The counter adds up those items,
+    so that the engine knows when to yield to the event loop. It is not replicated state.
     """
     return getattr(machine, "effort", 0)
 
@@ -261,10 +268,10 @@ _Levels = dict[tuple[str, str], tuple[Any, int]]
 
 @cache
 def _levels_of(kind: type[msgspec.Struct]) -> tuple[int, _Levels]:
-    """Return the feature level of a command and the levels of its fields.
+    """Return the feature levels that a command type and its individual fields require.
 
-    The result is cached because evaluating annotations is slow, and a node builds a codec for
-    each partition that it opens or restores.
+    The result is cached because evaluating annotations is slow, and a node builds a codec for each
+    queue partition that it opens or restores.
     """
     found = _field_levels(kind, "")
     for each in msgspec.structs.fields(kind):

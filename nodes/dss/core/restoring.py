@@ -1,7 +1,8 @@
-"""Converts the group states in a backup into the initial states of a new cluster.
+"""Converts the Raft group states in a backup into the initial states of a new cluster.
 
-Every replica runs the conversion independently, so the result must depend only on the backup and
-the `Origin`. See docs/operations/backup.md.
+Every replica runs the conversion independently, so the result must depend only on the backup and on
+the `Origin`, which holds the backup's name and the starting value for fencing tokens. See
+docs/operations/backup.md.
 """
 
 from __future__ import annotations
@@ -19,10 +20,10 @@ from dss.core.queueing.machine import QueueMachine
 AnyMachine = MetaMachine | LockMachine | QueueMachine
 
 RESTORED_LEVEL: Final = 3
-"""The minimum feature level of a restored group.
+"""The minimum feature level of a Raft group that is restored from a backup.
 
-Below this level a partition does not store fencing tokens, and the old cluster may have been
-upgraded and issued such tokens after the backup was taken.
+Below this level a queue partition does not store fencing tokens. It must store them, because the
+old cluster may have been upgraded after the backup was taken, and issued such tokens.
 """
 
 
@@ -40,7 +41,7 @@ def machine_from(group: int, data: bytes) -> AnyMachine:
 
 
 def loaded(group: int, data: bytes) -> AbstractContextManager[AnyMachine]:
-    """Like `machine_from`, but free the machine at the end of the `with` block."""
+    """Load the snapshot `data` into a state machine that is freed when the `with` block ends."""
     return _freed(machine_from(group, data))
 
 
@@ -56,9 +57,10 @@ def _freed(machine: AnyMachine) -> Iterator[AnyMachine]:
 
 
 def initial_state(machine: AnyMachine, log_ms: int, origin: Origin) -> tuple[list[bytes], int]:
-    """Return the snapshot and the feature level with which a restored group begins.
+    """Return the snapshot and the feature level with which a restored Raft group begins.
 
-    `machine` holds the backup's state at `log_ms`. This call frees it.
+    `machine` holds the state from the backup, and `log_ms` is the timestamp of the last entry in
+    that state. This call frees `machine`.
     """
     with _freed(machine):
         if machine.level < RESTORED_LEVEL:

@@ -23,12 +23,12 @@ log = logging.getLogger("dss.raft")
 
 
 class Applier:
-    """Applies committed entries and delivers their results, for all groups of one engine.
+    """Applies committed entries and delivers their results, for all Raft groups of a node.
 
     Attributes:
-        sinks: the sinks that have responses to flush, in order.
-        submissions_completed: the number of submissions (for example stream messages) applied since
-            the current cycle began.
+        sinks: the response destinations, such as client streams, that need a flush, in order.
+        submissions_completed: the number of submitted batches (for example stream messages) applied
+            since the current group commit began.
     """
 
     def __init__(self, engine: Engine) -> None:
@@ -39,7 +39,7 @@ class Applier:
         self.commands_applied = 0
 
     def flush(self) -> None:
-        """Flush every sink that has received responses."""
+        """Send the buffered responses of every client stream, HTTP handler and peer link."""
         sinks, self.sinks = self.sinks, {}
         for sink in sinks:
             sink.flush()
@@ -182,7 +182,7 @@ class Applier:
                 sink.respond(rid, status, body)
 
     def abandon(self) -> None:
-        """Fail the outstanding requests of all groups at shutdown. No cycle may follow."""
+        """Fail all outstanding requests at shutdown. The engine must not run afterwards."""
         for group in self._engine.groups.values():
             self._abandon(group, "is stopping")
         self.flush()

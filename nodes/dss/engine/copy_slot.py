@@ -12,14 +12,17 @@ from collections.abc import Callable
 
 
 class CopySlot:
-    """Runs jobs in FIFO order. Each job calls `release` once it has freed its copy."""
+    """A FIFO mutex for jobs that copy a large state machine in memory.
+
+    Each job calls `release` once it has freed its copy.
+    """
 
     def __init__(self) -> None:
         self.busy = False
         self._waiting: deque[Callable[[], None]] = deque()
 
     def acquire(self, start: Callable[[], None]) -> None:
-        """Call `start` now, or after the earlier jobs have released the slot."""
+        """Call `start` now, or after all earlier jobs have called `release`."""
         if self.busy:
             self._waiting.append(start)
         else:

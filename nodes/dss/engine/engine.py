@@ -1,4 +1,4 @@
-"""The engine: executes the effects of all Raft groups of one process, with group commit.
+"""The engine: performs the I/O of all Raft groups of one process, with group commit.
 
 One cycle serves everything that is pending in all groups:
 
@@ -59,7 +59,7 @@ class Engine:
 
     Args:
         node_id: this node's id.
-        incarnation: the incarnation of this node's data directory. The node is not a member of
+        incarnation: the random id of this node's data directory. The node is not a member of
             groups that list it with a different one.
         wal: the open write-ahead log.
         recovered: the group states that `Wal.open` returned, by group id.
@@ -126,7 +126,7 @@ class Engine:
     # --- groups -------------------------------------------------------------------------
 
     def create_group(self, gid: int, configuration: Configuration, machine: Machine) -> None:
-        """Create a group unless it exists. The group becomes durable with the next cycle's sync."""
+        """Create a Raft group unless it exists. It becomes durable with the next WAL sync."""
         if gid in self.groups or gid in self.recovered:
             return
         # Every log starts at the base level, whatever level the members support by now.
@@ -156,7 +156,9 @@ class Engine:
         return self.cycles == self.cycles_finished and not self.unsynced
 
     def between_cycles(self, action: Callable[[], None]) -> None:
-        """Call `action` now if no cycle is due or running, and otherwise when that cycle ends."""
+        """Call `action` after the pending or running WAL write and sync, or now if there is
+        none.
+        """
         if self._is_idle:
             action()
         else:
@@ -225,13 +227,13 @@ class Engine:
     # --- input --------------------------------------------------------------------------
 
     def push(self, group: Group, event: fx.Event) -> None:
-        """Queue an event for the group's Raft core, and include the group in the next cycle."""
+        """Queue an event for the group's Raft core, and mark the group as having work to do."""
         group.inbox.append(event)
         if not group.dirty:
             self.mark_dirty(group)
 
     def mark_dirty(self, group: Group) -> None:
-        """Make the next cycle step the group's Raft core."""
+        """Make the next call of `begin` run the group's Raft core, even if it has no events."""
         if not group.dirty:
             group.dirty = True
             self._dirty.append(group)
@@ -282,7 +284,7 @@ class Engine:
         commands: Sequence[Any],
         sink: Sink,
     ) -> None:
-        """Add commands to the entry that the next cycle appends. Their results go to `sink`."""
+        """Add commands to the group's next log entry. Their results are sent to `sink.respond`."""
         if len(rids) > limits.BATCH_ITEMS_MAX:
             self._propose_in_parts(gid, rids, items, commands, sink)
             return
@@ -367,7 +369,7 @@ class Engine:
         return ref
 
     def post_event(self, gid: int, event: fx.Event) -> None:
-        """Queue an event, such as a leader transfer, for one group and schedule a cycle."""
+        """Queue an event, such as a leader transfer, for a Raft group, and wake the engine."""
         self.push(self.groups[gid], event)
         self.hooks.wake()
 
@@ -392,7 +394,7 @@ class Engine:
         self.snapshotter.reclaim(early=early)
 
     def abandon(self) -> None:
-        """Fail all outstanding requests because the node is stopping. No cycle may follow."""
+        """Fail all outstanding requests as the node stops. The engine must not run afterwards."""
         self.applier.abandon()
 
     def groups_in_flight(self) -> list[int]:
@@ -413,7 +415,10 @@ class Engine:
         return bool(self._dirty or self.unsynced)
 
     def begin(self) -> bool:
-        """Step all groups that have events. Return True if `sync` must precede `finish`."""
+        """Start a group commit: run each Raft core that has events, send, and write the WAL.
+
+        Return True if the caller must call `sync` before `finish`.
+        """
         self.cycles += 1
         self.applier.submissions_completed = 0
         now_ms = self.hooks.now_ms()
@@ -440,7 +445,7 @@ class Engine:
         self.wal.sync()
 
     def finish(self) -> None:
-        """Complete the cycle after the sync: acknowledge, apply committed entries, and respond."""
+        """Finish a group commit after the fsync: acknowledge, apply committed entries, respond."""
         after_sync, self.after_sync = self.after_sync, []
         if after_sync:
             for peer, message in after_sync:
@@ -468,7 +473,7 @@ class Engine:
         """Tell the group's Raft core that its appended entries are durable.
 
         If the quorum needs other nodes, nothing can commit until one of them responds. The event is
-        then deferred to the step that handles the response, which saves a step.
+        then delivered together with that response, which saves one call into the Raft core.
         """
         if group.raft.membership.quorum > 1:
             group.defer(event)
@@ -523,7 +528,7 @@ class Engine:
             self.hooks.applied(group.gid)
 
     def _execute_rare_effect(self, group: Group, effect: fx.Effect) -> None:
-        """Execute an effect that is not on the hot path."""
+        """Perform a less frequent action that the Raft core requests, such as saving a vote."""
         if isinstance(effect, fx.SaveState):
             self.wal.save_state(group.gid, effect.term, effect.voted_for)
             self.unsynced = True

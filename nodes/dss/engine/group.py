@@ -1,4 +1,4 @@
-"""The engine's state for one Raft group, and the hooks that the engine needs from its host."""
+"""The engine's state for one Raft group, and the I/O callbacks that the engine needs."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class Proposal(msgspec.Struct):
 
     rids: list[int]
     sinks: list[tuple[int, Sink]]
-    """One (number of commands, sink for their results) pair per submission, in command order."""
+    """One (number of commands, response destination) pair per submitted batch, in order."""
     commands: list[Any]
     items: list[bytes]
     size: int = 0
@@ -37,11 +37,11 @@ class IncomingSnapshot(msgspec.Struct):
     replace: Callable[[], None] | None = None
     """Swaps the decoded state into the state machine. None until the snapshot is decoded."""
     ready: bool = False
-    """True once the last chunk is queued for the core, whose next step accepts or rejects it."""
+    """True once the snapshot is decoded and its last chunk is queued for the Raft core."""
 
 
 class EngineHooks(Protocol):
-    """The clock, transport and scheduling that the engine needs from its host."""
+    """The clock, transport and scheduling that the engine needs from the code that runs it."""
 
     def now_ms(self) -> int:
         """Return the monotonic time in milliseconds."""
@@ -53,10 +53,10 @@ class EngineHooks(Protocol):
         """Send all buffered messages now."""
 
     def wake(self) -> None:
-        """Schedule a cycle, because work is pending."""
+        """Schedule a run of the engine (`begin`, `sync`, `finish`), because work is pending."""
 
     def soon(self, step: Callable[[], None]) -> None:
-        """Run `step` on the next loop iteration, which is between cycles or during a sync."""
+        """Run `step` on the next event loop iteration, even if a thread is syncing the WAL."""
 
     def refused(self, group: int, proposal: Proposal, code: str, leader: str | None) -> None:
         """Handle a proposal that the Raft core refused. It is not in any log, so retry is safe."""
@@ -66,14 +66,14 @@ class EngineHooks(Protocol):
     ) -> None: ...
 
     def applied(self, group: int) -> None:
-        """Notify the host that entries of `group` were applied in this cycle."""
+        """Report that entries of `group` have just been applied to its state machine."""
 
     def offload(self, work: Callable[[], None], done: Callable[[], None]) -> None:
         """Run the blocking `work` in a thread, then call `done` on the event loop."""
 
 
 class _NullSink:
-    """A sink that discards the results of the engine's own proposals, such as lease expiries."""
+    """Discards the responses to commands that no client sent, such as lease expiries."""
 
     def respond(self, request_id: int, status: int, body: Any) -> None: ...
 
@@ -182,7 +182,7 @@ class Group:
         self.incoming: IncomingSnapshot | None = None  # A received snapshot being prepared.
 
     def defer(self, event: fx.Event) -> None:
-        """Queue an event for the core's next step, without causing a step.
+        """Queue an event that the Raft core handles whenever it next runs for another reason.
 
         Use `Engine.push` for events that the core must handle promptly.
         """
@@ -196,7 +196,10 @@ def refuse(
     refusals: Sequence[Result | None],
     sink: Sink,
 ) -> tuple[Sequence[int], bytes, Sequence[Any]]:
-    """Respond to the commands that have a refusal. Return ids, items and commands of the rest."""
+    """Send the error response for each command whose entry in `refusals` is not None.
+
+    Return the request ids, encoded items and commands that remain.
+    """
     kept: list[int] = []
     for position, refusal in enumerate(refusals):
         if refusal is None:

@@ -21,10 +21,11 @@ from dss.storage.wal import GroupState
 
 
 def check_recovered(recovered: Mapping[int, GroupState], supported: int) -> None:
-    """Check at startup that this node supports all data recovered from disk.
+    """Check at startup that this release and configuration can read all data found on disk.
 
     Raises:
-        ConfigProblem: a group has a level above `supported`, or an entry of an unknown kind.
+        ConfigProblem: a Raft group has a feature level above `supported`, or a log entry of an
+            unknown kind.
     """
     for gid, state in sorted(recovered.items()):
         check_level(gid, state.configuration.feature_level, supported)
@@ -36,7 +37,7 @@ def check_recovered(recovered: Mapping[int, GroupState], supported: int) -> None
 
 
 def check_level(gid: int, level: int, supported: int) -> None:
-    """Raise ConfigProblem if the group's `level` is above the level that this node supports."""
+    """Raise ConfigProblem if the Raft group's feature level is above what this node supports."""
     if level <= supported:
         return
     if level <= FEATURE_LEVEL:
@@ -60,9 +61,10 @@ def unknown_kind(gid: int, entry: Entry) -> ConfigProblem:
 def refuse_too_new(
     group: Group, rids: Sequence[int], items: bytes, commands: Sequence[Any], sink: Sink
 ) -> tuple[Sequence[int], bytes, Sequence[Any]]:
-    """Refuse with 409 the commands that need a higher feature level, and return the rest.
+    """Refuse with 409 the commands that need a higher feature level than the Raft group has.
 
-    A member that runs an older release could not apply such commands.
+    A member that runs an older release could not apply such commands. Return the request ids,
+    encoded items and commands that remain.
     """
     codec, level = group.machine.codec, group.level
     needs = [codec.level_of(command) for command in commands]
@@ -94,7 +96,9 @@ def refusal(gid: int, level: int, need: int) -> dict[str, Any]:
 
 
 def target_level(group: Group, own: int, supports: Callable[[Member], int]) -> int:
-    """Return the highest feature level that all members support, or 0 if the group is there.
+    """Return the feature level to raise the Raft group to, or 0 if it cannot be raised.
+
+    The target is the highest feature level that all members support.
 
     Args:
         own: the highest level that this node, the leader, supports.

@@ -31,15 +31,15 @@ if TYPE_CHECKING:
     from dss.engine.engine import Engine
 
 CHECKS_PER_BUDGET: Final = 64
-"""The budget is checked whenever the WAL has grown by this fraction of it."""
+"""How often the log memory budget is checked while the WAL grows by the size of that budget."""
 WAL_PER_BUDGET: Final = 4
-"""The WAL on disk may be this many times as large as the budget, plus the size of all snapshots."""
+"""The WAL on disk is limited to this multiple of the log memory budget, plus all snapshot sizes."""
 SNAPSHOTS_MAX: Final = 4
 """No snapshot is started while this many are in progress: each holds a copy of its state."""
 
 
 class LogBudget:
-    """Keeps the logs of all groups within `limit_bytes`. If that is None, only reports usage."""
+    """Keeps the in-memory Raft logs of all groups within `limit_bytes`, unless that is None."""
 
     def __init__(self, engine: Engine, limit_bytes: int | None) -> None:
         self._engine = engine
@@ -52,7 +52,7 @@ class LogBudget:
         return sum(_memory(log, log.base_index, log.last_index) for log in logs)
 
     def check_soon(self) -> None:
-        """Check the budget at the end of the next cycle."""
+        """Check the log memory budget at the end of the next group commit."""
         self._check_at_bytes = 0
 
     def enforce_if_due(self) -> None:
@@ -87,9 +87,10 @@ class LogBudget:
                 self._engine.snapshotter.take(group)
 
     def _trim_tails(self, needed_max: int) -> int:
-        """Drop tails, keeping at most `needed_max` bytes for followers.
+        """Drop from memory the log entries that snapshots already cover.
 
-        Return the bytes that no longer count against the budget.
+        Keep at most `needed_max` bytes of them for lagging followers. Return the number of bytes
+        that no longer count against the memory budget.
         """
         freed = needed = 0
         for group in sorted(self._engine.groups.values(), key=_needed_tail):
@@ -114,7 +115,7 @@ class LogBudget:
             self._engine.snapshotter.take(group)
 
     def _startable(self, groups: Iterable[Group]) -> Iterator[Group]:
-        """Return the first of `groups` whose snapshots may start now."""
+        """Return as many of `groups` as may start a snapshot now, in order."""
         busy = sum(group.snapshot_busy for group in self._engine.groups.values())
         possible = filter(self._engine.snapshotter.can_take, groups)
         return islice(possible, max(0, SNAPSHOTS_MAX - busy))
@@ -130,7 +131,7 @@ def _snapshot_index(log: RaftLog) -> int:
 
 
 def _unneeded_index(group: Group) -> int:
-    """Return the last index of the tail that no follower needs."""
+    """Return the last index that the snapshot covers and no follower still needs."""
     log = group.raft.log
     return max(log.base_index, min(_snapshot_index(log), group.raft.replicated_index))
 

@@ -29,7 +29,7 @@ class Sink(Protocol):
         """Accept the response to one request. Called once per request; must not block or raise."""
 
     def flush(self) -> None:
-        """Send buffered responses. Called at the end of each cycle that produced any."""
+        """Send buffered responses. Called after each batch of `respond` calls."""
 
 
 class Seeds(Protocol):
@@ -41,7 +41,7 @@ class Seeds(Protocol):
     async def bootstrap(
         self, machines: Mapping[int, Machine], configuration: Configuration, origin: Origin
     ) -> bool:
-        """Create the groups in `machines`, each initialized with its state from the backup.
+        """Create the Raft groups in `machines`, each initialized with its state from the backup.
 
         Return False, and create nothing, if one of the groups already exists or the node is
         stopping.
@@ -97,7 +97,11 @@ class Consensus(Protocol):
         ...
 
     def log_ms(self, group: int) -> int:
-        """Return the current log time on the leader, or else that of the last applied entry."""
+        """Return the log time of `group`: the clock whose readings leaders store in log entries.
+
+        The leader returns the current reading. Any other node returns the timestamp of its last
+        applied entry.
+        """
         ...
 
     def create_group(self, group: int, configuration: Any, machine: Any) -> None:
@@ -159,13 +163,16 @@ class Consensus(Protocol):
         ...
 
     def on_role(self, listener: Callable[[int, str, int, str | None], None]) -> None:
-        """Call `listener(group, role, term, leader)` whenever one of these changes here."""
+        """Call `listener(group, role, term, leader)` when a Raft role, term or leader changes."""
 
     def on_applied(self, group: int, listener: Callable[[], None]) -> None:
         """Call `listener()` each time this node has applied entries of `group`."""
 
     def set_admission(self, admission: Admission) -> None:
-        """Check every command that this node proposes as a leader, including forwarded ones."""
+        """Set the check that may refuse a command before this node, as leader, proposes it.
+
+        It also applies to commands that other nodes have forwarded.
+        """
 
     def log_bytes(self) -> int:
         """Return the memory that the logs of all groups occupy."""

@@ -1,10 +1,10 @@
-"""Prepares a snapshot received from the leader in a thread, then swaps it into the machine.
+"""Prepares a snapshot from the leader in a thread, then swaps it into the state machine.
 
 Writing, syncing, verifying and decoding a snapshot can take a second, which is too long for the
 event loop. The installer therefore withholds the last chunk from the Raft core while a thread does
-that work. It then delivers the chunk, and if the core still wants the snapshot, installs it within
-the same cycle (see core/raft/raft.py). The node keeps running in the meantime, and the leader
-resends the chunk until it is acknowledged.
+that work. It then delivers the chunk. If the core still needs the snapshot, it is installed before
+the core handles any further event (see core/raft/raft.py). The node keeps running in the meantime,
+and the leader resends the chunk until it is acknowledged.
 """
 
 from __future__ import annotations
@@ -59,9 +59,9 @@ class SnapshotInstaller:
         self._store = store
 
     def withhold_chunk(self, group: Group, peer: str, chunk: SnapshotChunk) -> bool:
-        """Return True if `chunk` must be withheld from the Raft core for now.
+        """Return True to keep `chunk` from the Raft core while a thread decodes a snapshot.
 
-        If the chunk completes a snapshot, start preparing that snapshot in a thread.
+        If `chunk` is the last chunk of its snapshot, start that thread.
         """
         if group.incoming is not None:
             return True  # A snapshot is being prepared. The sender will resend this chunk.
@@ -80,13 +80,15 @@ class SnapshotInstaller:
         return True
 
     def discard_if_rejected(self, group: Group) -> None:
-        """Discard a prepared snapshot that the core has seen in its last step and not installed."""
+        """Discard a decoded snapshot from the leader if the Raft core has declined to install
+        it.
+        """
         incoming = group.incoming
         if incoming is not None and incoming.ready:
             self._drop(group, incoming)
 
     def receiver(self, group: Group, chunk: SnapshotChunk) -> SnapshotReceiver:
-        """Return the receiver for the snapshot of `chunk`, abandoning any other partial one."""
+        """Return the file writer for `chunk`'s snapshot, discarding any other partial snapshot."""
         receiver = group.receiver
         if receiver is not None and receiver.identity == _identity(chunk):
             return receiver

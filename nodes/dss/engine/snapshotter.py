@@ -1,4 +1,4 @@
-"""Takes, sends, receives and installs the snapshots of all groups of one engine."""
+"""Takes, sends, receives and installs the snapshots of all Raft groups on a node."""
 
 from __future__ import annotations
 
@@ -26,19 +26,21 @@ if TYPE_CHECKING:
 log = logging.getLogger("dss.raft")
 
 SNAPSHOTS_PER_RECLAIM: Final = 2
-"""The maximum number of snapshots that one reclaim pass starts.
+"""The maximum number of snapshots that are started at once in order to free WAL segments.
 
 Each may serialize a state machine on the event loop, so many at once would delay heartbeats.
 """
 SMALL_BYTES: Final = 16 * limits.KIB
 SMALL_SHARE: Final = 1 / 16
-"""The fraction of a snapshot that one below SMALL_BYTES counts towards SNAPSHOTS_PER_RECLAIM.
+"""A snapshot smaller than SMALL_BYTES counts as this fraction against SNAPSHOTS_PER_RECLAIM.
 
-Most partitions are nearly empty, yet no WAL segment can be recycled until all of them have a
-snapshot, and until then every new segment must be zero-filled.
+Most queue partitions are nearly empty, so their snapshots are cheap. They should be taken soon: no
+WAL segment can be reused until all partitions have a snapshot, and until then every new segment
+must be zero-filled.
 """
 LOG_PER_SNAPSHOT: Final = 16
-"""Early reclaims pause after a snapshot until the WAL has grown by this multiple of its size.
+"""After a snapshot, the WAL must grow by this many times the snapshot's size before heavy writing
+may trigger more snapshots to free WAL segments.
 
 Otherwise a growing queue backlog would be rewritten over and over, at quadratic cost.
 """
@@ -60,7 +62,7 @@ class Export(msgspec.Struct, frozen=True):
     log_ms: int
     pieces: list[bytes]
     release: Callable[[], None] = lambda: None
-    """Frees the copy. The reader must call it exactly once; large snapshots wait until then."""
+    """Frees the exported state. Call it exactly once: other large snapshots wait until then."""
 
 
 class Snapshotter:
@@ -90,7 +92,7 @@ class Snapshotter:
         self.refused = 0
         self._retry_at: dict[int, int] = {}
         self._early_snapshot_at_bytes = 0
-        """The value of `wal.bytes_written` from which early reclaims may take snapshots again."""
+        """Heavy writing triggers no snapshots until `wal.bytes_written` reaches this value."""
         self._slot = CopySlot()
         self._installer = SnapshotInstaller(engine, store, self._slot)
 
@@ -138,8 +140,9 @@ class Snapshotter:
         """Start a snapshot so that the log can be compacted. Return True if it was a small one.
 
         No snapshot is taken on a node that has joined but not yet applied a configuration, because
-        the snapshot must record the members (consensus/bootstrap.py). A large state is skipped
-        while another one is being copied; its snapshot stays due.
+        the snapshot must record the members (consensus/bootstrap.py). Only one large state is
+        copied at a time: if another copy is in progress, this call does nothing and a later call
+        retries.
         """
         machine = self._large(group.machine)
         if not group.configuration.voters or (machine is not None and self._slot.busy):
@@ -332,11 +335,13 @@ class Snapshotter:
         )
 
     def discard_if_rejected(self, group: Group) -> None:
-        """Discard a prepared snapshot that the core has seen in its last step and not installed."""
+        """Discard a decoded snapshot from the leader if the Raft core has declined to install
+        it.
+        """
         self._installer.discard_if_rejected(group)
 
     def withhold_chunk(self, group: Group, peer: str, chunk: SnapshotChunk) -> bool:
-        """Return True if the installer withholds `chunk` from the Raft core for now."""
+        """Return True to keep `chunk` from the Raft core while a thread decodes a snapshot."""
         return self._installer.withhold_chunk(group, peer, chunk)
 
     def store_chunk(self, group: Group, effect: fx.StoreChunk) -> None:

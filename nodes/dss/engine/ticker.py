@@ -34,7 +34,7 @@ class Ticker:
             self._contact_ms[peer] = self._engine.hooks.now_ms()
 
     def tick(self) -> None:
-        """Tick every group whose deadline has passed, and propose any due timer commands."""
+        """Fire due Raft timers, and propose the commands of due state machine timers (expiries)."""
         self._next_ms = None
         now_ms = self._engine.hooks.now_ms()
         for group in self._engine.groups.values():
@@ -54,7 +54,10 @@ class Ticker:
             self._engine.hooks.wake()
 
     def _check_quiescent_peers(self, now_ms: int) -> None:
-        """Send node-level heartbeats for quiescent groups, and wake groups with a silent peer."""
+        """Check the peers of idle Raft groups, whose own heartbeats are suspended.
+
+        Send each such peer one node-level heartbeat, and resume the groups whose peer is silent.
+        """
         every_ms = self._engine.settings.heartbeat_ms
         self._node_heartbeat_due_ms = now_ms - now_ms % every_ms + every_ms
         cutoff_ms = now_ms - self._engine.settings.election_min_ms
@@ -97,8 +100,8 @@ class Ticker:
     def next_tick_ms(self) -> int:
         """Return the monotonic time at which `tick` should run next, at most a second from now.
 
-        The host calls this after every cycle, and most cycles affect one group out of many. So only
-        the changed groups are examined, except after a tick.
+        This is called after every group commit, which usually affects one Raft group out of many.
+        So only the changed groups are examined, except after a `tick`.
         """
         now_ms = self._engine.hooks.now_ms()
         groups: Iterable[Group] = self.changed_groups

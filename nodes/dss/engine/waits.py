@@ -17,15 +17,16 @@ CommandId = tuple[int, int]
 """Identifies a command by its log entry's index and its position within that entry."""
 
 UNMATCHED_WAKES_MAX: Final = 1_024
-"""The number of recent wakes to keep that matched no local wait.
+"""How many final results of blocked commands are kept when no local request awaits them.
 
-A forwarded request can be woken before the leader's report of its position arrives. The limit
-exceeds the number of wakes that a node applies while such a report is in flight.
+This node may apply the result of a request that it forwarded before the leader has told it the
+request's log position. The limit exceeds the number of results that a node applies while that
+message is in flight.
 """
 
 
 class Relay:
-    """A sink that passes responses to another node, and also reports which requests block."""
+    """A response destination on another node, which is also told when a request blocks."""
 
     __slots__ = ()
 
@@ -35,7 +36,7 @@ class Relay:
 
 
 class Waits:
-    """The blocked requests of one group, and the sinks for their responses."""
+    """The requests that are blocked in one state machine, and where to send their responses."""
 
     __slots__ = ("_open", "_unmatched")
 
@@ -47,7 +48,7 @@ class Waits:
         return len(self._open)
 
     def add(self, command_id: CommandId, sink: Sink, request_id: int) -> None:
-        """Register a request whose command returned PENDING."""
+        """Register a request whose command has blocked, such as an acquire of a held lock."""
         self._open[command_id] = (sink, request_id)
         if isinstance(sink, Relay):
             sink.report_blocked(request_id, command_id)
@@ -55,7 +56,7 @@ class Waits:
     def adopt(self, command_id: CommandId, sink: Sink, request_id: int) -> None:
         """Register a forwarded request that the leader has reported as blocked.
 
-        If its wake has already been applied, respond immediately.
+        If this node has already applied the entry that unblocks the request, respond immediately.
         """
         self.add(command_id, sink, request_id)
         wake = self._unmatched.pop(command_id, None)
@@ -64,7 +65,10 @@ class Waits:
             sink.respond(request_id, wake.status, wake.body)
 
     def resolve(self, wake: Wake) -> tuple[Sink, int] | None:
-        """Remove and return the (sink, request id) that waits for `wake`, or None if none does."""
+        """Remove the blocked request whose final result is `wake`.
+
+        Return its (response destination, request id), or None if no such request is registered.
+        """
         command_id = (wake.index, wake.position)
         waiting = self._open.pop(command_id, None)
         if waiting is None:
@@ -75,11 +79,11 @@ class Waits:
         return waiting
 
     def remove(self, command_id: CommandId) -> bool:
-        """Remove a wait. Return False if it has already received its response."""
+        """Remove a blocked request. Return False if it has already received its response."""
         return self._open.pop(command_id, None) is not None
 
     def local(self) -> list[CommandId]:
-        """Return the waits of this node's own clients, excluding those forwarded by other nodes."""
+        """Return the blocked requests of this node's own clients, without forwarded ones."""
         return [
             command_id
             for command_id, (sink, _) in self._open.items()
@@ -87,7 +91,7 @@ class Waits:
         ]
 
     def take_all(self) -> list[tuple[Sink, int]]:
-        """Remove all waits and return their (sink, request id) pairs."""
+        """Remove all blocked requests, and return (response destination, request id) for each."""
         waiting = list(self._open.values())
         self._open.clear()
         return waiting

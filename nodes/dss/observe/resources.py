@@ -16,7 +16,10 @@ import msgspec
 
 SAMPLE_EVERY_S: Final = 0.2
 TRIM_EVERY_SAMPLES: Final = 5
-"""Trimming walks the whole heap, so it runs at most once per second."""
+"""Free heap pages are returned to the kernel only once per this many memory samples.
+
+That is at most once per second, because `malloc_trim` walks the whole heap.
+"""
 _M_ARENA_MAX: Final = -8
 
 

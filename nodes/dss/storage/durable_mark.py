@@ -1,4 +1,4 @@
-"""The side file that records how much of the WAL is durable.
+"""A small file next to the WAL (the side file) that records how much of the WAL is durable.
 
 Recovery uses this position to tell corruption of synced data from a torn write at the tail.
 
@@ -21,7 +21,9 @@ _SLOT: Final = struct.Struct("<8sQQQ")
 _CRC: Final = struct.Struct("<I")
 _MAGIC: Final = b"DSSDUR1\n"
 _SLOT_STEP: Final = 4096
-"""The distance between slots: one 4 KiB physical sector, so that a torn write hits only one slot.
+"""The distance between the file's three copies of the WAL position.
+
+It is one 4 KiB physical sector, so that a torn write damages only one copy.
 """
 _SLOTS: Final = 3
 
@@ -37,10 +39,11 @@ START: Final = Position(0, 0)
 
 
 class DurableMark:
-    """Reads and updates the side file that records the WAL's durable position.
+    """Reads and updates the small file that records how much of the WAL is durable.
 
     Attributes:
-        bound: the largest position found when the file was opened; None if no slot was valid.
+        bound: the largest WAL position found when the file was opened; None if all of the file's
+            copies of the position were damaged.
     """
 
     def __init__(self, file: File, bound: Position | None, sequence: int) -> None:
@@ -51,10 +54,10 @@ class DurableMark:
 
     @classmethod
     def open(cls, files: Files, *, fresh: bool) -> DurableMark:
-        """Open and read the side file, creating it if it is missing.
+        """Open and read the file with the WAL's durable position, creating it if it is missing.
 
-        `fresh` means that the directory has no WAL segments. Only then is an unused side file
-        initialized, instead of being reported as damaged.
+        `fresh` means that the directory has no WAL segments. Only then is a blank file initialized;
+        otherwise it is reported as damaged.
         """
         missing = not files.exists(NAME)
         file = files.open(NAME, create=True)
@@ -80,12 +83,15 @@ class DurableMark:
         return mark
 
     def write_synced(self, position: Position) -> None:
-        """Write `position` to slot 0 and sync it. Called for a new segment and after recovery."""
+        """Record that the WAL is durable up to `position`, and fsync that record.
+
+        This is called for each new WAL segment, and after recovery.
+        """
         self._write_slot(0, position)
         self._file.datasync()
 
     def write_unsynced(self, position: Position) -> None:
-        """Record that the WAL is durable up to `position`, in slot 1 or 2 and without an fsync."""
+        """Record that the WAL is durable up to `position`, without an fsync of that record."""
         self._write_slot(self._next_slot, position)
         self._next_slot = 3 - self._next_slot
 

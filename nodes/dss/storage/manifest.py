@@ -55,7 +55,10 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     release: str
     cluster_id: str
     floor: int
-    """The value at which the source cluster's counters started: 0 unless it was restored too."""
+    """The starting value of the backed-up cluster's fencing tokens and other counters.
+
+    It is 0 unless that cluster was itself restored from a backup.
+    """
     counter_max: int
     """The largest fencing token, message sequence number or event number in the backup."""
     feature_level: int
@@ -86,8 +89,8 @@ def digest(data: bytes) -> str:
 def groups_of(partitions: int) -> list[int]:
     """Return the ids of all Raft groups of a cluster, in the order in which they are backed up.
 
-    The metadata group comes last, so that it knows every queue found in a partition, or knows that
-    the queue was deleted.
+    The metadata group comes last. Every queue that has messages in a partition's backup is then
+    either defined in the metadata backup, or was deleted in the meantime.
     """
     return [*map(partition_group, range(partitions)), LOCK_GROUP, META_GROUP]
 

@@ -1,10 +1,9 @@
 """WAL recovery: replays the segments, truncates a torn write and refuses corrupt data.
 
-Data is known to have been synced if it lies before the side file's position (durable_mark.py), in
-any segment but the last, or before an offset that a SYNCED record confirms (synced_records.py).
-Damage to such data is corruption, and the node refuses to start. Any other damage at the end of the
-last segment is a torn write from a crash, and is truncated.
-
+Data is known to have been synced in three cases: it is in any segment but the last, it lies before
+the durable position stored in a separate file (durable_mark.py), or a later SYNCED record confirms
+it (synced_records.py). Damage to such data is corruption, and the node refuses to start. Any other
+damage at the end of the last segment is a torn write from a crash, and is truncated.
 docs/internals/disk-format.md explains why these rules are safe.
 """
 
@@ -104,7 +103,7 @@ def _read(files: Files, number: int, size: int | None = None) -> tuple[bytes, in
 
 
 def _read_sealed(replay: _Replay, number: int) -> None:
-    """Replay a sealed segment. It must end exactly where the next segment's header says."""
+    """Replay a WAL segment other than the last. It must end where the next one's header says."""
     successor = Reader(_read(replay.files, number + 1, _HEADER_BYTES_MAX)[0]).next()
     header = None if successor is None else _decode_header(successor)
     if header is None:
@@ -217,7 +216,7 @@ class _Replay:
         self.version = 0
         """The format version of the most recently read segment."""
         self.key = 0
-        """The checksum key for the SYNCED records of the most recently read segment."""
+        """The key for the checksums of SYNCED (fsync progress) records in the last segment read."""
         self._first = first
         self._missing_to: dict[int, int] = {}
         """Per group, the last index whose entry was in a segment that has been deleted.
@@ -232,7 +231,10 @@ class _Replay:
         _refuse(self.files, fmt.segment_name(number), offset, problem + group)
 
     def segment(self, number: int, size: int, reader: Reader) -> None:
-        """Replay one segment up to its last valid record. Its preamble must be complete."""
+        """Replay one WAL segment up to its last valid record.
+
+        Its header and checkpoint records must be complete.
+        """
         self.sizes[number] = size
         self._group = None
         record = reader.next()

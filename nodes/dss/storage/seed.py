@@ -36,7 +36,7 @@ class Seed:
 
     @classmethod
     def open(cls, data_dir: Path) -> Seed | None:
-        """Return the seed in `data_dir`, or None if there is none.
+        """Return the backup that `dss restore` left in `data_dir`, or None if there is none.
 
         Raises:
             ConfigProblem: `dss restore` was started on this directory and has not finished.
@@ -54,12 +54,16 @@ class Seed:
         return cls(path, decode_manifest(_read(path / MANIFEST_NAME) or b"", str(path)))
 
     def read(self, group: int) -> tuple[bytes, int]:
-        """Return the backed-up state of `group` and its log time. Raises CorruptData if damaged."""
+        """Return the backed-up state of Raft group `group` and the timestamp of its last entry.
+
+        Raises:
+            CorruptData: the backup file is missing or damaged.
+        """
         [part] = [part for part in self.manifest.parts if part.group == group]
         return part.verify(_read(self._path / part.file), str(self._path)), part.log_ms
 
     def remove(self) -> None:
-        """Delete the seed. It is renamed first, so that a crash cannot leave a partial seed."""
+        """Delete this copy of the backup, renaming it first so a crash leaves no partial copy."""
         deleting = self._path.rename(self._path.with_name(_DELETING_NAME))
         OsFiles(str(deleting.parent)).sync_dir()
         shutil.rmtree(deleting)

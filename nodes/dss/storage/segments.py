@@ -17,10 +17,11 @@ MAGIC: Final = "DSS WAL"
 FORMAT_VERSION: Final = 2
 FORMAT_WITH_RESETS: Final = 3
 FORMATS_READ: Final = (1, FORMAT_VERSION, FORMAT_WITH_RESETS)
-"""The segment formats that this release can read.
+"""The WAL segment formats that this release can read.
 
-Version 2 added SYNCED records, and version 3 added RESET records. The WAL stays at version 2 until
-it needs a RESET record, so that a downgrade remains possible. A segment's version never changes.
+Version 2 added records of fsync progress (SYNCED), and version 3 added records that clear a Raft
+group (RESET). The WAL stays at version 2 until it needs a RESET record, so that a downgrade remains
+possible. A segment's version never changes.
 """
 
 HEADER: Final = 1
@@ -186,10 +187,10 @@ class SparePool:
         return name, name not in self._zeroed
 
     def activate(self, name: str, number: int, content: bytes) -> File:
-        """Turn the spare `name` into segment `number`, which starts with `content`, and open it.
+        """Turn the spare file `name` into segment `number`, starting with `content`, and open it.
 
         The content is synced before the rename, and the rename before any further write. A file
-        that has a segment's name therefore always has a complete preamble.
+        that has a segment's name therefore always has a complete header and checkpoints.
         """
         self._zeroed.pop(name, None)
         file = self._files.open(name, create=False)

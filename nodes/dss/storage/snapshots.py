@@ -369,7 +369,7 @@ class SnapshotStore:
 
 
 def _block_seed(seed: int, number: int) -> int:
-    """Return a block's CRC seed, so that a misplaced or foreign block fails its checksum."""
+    """Return a block's initial CRC value, so that a block in the wrong place or file fails."""
     return extend_crc(seed, _U32.pack(number))
 
 

@@ -1,13 +1,15 @@
 """SYNCED records, with which each WAL write states how much of its segment was already synced.
 
-They let recovery tell corruption from a torn write, even if a power loss left the side file
-(durable_mark.py) out of date. If a SYNCED record after the damage covers the damaged offset, the
-data had been synced and is corrupt. Only the latest write has no later record to confirm it.
+They let recovery tell corruption from a torn write, even if a power loss left the separately stored
+durable position (durable_mark.py) out of date. If a SYNCED record after the damage covers the
+damaged offset, the data had been synced and is corrupt. Only the latest write has no later record
+to confirm it.
 
-Recovery must find these records without the CRC chain, which the damage has broken. Each one
-therefore has its own checksum, keyed with the CRC at the end of the segment's preamble. Stale
-records in a recycled file have a different key. A client cannot imitate a record in its payload,
-because it does not know the key (except in segment 1, whose preamble is always the same).
+Normally each WAL record's CRC depends on the previous record's, but damage breaks that chain. Each
+SYNCED record therefore has its own checksum, keyed with the CRC at the end of the segment's
+preamble (its header and checkpoints). Stale records in a recycled file have a different key. A
+client cannot imitate a record in its payload, because it does not know the key (except in segment
+1, whose preamble is always the same).
 """
 
 from __future__ import annotations
@@ -30,7 +32,7 @@ def encode(key: int, offset: int) -> bytes:
 
 
 def decode(key: int, payload: bytes) -> int | None:
-    """Return the offset in a SYNCED payload, or None if it is invalid for this segment's `key`."""
+    """Return the durable offset that a SYNCED record states, or None if its checksum is wrong."""
     if len(payload) != PAYLOAD_BYTES or not payload.startswith(_MAGIC):
         return None
     body = payload[: _BODY.size]

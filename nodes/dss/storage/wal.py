@@ -59,13 +59,13 @@ class Wal:
         self._usable_end = 0
         self._seed = 0
         self._key = 0
-        """The checksum key for SYNCED records: the CRC at the end of this segment's preamble."""
+        """The key for the checksums of this segment's SYNCED (fsync progress) records."""
         self._allows_synced_records = True
-        """True if the current segment's format version allows SYNCED records."""
+        """True if the current segment's format allows records of fsync progress (SYNCED)."""
         self._version = fmt.FORMAT_VERSION
         """The format version for new segments."""
         self._allows_resets = False
-        """True if the current segment's format version allows RESET records."""
+        """True if the current segment's format allows records that clear a group (RESET)."""
         self._durable_offset = self._announced_offset = 0
         self._pending: list[tuple[int, bytes, int, tuple[Any, ...]]] = []
         self._unsynced = False
@@ -151,7 +151,8 @@ class Wal:
     def reset_group(self, group: int, left_at: int) -> None:
         """Buffer a record that clears the group's membership, entries and snapshot.
 
-        The term and vote are kept. `left_at` becomes `Configuration.left_at` of the empty group.
+        The term and vote are kept. `left_at` is a committed index at which this node was no longer
+        a member.
         """
         self._buffer(fmt.RESET, (group, left_at), group, (left_at,))
 
@@ -191,7 +192,10 @@ class Wal:
             self._fail("write", error)
 
     def _add_synced_record(self, parts: list[bytes]) -> int:
-        """Add a SYNCED record to `parts` and return its size; 0 if the segment cannot take it."""
+        """Add a record to `parts` that states how much of this segment is already synced.
+
+        Return its size, or 0 if the segment is full or its format has no such records.
+        """
         payload = synced_records.encode(self._key, self._durable_offset)
         size = framed_bytes(payload)
         if not self._allows_synced_records or self._offset + size > self._usable_end:
@@ -232,7 +236,8 @@ class Wal:
         """Start the next segment, large enough for a record of `record_bytes`.
 
         The old segment is synced first, because recovery assumes that every segment but the last is
-        complete. The new segment's preamble is durable before its name is (`SparePool.activate`).
+        complete. The new file gets its segment name only after its header and checkpoints are
+        durable (`SparePool.activate`).
         """
         old = self._file
         if old is not None:

@@ -41,11 +41,14 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag=1):
     boot_id: str
     nonce: bytes
     secret_id: bytes = b""
-    """Identifies the secret that the dialer uses. The acceptor knows two during a rotation."""
+    """A fingerprint of the dialer's cluster secret. Two secrets are valid during a rotation."""
     feature_level: int = 0
     """The highest feature level that the dialer supports; 0 if its release predates levels."""
     role: str = ""
-    """The dialer's role. A dialer that states one is accepted even if it is in no peer list."""
+    """The dialer's node role: "lock", "queue" or "cache".
+
+    A dialer that states its role may authenticate even if it is in no configured peer list.
+    """
     cache_list: CacheList = CacheList()
 
 
@@ -106,7 +109,10 @@ class Identity(msgspec.Struct, frozen=True):
         )  # fmt: skip
 
     def with_boot(self, boot_id: str, cache_list: CacheList) -> Identity:
-        """Return a copy with a new boot id and cache list, which peers see as a restart."""
+        """Return a copy with a new `boot_id`, the id of this run, and a new list of cache nodes.
+
+        Peers treat a new `boot_id` as a restart of this node.
+        """
         return msgspec.structs.replace(self, boot_id=boot_id, cache_list=cache_list)
 
     def with_secret(self, secret: bytes) -> Identity:

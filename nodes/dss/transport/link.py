@@ -79,7 +79,7 @@ class Link(asyncio.Protocol):
         self.node_id = dial_to or ""
         """The id of the node that was dialed, or the id that an incoming connection claims."""
         self.welcomed = False
-        """True once the Welcome has been sent or received, leaving only the dialer's Proof."""
+        """True once the handshake's Welcome message is sent or received. Only Proof remains."""
         self.frames = 0
         self.established: asyncio.Future[None] = links.loop.create_future()
         self.closed: asyncio.Future[None] = links.loop.create_future()
@@ -220,12 +220,12 @@ class Link(asyncio.Protocol):
                 self.transport = None
 
     def _send_proof(self, proof: bytes, peer: Peer, polls_left: int) -> None:
-        """Send the Proof and establish this link, unless the peer's own dial takes precedence.
+        """Send the last handshake message (Proof), unless the peer's own dial takes precedence.
 
         When two nodes dial each other at once, the second connection would replace the first and
-        lose the messages sent on it. The node with the lower id breaks the tie: it withholds its
-        Proof while it has welcomed the peer's connection, and withholds its Welcome once it has
-        sent its Proof.
+        lose the messages sent on it. The node with the lower id breaks the tie. If it has already
+        answered the peer's dial with a Welcome, it holds back its own Proof. If it has already sent
+        its Proof, it rejects the peer's dial.
         """
         if self.transport is None or self.closed.done():
             return

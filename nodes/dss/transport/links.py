@@ -308,7 +308,7 @@ class Links:
     def has_just_dialed(self, node_id: str, boot_id: str) -> bool:
         """Return True if this node dialed that peer process and has received no frame from it.
 
-        In that case, this node's Proof may still be in flight.
+        In that case, the peer may not have received this node's last handshake message yet.
         """
         link = self._up.get(node_id)
         if link is None or link.peer is None or link.dialer is None:

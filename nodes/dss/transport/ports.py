@@ -32,8 +32,10 @@ class Peer(msgspec.Struct, frozen=True):
     feature_level: int = BASE_LEVEL
     """The highest feature level that the peer supports."""
     role: str = ""
-    """The role that the peer announced. Empty for releases before feature level 3, whose role is
-    known only from the peer lists.
+    """The peer's node role: "lock", "queue" or "cache".
+
+    It is empty for releases before feature level 3, which do not announce their role. Their role is
+    known only from the configured peer lists.
     """
     cache_list: CacheList = CacheList()
 
@@ -81,9 +83,9 @@ class Transport(Protocol):
         """Register `listener(node_id, up, reason)`, which is called when a link goes up or down."""
 
     def reconnect_as(self, boot_id: str, cache_list: CacheList | None = None) -> None:
-        """Close all links and reconnect under a new boot id, so that peers see a restart.
+        """Close all links and reconnect with a new run id (`boot_id`), so that peers see a restart.
 
-        If `cache_list` is given, the new handshakes announce it.
+        If `cache_list`, the list of cache nodes, is given, the new handshakes announce it.
         """
 
     def peer(self, node_id: str) -> Peer | None:

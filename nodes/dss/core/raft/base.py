@@ -97,7 +97,11 @@ class RaftBase:
         return self.log.last_index
 
     def log_ms(self, now_ms: int) -> int:
-        """Return the current log time on a leader, or else that of the last applied entry."""
+        """Return the log time, the clock whose readings leaders store in Raft log entries.
+
+        The leader returns the current reading. Any other node returns the timestamp of its last
+        applied entry.
+        """
         if self._leading is not None:
             return self._leading.log_ms(now_ms)
         return self.log.log_ms_at(self.applied_index)
@@ -110,7 +114,7 @@ class RaftBase:
         self.trace.append(f"{self.now_ms} {line}")
 
     def send(self, peer: str, message: msg.RaftMessage) -> None:
-        """Send a message without waiting for the fsync, unless this step changed term or vote."""
+        """Send a message now, or after the fsync if a new term or vote must be persisted first."""
         if self._state_saved:
             self._out.append(fx.SendAfterSync(peer, message))
         else:
@@ -195,7 +199,7 @@ class RaftBase:
         self._restart_timer()
 
     def _restart_timer(self) -> None:
-        """Restart the election timer with the current timeout, but not to fire during a backoff."""
+        """Restart the election timer. It does not fire until any requested backoff has ended."""
         self._election_ms = max(self.now_ms + self._timeout_ms, self._backoff_until_ms)
 
     def has_live_leader(self) -> bool:

@@ -32,7 +32,7 @@ class Receive(msgspec.Struct, frozen=True, gc=False):
 
 
 class Propose(msgspec.Struct, frozen=True, gc=False):
-    """Append `payload` as a COMMAND entry. The same step emits Proposed or Refused."""
+    """A request to append `payload` to the log. The core responds with Proposed or Refused."""
 
     ref: int
     payload: bytes
@@ -45,7 +45,7 @@ class Read(msgspec.Struct, frozen=True, gc=False):
 
 
 class Tick(msgspec.Struct, frozen=True, gc=False):
-    """Time has passed: fire the timers that are due at the step's `now_ms`."""
+    """Tells the Raft core to fire its election and heartbeat timers if they are due."""
 
 
 class Synced(msgspec.Struct, frozen=True, gc=False):
@@ -70,9 +70,9 @@ class Transfer(msgspec.Struct, frozen=True, gc=False):
 class ChangeMembers(msgspec.Struct, frozen=True, gc=False):
     """Add `member` as a learner, or remove it. Only one change runs at a time (§4.1).
 
-    A learner is promoted to voter once it has caught up. The same step emits ChangeProposed or
-    ChangeRefused. A removal names the incarnation too, so that a retried removal cannot remove the
-    node's replacement.
+    A learner is promoted to voter once it has caught up. The Raft core responds with ChangeProposed
+    or ChangeRefused. A removal also names the id of the member's data directory, so that a retried
+    removal cannot remove a replacement node that has the same node id.
     """
 
     ref: int
@@ -83,10 +83,10 @@ class ChangeMembers(msgspec.Struct, frozen=True, gc=False):
 
 
 class RaiseLevel(msgspec.Struct, frozen=True, gc=False):
-    """Raise the group's feature level to `level`.
+    """Raise the Raft group's feature level, the version of its state machine's behaviour.
 
-    `members` lists the nodes that the embedder has found to be connected and to support the level.
-    The request is refused if the membership has changed since that check. The same step emits
+    `members` lists the nodes that the caller has found to be connected and to support `level`. The
+    request is refused if the membership has changed since that check. The Raft core responds with
     ChangeProposed or ChangeRefused. Each state machine switches to `level` when it applies the
     entry, regardless of which node leads by then.
     """
@@ -107,22 +107,25 @@ class Backoff(msgspec.Struct, frozen=True, gc=False):
 
 
 class Unquiesce(msgspec.Struct, frozen=True, gc=False):
-    """Resume the heartbeats and timers of a quiescent group, because a peer has gone silent.
+    """Resume the suspended heartbeats and timers of an idle group, because a peer is silent.
 
-    The embedder sends this event when nothing has arrived for `election_min_ms` from the leader's
-    node (on a follower) or from any one member's node (on the leader).
+    A follower gets this event when nothing has arrived from the leader's node for
+    `election_min_ms`. A leader gets it when any one member's node has been silent that long.
     """
 
 
 class LinkChanged(msgspec.Struct, frozen=True, gc=False):
-    """The link to `peer` came up or went down. A broken link clears the peer's in-flight window."""
+    """The connection to `peer` came up or went down.
+
+    After a disconnect, the leader treats its unacknowledged appends to that peer as lost.
+    """
 
     peer: str
     up: bool
 
 
 class SnapshotTaken(msgspec.Struct, frozen=True, gc=False):
-    """A local snapshot at `index` is durable, so the log before it can be compacted to a tail."""
+    """A local snapshot at `index` is durable, so the log entries before it can be compacted."""
 
     index: int
     term: int
@@ -221,14 +224,17 @@ class Apply(msgspec.Struct, frozen=True, gc=False):
 
 
 class Proposed(msgspec.Struct, frozen=True, gc=False):
-    """The proposal `ref` was appended to the leader's log at `index`."""
+    """The proposal with id `ref` was appended to the leader's log at `index`."""
 
     ref: int
     index: int
 
 
 class Refused(msgspec.Struct, frozen=True, gc=False):
-    """The proposal `ref` was not appended. `code`: `not_leader`, `overloaded` or `transferring`."""
+    """The proposal with id `ref` was not appended to the log.
+
+    `code` gives the reason: `not_leader`, `overloaded` or `transferring`.
+    """
 
     ref: int
     code: str
@@ -236,7 +242,7 @@ class Refused(msgspec.Struct, frozen=True, gc=False):
 
 
 class ChangeProposed(msgspec.Struct, frozen=True, gc=False):
-    """The configuration change `ref` was appended at `index`.
+    """The configuration change with id `ref` was appended to the log at `index`.
 
     Raft uses the new configuration immediately, but the change is final only once it is applied.
     """
@@ -246,9 +252,9 @@ class ChangeProposed(msgspec.Struct, frozen=True, gc=False):
 
 
 class ChangeRefused(msgspec.Struct, frozen=True, gc=False):
-    """The configuration change `ref` was not appended. `code` gives the reason.
+    """The configuration change with id `ref` was not appended to the log.
 
-    It is `not_leader` or one of the refusal codes in leadership.py.
+    `code` gives the reason: `not_leader`, or one of the refusal codes in leadership.py.
     """
 
     ref: int
@@ -257,31 +263,31 @@ class ChangeRefused(msgspec.Struct, frozen=True, gc=False):
 
 
 class MembersChanged(msgspec.Struct, frozen=True):
-    """The log now specifies different members or a different feature level.
+    """The Raft log now specifies different members or a different feature level.
 
-    A log truncation may still undo the change. The embedder must stop if it does not support the
-    level.
+    A log truncation may still undo the change. The node must stop if it does not support the new
+    feature level.
     """
 
     configuration: Configuration
 
 
 class ReadReady(msgspec.Struct, frozen=True, gc=False):
-    """The read `ref` may be served as soon as this node has applied the log up to `index`."""
+    """The read with id `ref` may be served once this node has applied the log up to `index`."""
 
     ref: int
     index: int
 
 
 class ReadFailed(msgspec.Struct, frozen=True, gc=False):
-    """The read `ref` failed, because this node is not the leader or has too many pending reads."""
+    """The read with id `ref` failed: this node is not the leader, or has too many pending reads."""
 
     ref: int
     leader: str | None
 
 
 class RoleChanged(msgspec.Struct, frozen=True, gc=False):
-    """The role, term or leader has changed. The embedder logs the change with its `reason`.
+    """This node's Raft role, term or leader has changed. `reason` is for the node's log output.
 
     `role` is `follower`, `pre_candidate`, `candidate`, `leader` or `learner`.
     """

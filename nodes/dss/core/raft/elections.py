@@ -33,7 +33,7 @@ class Elections(RaftBase):
 
     @property
     def backoff_ms(self) -> int:
-        """The remaining backoff as of the last step, during which this node will not campaign."""
+        """The remaining time for which this node was told not to campaign, as of the last event."""
         return max(0, self._backoff_until_ms - self.now_ms)
 
     def _on_tick(self, event: fx.Tick) -> None:
@@ -157,9 +157,9 @@ class Elections(RaftBase):
     def _campaign_early(self) -> None:
         """Campaign early, because a node with a less up-to-date log has requested a pre-vote.
 
-        This is normal with thrifty replication, where lazy voters lag behind. Such a candidate
-        cannot win if it needs this node's vote, so waiting for the full election timeout would only
-        prolong the outage.
+        Such a lag is normal, because the leader delays entries for voters that its quorum does not
+        need. The lagging candidate cannot win if it needs this node's vote, so waiting for the full
+        election timeout would only prolong the outage.
         """
         if self.role != FOLLOWER or not self.may_campaign or self.backoff_ms:
             return

@@ -90,7 +90,7 @@ class Follower(Elections):
             self.commit_index = commit
 
     def _send_ack(self) -> None:
-        """Send a single acknowledgement for all append requests of this step."""
+        """Send one acknowledgement for all append requests in the current batch of events."""
         index, self._ack_index = self._ack_index, -1
         if self.leader is not None and self.leader != self.node_id:
             response = msg.AppendResponse(self.group, self.term, True, index)

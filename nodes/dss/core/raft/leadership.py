@@ -1,4 +1,4 @@
-"""The leader's state and logic: commits, reads, membership changes, leader transfer, log time.
+"""The Raft leader: commits, reads, membership changes, leader transfer and entry timestamps.
 
 A `Leadership` object exists from the election until the step-down, so no leader state can leak from
 one term into the next. Source: Raft thesis §3.5-3.6, §3.10, §4.1-4.2, §6.2 (check-quorum), §6.4.
@@ -21,7 +21,10 @@ if TYPE_CHECKING:
 
 
 class Leadership(Replication):
-    """The leader's state for one term. `on_*` methods handle events; `finish` ends each step."""
+    """The leader's state for one term.
+
+    The `on_*` methods handle events, and `finish` is called after each batch of events.
+    """
 
     __slots__ = (
         "_idle_heartbeats",
@@ -46,7 +49,11 @@ class Leadership(Replication):
         self.noop_index = self._append(msg.NOOP, b"", self._log_ms_base)
 
     def log_ms(self, now_ms: int) -> int:
-        """Return the log time for a new entry. It is paused until this term's no-op is applied."""
+        """Return the timestamp for a new log entry, called the log time.
+
+        It continues from the previous leader's last entry, and stands still until this term's no-op
+        entry is applied.
+        """
         # Time without a leader does not count, because clients cannot renew leases during it.
         # Otherwise a healthy lock holder could lose its lock to a slow election.
         if self._log_clock_ms is None:
@@ -55,7 +62,7 @@ class Leadership(Replication):
         return max(self._log_ms_base + elapsed_ms, self._log.last_log_ms)
 
     def finish(self) -> None:
-        """End a step: advance the commit index, then start a read round for any waiting reads."""
+        """After a batch of events, advance the commit index and start any ReadIndex round due."""
         if self._commit_dirty:
             self._advance_commit()
             self._promote_learners()
@@ -142,7 +149,11 @@ class Leadership(Replication):
         raft.emit(fx.ChangeProposed(event.ref, self._reconfigure(configuration)))
 
     def on_raise_level(self, event: fx.RaiseLevel) -> None:
-        """Append a LEVEL entry, unless the membership has changed since the embedder checked it."""
+        """Append an entry that raises the group's feature level, or refuse the request.
+
+        It is refused if the members have changed since the caller checked that they all support the
+        new feature level.
+        """
         raft = self._raft
         configuration = raft.membership.configuration
         code = self._change_refusal()
@@ -162,7 +173,7 @@ class Leadership(Replication):
         return self._append(msg.CONFIGURATION, payload, self.log_ms(self._raft.now_ms))
 
     def _change_refusal(self) -> str:
-        """Return the code that forbids a configuration change right now, or "" if there is none.
+        """Return the error code that forbids a configuration change now, or "" if it is allowed.
 
         Only one change may be uncommitted at a time (§4.1). The first change must also wait until
         this term's no-op is committed, so that two leaders never use configurations that differ by
@@ -176,7 +187,7 @@ class Leadership(Replication):
         return "change_under_way" if raft.commit_index < raft.membership.index else ""
 
     def _add_refusal(self, event: fx.ChangeMembers) -> str:
-        """Return the code that forbids adding this member, or "" if there is none."""
+        """Return the error code that forbids adding this member, or "" if it is allowed."""
         member, membership = event.member, self._raft.membership
         known = membership.members.get(member.node_id)
         if known is None:
@@ -185,7 +196,7 @@ class Leadership(Replication):
         return "already_member" if known == member else "other_incarnation"
 
     def _remove_refusal(self, member: msg.Member) -> str:
-        """Return the code that forbids removing this member, or "" if there is none."""
+        """Return the error code that forbids removing this member, or "" if it is allowed."""
         raft = self._raft
         if raft.membership.members.get(member.node_id) != member:
             return "not_member"
@@ -234,7 +245,7 @@ class Leadership(Replication):
             self._broadcast_heartbeat()
 
     def _confirm_reads(self) -> None:
-        """Emit ReadReady for every read round that a quorum, including the leader, confirmed."""
+        """Emit ReadReady for every read whose ReadIndex heartbeat a quorum has acknowledged."""
         context = self._quorum_value(
             self.reads.context, {peer: p.read_context for peer, p in self.peers.items()}
         )
@@ -245,7 +256,7 @@ class Leadership(Replication):
     # --- time ------------------------------------------------------------------------------
 
     def _next_heartbeat_ms(self) -> int:
-        """Return the next multiple of `heartbeat_ms`, so that all groups send in the same cycle."""
+        """Return the next multiple of `heartbeat_ms`, so that all Raft groups send together."""
         now, every = self._raft.now_ms, self._settings.heartbeat_ms
         return now - now % every + every
 
@@ -295,10 +306,10 @@ class Leadership(Replication):
         )
 
     def unquiesce(self) -> None:
-        """Leave quiescence: make a heartbeat due now, and give the followers time to respond.
+        """Resume the heartbeats of an idle group now, and give the followers time to respond.
 
-        The contact times are set in the past, so that the group can quiesce again only after every
-        follower has really responded.
+        Each follower's last contact is backdated by half an election timeout, so that heartbeats
+        can be suspended again only after every follower has really responded.
         """
         now = self.heartbeat_due_ms = self._raft.now_ms
         for progress in self.peers.values():

@@ -79,9 +79,10 @@ class RaftLog:
         self.base_index, self.base_term, self.base_log_ms = index, term, log_ms
 
     def _reconcile_with_snapshot(self, held: list[Entry], snapshot: SnapshotMeta) -> list[Entry]:
-        """Return the recovered entries that are consistent with `snapshot`, and set the base.
+        """Return the recovered entries that are consistent with `snapshot`, and set `base_index`.
 
-        Entries before the snapshot are kept as a tail only if they lead up to the snapshot's entry.
+        Entries that the snapshot covers are kept only if they continue up to the snapshot's last
+        entry, and have its term there.
         """
         if not held or held[0].index > snapshot.index:
             return held
@@ -120,7 +121,7 @@ class RaftLog:
         return self._entries[offset - 1].term
 
     def log_ms_at(self, index: int) -> int:
-        """Return the log time of the entry at `index`, which must be the base or in memory."""
+        """Return the timestamp of the entry at `index`, which must be at least `base_index`."""
         offset = index - self.base_index
         return self.base_log_ms if offset == 0 else self._entries[offset - 1].log_ms
 
@@ -157,8 +158,8 @@ class RaftLog:
     def last_with_term_at_most(self, index: int, term: int) -> int:
         """Return the largest index <= `index` whose term is <= `term`: where two logs may match.
 
-        If even the base has a later term, return `base_index - 1`; the follower then needs a
-        snapshot.
+        If even the last compacted entry (`base_index`) has a later term, return `base_index - 1`;
+        the follower then needs a snapshot.
         """
         index = min(index, self.last_index)
         if index < self.base_index:

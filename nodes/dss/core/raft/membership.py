@@ -1,12 +1,12 @@
-"""Tracks a group's membership. A configuration takes effect as soon as its entry is appended.
+"""Tracks a Raft group's membership. A configuration takes effect as soon as it is appended.
 
-A LEVEL entry counts as a configuration with the same members and a new feature level, although the
-state machine changes level only when it applies the entry. Earlier configurations are kept because
-a log truncation can bring one back.
+An entry that raises the feature level (a LEVEL entry) counts as a configuration with the same
+members, although the state machine changes its feature level only when it applies the entry.
+Earlier configurations are kept because a log truncation can bring one back.
 
-A member is identified by its node id and the incarnation of its data directory. A node that finds
-its id listed with a different incarnation has lost its disk and is not a member: it neither
-campaigns nor counts towards a quorum.
+A member is identified by its node id and its incarnation, the random id of its data directory. A
+node that finds its node id listed with a different incarnation has lost its disk and is not a
+member: it neither campaigns nor counts towards a quorum.
 
 Source: Raft thesis §4.1, and §4.2.1 for learners.
 """
@@ -32,8 +32,8 @@ class Membership:
         voters: the voters by node id, in id order.
         learners: the learners by node id, in id order.
         members: the voters and the learners.
-        is_member: True if this node, in its current incarnation, is a member.
-        is_voter: True if this node, in its current incarnation, is a voter.
+        is_member: True if this node, with its current data directory, is a member.
+        is_voter: True if this node, with its current data directory, is a voter.
         index: the index of the latest configuration entry, or 0 if the configuration comes from the
             bootstrap record or a snapshot.
     """
@@ -52,7 +52,11 @@ class Membership:
     )
 
     def __init__(self, configuration: Configuration, entries: Sequence[Entry], me: Member) -> None:
-        """Replay `entries` over `configuration`. An empty incarnation in `me` matches any."""
+        """Start from `configuration`, and apply the configuration changes in `entries`.
+
+        `me` is this node. If its data directory id (incarnation) is empty, only its node id is
+        compared with the members.
+        """
         self._me = me
         self._history = [(0, configuration)]
         self.append(entries)
@@ -110,7 +114,7 @@ def decode(payload: bytes) -> Configuration:
 
 
 def encode_level(level: int) -> bytes:
-    """Encode the payload of a LEVEL entry. It is an array so that fields can be added later."""
+    """Encode a feature level as a log entry's payload: an array, so fields can be added later."""
     return _encoder.encode((level,))
 
 
@@ -124,11 +128,11 @@ def apply_change(configuration: Configuration, entry: Entry) -> Configuration:
 def effective_configuration(
     before: Configuration, index: int, found: Configuration
 ) -> Configuration:
-    """Return the configuration to use after seeing the configuration `found` at `index`.
+    """Return the configuration to use after reading the configuration `found` at log `index`.
 
-    That is normally `found`. A node that left the group and is replaying the log ignores the
-    members of configurations up to `before.left_at`, which could make it a voter with an incomplete
-    log, and takes only their feature level.
+    That is normally `found`. The exception is a node that left the group at `before.left_at`, was
+    added again and is replaying the log. Up to that index it takes only the feature level from
+    `found`, because the old member list could make it a voter while its log is incomplete.
     """
     if index <= before.left_at:
         return replace(before, feature_level=found.feature_level)

@@ -17,7 +17,10 @@ NOOP: Final = 0
 COMMAND: Final = 1
 CONFIGURATION: Final = 2
 LEVEL: Final = 3
-"""The kind of entry that raises the group's feature level. Higher kinds are from newer releases."""
+"""The kind of log entry that raises the Raft group's feature level.
+
+An entry kind with a higher number can only have been written by a newer release.
+"""
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -31,7 +34,7 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Member(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A voter or learner, identified by its node id and the incarnation of its data directory."""
+    """A voter or learner, identified by its node id and its data directory's random id."""
 
     node_id: str
     incarnation: str
@@ -44,10 +47,10 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True):
     learners: tuple[Member, ...] = ()
     feature_level: int = BASE_LEVEL
     left_at: int = 0
-    """On a node that left the group and discarded its data: an index at which it was not a member.
+    """A log index at which this node was not a member, if it left the group and discarded its data.
 
-    If the node is added again, it receives the old entries again, and must not vote on the basis of
-    configurations up to this index. The value is 0 on all other nodes.
+    If the node is added again, it replays the old entries, and must not vote on the basis of
+    configurations up to this index. The value is 0 on a node that has never left the group.
     """
 
 
@@ -136,9 +139,9 @@ class HeartbeatResponse(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=
 
 NODE_GROUP: Final = 2**32 - 1
 NODE_HEARTBEAT: Final = HeartbeatResponse(NODE_GROUP, 0)
-"""A node-level heartbeat that replaces the heartbeats of all quiescent groups shared by two nodes.
+"""A node-level heartbeat that replaces the heartbeats of all idle Raft groups on two nodes.
 
-It is addressed to a group that does not exist, so releases that do not know it ignore it.
+It is addressed to a group id that does not exist, so older releases ignore it.
 """
 
 
@@ -193,7 +196,8 @@ RaftMessage = (
 RESPONSES: Final = (VoteResponse, AppendResponse, HeartbeatResponse, SnapshotResponse)
 """The message types that count towards a quorum or towards a follower's progress.
 
-They are accepted only from a member with the incarnation listed in the receiver's configuration, so
-a node that lost its disk cannot vote or acknowledge under its old identity. Requests are accepted
-from any sender, because the receiver's configuration may be out of date (§4.1).
+They are accepted only from a member whose data directory id (incarnation) matches the receiver's
+configuration, so a node that lost its disk cannot vote or acknowledge under its old identity.
+Requests are accepted from any sender, because the receiver's configuration may be out of date
+(§4.1).
 """

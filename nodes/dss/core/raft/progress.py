@@ -79,7 +79,7 @@ class Progress:
         self.has_responded = True
 
     def begin_round(self, target: int, now_ms: int) -> None:
-        """Start a catch-up round, in which a learner must reach `target` within a timeout."""
+        """Start a catch-up round: a learner that reaches index `target` in time is promoted."""
         self.round_target = target
         self.round_began_ms = now_ms
 
@@ -115,11 +115,14 @@ class Progress:
         self.snapshot_sent_ms = now_ms
 
     def can_send(self, count_max: int, bytes_max: int) -> bool:
-        """Return True if the in-flight window is not full. A request may overshoot `bytes_max`."""
+        """Return True if the unacknowledged append requests are below both limits.
+
+        The request that is sent next may exceed `bytes_max`.
+        """
         return len(self.inflight) < count_max and self.inflight_bytes < bytes_max
 
     def sent(self, last_index: int, size: int) -> None:
-        """Add a request of `size` bytes that ends at `last_index` to the in-flight window."""
+        """Record an unacknowledged append request of `size` bytes that ends at `last_index`."""
         self.next = last_index + 1
         self.inflight.append((last_index, size))
         self.inflight_bytes += size

@@ -1,11 +1,12 @@
 """One member of a Raft group, as a pure state machine: `step(events, now_ms) -> effects`.
 
-effects.py states the embedder's contract. Three more rules apply:
+Events are inputs, such as received messages. Effects are the I/O that the caller must perform, such
+as sending a message. effects.py states the caller's contract. Three more rules apply:
 
 * A `Tick` is handled after all other events of its step, so a response that arrives just in time
   prevents the timeout.
-* The embedder must install a snapshot in the same cycle as the `StoreChunk` that completes it.
-  `SnapshotInstalled` must be the first event of the group's next step.
+* When a `StoreChunk` effect completes a snapshot, the caller must install the snapshot before it
+  steps the group again. `SnapshotInstalled` must be the first event of that next step.
 * `SnapshotInstalled(index)` means that the state machine is now at `index`, even if it had applied
   more. The core emits any later committed entries again.
 
@@ -34,7 +35,7 @@ class Raft(Follower):
     Args:
         group: the group's id, which every message carries.
         node_id: this node's id.
-        incarnation: the incarnation of this node's data directory. If the configuration lists the
+        incarnation: the random id of this node's data directory. If the configuration lists the
             node with a different one, the node is not a member. An empty string matches any.
         configuration: the members according to the snapshot or the bootstrap record.
         term, voted_for: the recovered hard state.
@@ -98,7 +99,7 @@ class Raft(Follower):
 
     @property
     def replicated_index(self) -> int:
-        """The index up to which no follower needs this member's log, unless leadership changes."""
+        """The last index that no follower needs from this node's log, unless leadership changes."""
         if self._leading is None:
             return self.log.last_index
         matches = (progress.match for progress in self._leading.peers.values())
@@ -392,6 +393,6 @@ class Raft(Follower):
 
 
 def _keeps_quiescent(message: msg.RaftMessage) -> bool:
-    """Return True if a quiescent member stays quiescent when it receives `message`."""
+    """Return True if an idle member keeps its timers suspended when it receives `message`."""
     kind = type(message)
     return kind is msg.HeartbeatResponse or (isinstance(message, msg.Heartbeat) and message.quiesce)

@@ -10,10 +10,10 @@ from collections import deque
 
 
 class ReadRounds:
-    """The leader's pending reads.
+    """The leader's linearizable reads that wait for a ReadIndex heartbeat round to confirm them.
 
-    `waiting` holds the refs of reads that are not in a round yet. `rounds` holds a tuple (context,
-    commit index, refs) for each unconfirmed round.
+    `waiting` holds the ids of the reads whose heartbeat round has not started yet. `rounds` holds a
+    tuple (round number, commit index, read ids) for each round that is started but unconfirmed.
     """
 
     __slots__ = ("context", "count", "rounds", "waiting")
@@ -25,12 +25,12 @@ class ReadRounds:
         self.rounds: deque[tuple[int, int, list[int]]] = deque()
 
     def add(self, ref: int) -> None:
-        """Queue a read for the next round."""
+        """Queue the read with id `ref` for the next ReadIndex heartbeat round."""
         self.count += 1
         self.waiting.append(ref)
 
     def begin(self, commit_index: int) -> int:
-        """Start a round for all waiting reads, and return its context."""
+        """Start a ReadIndex heartbeat round for all waiting reads, and return its number."""
         # Only heartbeats sent from now on may confirm these reads. A response to an earlier
         # heartbeat could predate the election of another leader, whose writes the reads must see.
         self.context += 1
@@ -39,7 +39,10 @@ class ReadRounds:
         return self.context
 
     def confirmed(self, context: int) -> list[tuple[int, list[int]]]:
-        """Remove the rounds up to `context` and return (commit index, refs) for each of them."""
+        """Remove the heartbeat rounds numbered up to `context`, which a quorum has confirmed.
+
+        Return (commit index, read ids) for each of them.
+        """
         done: list[tuple[int, list[int]]] = []
         rounds = self.rounds
         while rounds and rounds[0][0] <= context:
@@ -49,11 +52,11 @@ class ReadRounds:
         return done
 
     def pending_context(self) -> int:
-        """Return the context for the next heartbeat: the newest unconfirmed round, or 0."""
+        """Return the number of the newest unconfirmed ReadIndex round, or 0 if there is none."""
         return self.context if self.rounds else 0
 
     def drain(self) -> list[int]:
-        """Remove all pending reads and return their refs."""
+        """Remove all pending reads and return their ids."""
         refs = [ref for _, _, round_refs in self.rounds for ref in round_refs]
         refs.extend(self.waiting)
         self.count = 0

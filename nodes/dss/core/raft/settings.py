@@ -29,9 +29,10 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
     promote_learners: bool = True
     """If True, the leader automatically promotes learners to voters once they have caught up."""
     quiesce_after: int = 0
-    """The number of consecutive idle heartbeats after which a group quiesces. 0 disables this.
+    """After this many idle heartbeats in a row, a group suspends its heartbeats. 0 means never.
 
-    If it is enabled, the embedder must monitor the peer nodes and send `effects.Unquiesce`.
+    If it is not 0, the code that runs the Raft core must monitor the peer nodes, and send
+    `effects.Unquiesce` when one of them goes silent.
     """
     lazy_ms: int = 0
     """How long the leader may batch entries for voters that the quorum does not need.
@@ -50,7 +51,10 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
     log_tail_entries: int = limits.LOG_TAIL_ENTRIES
     log_tail_bytes: int = limits.LOG_TAIL_BYTES
     apply_align_entries: int = limits.SNAPSHOT_ALIGN_ENTRIES
-    """An Apply effect never crosses a multiple of this index, where replicas take snapshots."""
+    """Each batch of applied entries ends at a multiple of this log index, if it reaches one.
+
+    All replicas can then take their snapshots at the same indexes.
+    """
     snapshot_keep_ms: int = limits.SNAPSHOT_KEEP_MS
     transfer_log_bytes_max: int = limits.TRANSFER_LOG_BYTES_MAX
 

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 NEVER_MS: Final = 2**62
 RESELECT_MS: Final = 2_000
-"""The interval at which the leader sends to all voters at once, to find the fastest ones again."""
+"""How often the leader sends to all voters at once, to measure again which respond fastest."""
 
 
 class ThriftyPolicy:
@@ -53,12 +53,12 @@ class ThriftyPolicy:
         return peer in self._lazy
 
     def reset(self) -> None:
-        """Clear the selection, so that all voters get entries immediately until the next commit."""
+        """Send entries to all voters immediately, until the next commit shows the fastest ones."""
         self.eager = self._lazy = ()
         self.reselect_ms = NEVER_MS
 
     def choose(self, raft: RaftBase, peers: dict[str, Progress]) -> None:
-        """Select as eager the voters whose acknowledgements have just advanced the commit index."""
+        """Select the voters that get new entries immediately: those that just formed a quorum."""
         needed = raft.membership.quorum - 1
         voters = raft.membership.voters
         if not self._settings.lazy_ms or needed == len(voters) - 1:
@@ -75,7 +75,7 @@ class ThriftyPolicy:
     def deferred_peers(
         self, peers: dict[str, Progress], log: RaftLog, now_ms: int
     ) -> tuple[str, ...]:
-        """Return the voters that the leader should not send entries to in this step."""
+        """Return the voters whose entries the leader holds back for now, to send in a batch."""
         if not self.eager:
             return self._release_deferred(log.last_index)
         first, due = self._deferred_from, now_ms >= self.due_ms
