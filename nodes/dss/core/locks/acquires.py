@@ -83,7 +83,7 @@ class LockAcquires(LockDeduplication):
         command: Acquire | AcquireMany | Upgrade,
         position: int,
     ) -> Waiter:
-        """Build a waiter for `command`. `_start_wait` assigns its ticket later."""
+        """Build a waiter for `command`. `_start_wait` assigns its ticket (serial number) later."""
         plain = command if isinstance(command, Acquire) else None
         return Waiter(
             0,
@@ -123,8 +123,8 @@ class LockAcquires(LockDeduplication):
     ) -> Result:
         """Handle an acquire from an owner that is already waiting for the lock.
 
-        An equivalent request takes over the existing wait and keeps its position. Any other request
-        ends that wait and is then handled as new.
+        A request with the same parameters takes over the existing wait and keeps its position in
+        the wait queue. Any other request ends that wait and is then handled as new.
         """
         same = (
             older.kind == "one"
@@ -144,7 +144,11 @@ class LockAcquires(LockDeduplication):
         command: Acquire | AcquireMany | Upgrade,
         position: int,
     ) -> Result:
-        """Transfer an existing wait to a newer request, adopting its deadline, `seq` and key."""
+        """Transfer an existing wait to a newer request from the same owner.
+
+        The wait keeps its queue position, and takes the new request's deadline, sequence number and
+        idempotency key.
+        """
         if waiter.seq != command.seq or waiter.key != self._key:
             # A retry of the older request must get `superseded`, so store that as its result.
             self._store_wait_result(waiter, session, rejections.superseded(waiter.names))

@@ -1,9 +1,9 @@
-"""The commands of the lock group: one struct per op, validated as it is decoded.
+"""The commands of the lock Raft group: one struct per operation, validated as it is decoded.
 
-A stream client's request and the log entry's payload use the same encoding. Stream clients cannot
-send the internal ops: the leader proposes expiries, a node that is shutting down proposes
-`withdraw`, `break` is for administrators, and `keyed` wraps an HTTP request that has an
-Idempotency-Key.
+A request on a client's WebSocket stream uses the same encoding as the command in the log entry.
+Stream clients cannot send the internal operations: the leader proposes expiries, a node that is
+shutting down proposes `withdraw`, `break` is for administrators, and `keyed` wraps an HTTP request
+that has an Idempotency-Key.
 
 The fields `seq` and `ack` provide exactly-once execution. `seq` is the command's sequence number
 within its session; 0 turns deduplication off. `ack` is the highest sequence number up to which the
@@ -205,9 +205,10 @@ class Confirm(_Command, frozen=True):
 class Cancel(_Command, frozen=True):
     """Cancel the owner's wait for the lock `name`.
 
-    If `before_ms` is nonzero, the wait is cancelled only if its latest request arrived at or before
-    that log time. A node sets it when a client disconnects, so that a client that has since
-    reconnected keeps its position.
+    A node sets `before_ms` when it cancels on behalf of a disconnected client. It is the time of
+    the disconnect, on the leader's clock as recorded in the Raft log. If the client has repeated
+    its request since then, the cancel is ignored, so a client that reconnected keeps its queue
+    position. With `before_ms` 0, the cancel is unconditional.
     """
 
     session: SessionId
@@ -239,15 +240,18 @@ class Keyed(_Command, frozen=True):
 class ExpireSessions(_Command, frozen=True):
     """End sessions whose TTL has run out.
 
-    Each item is (session id, renewal count). A session whose renewal count has changed since the
-    proposal is left alone.
+    Each item is (session id, the session's number of keepalives when the expiry was proposed). A
+    session that has had another keepalive since then is left alone.
     """
 
     sessions: list[tuple[str, int]]
 
 
 class ExpireWaits(_Command, frozen=True):
-    """Time out the waiters and reservations with these tickets, if their deadlines have passed."""
+    """Time out lock waits and reserved wait queue positions whose deadlines have passed.
+
+    `tickets` holds the serial numbers that identify them.
+    """
 
     tickets: list[int]
 
@@ -306,13 +310,13 @@ class GetSession(_Command, frozen=True):
 
 
 class WatchSession(_Command, frozen=True):
-    """Streams only: ask for push notifications about a session, including its grants."""
+    """Subscribe a WebSocket client to notifications about a session, including its lock grants."""
 
     session: SessionId
 
 
 class FollowEvents(_Command, frozen=True):
-    """Streams only: subscribe to the events of locks whose names start with `prefix`."""
+    """Subscribe a WebSocket client to the events of locks whose names start with `prefix`."""
 
     prefix: Prefix = ""
     since: Count | None = None
@@ -365,13 +369,16 @@ _INTERNAL: Final[dict[str, type[msgspec.Struct]]] = {
 }
 
 CLIENT_CODEC: Final = CommandCodec(_WRITES | _READS | _LOCAL)
-"""The ops that a client may send on a stream. Only the writes are appended to the log."""
+"""The operations that a WebSocket client may send. Only the writes go into the Raft log."""
 KEYED_CODEC: Final = CommandCodec(_WRITES | {"break": Break})
-"""The ops that a `Keyed` command may wrap."""
+"""The operations that may be sent with an idempotency key, wrapped in a `Keyed` command."""
 
 
 class LogCodec(CommandCodec):
-    """A codec in which a `Keyed` command also requires the feature level of the wrapped command."""
+    """The codec for log entries, which accounts for the command inside a `Keyed` wrapper.
+
+    A `Keyed` command is allowed only once the cluster's feature level supports the wrapped command.
+    """
 
     def level_of(self, command: msgspec.Struct) -> int:
         own = super().level_of(command)
@@ -385,4 +392,4 @@ LOG_CODEC: Final = LogCodec(_WRITES | _INTERNAL)
 READ_OPS: Final = frozenset(_READS)
 """The ops that the leader serves from its state machine after a ReadIndex round."""
 LOCAL_OPS: Final = frozenset(_LOCAL)
-"""The ops that the client's own node serves from its local replica."""
+"""The operations that the node a client is connected to serves locally, without the leader."""

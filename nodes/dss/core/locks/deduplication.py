@@ -107,11 +107,11 @@ class LockDeduplication(LockWaitQueues):
         return self._join(waiter, position)
 
     def _join(self, waiter: Waiter, position: int) -> Result:
-        """Attach a duplicate request to `waiter`, so that all duplicates get the same result.
+        """Attach a retried request to the existing `waiter`, so that all attempts get its result.
 
-        The newest duplicate is not necessarily the one whose client is still connected, because a
-        stalled node may forward an old request late. Below feature level 2, the newest duplicate
-        supersedes the others instead.
+        Earlier attempts stay attached, because a stalled node may forward an old attempt late. The
+        attempt that arrives last is therefore not always the one whose client is still connected.
+        Below feature level 2, the earlier attempts fail with `superseded` instead.
         """
         if self.level < 2:
             return self._supersede(waiter, position)
@@ -122,7 +122,7 @@ class LockDeduplication(LockWaitQueues):
         return self._attach_request(waiter, position)
 
     def _supersede(self, waiter: Waiter, position: int) -> Result:
-        """Fail the waiter's earlier requests with `superseded`, and attach the current one."""
+        """Attach the current request to the wait, and fail its earlier ones with `superseded`."""
         self._wake_requests(waiter, rejections.superseded(waiter.names))
         waiter.duplicates = None
         return self._attach_request(waiter, position)

@@ -1,6 +1,7 @@
-"""Holds, and the history of ended holds, which is bounded per lock and in total.
+"""Holds (one owner's possession of one lock), and the history of holds that have ended.
 
-The history is replicated state, so every node must compact it at the same log entry.
+The history is bounded per lock and in total. It is replicated state, so every node must compact it
+at the same log entry.
 """
 
 from __future__ import annotations
@@ -26,8 +27,8 @@ class Hold(msgspec.Struct, array_like=True, eq=False, gc=False):
     """One owner's possession of one lock. After it ends, the same object is the history record.
 
     Snapshots encode the fields by position, so a new field must go last and have a default. The
-    identifying fields never change, because journal events refer to the object. An upgrade
-    therefore creates a new `Hold`.
+    identifying fields never change, because buffered lock events refer to this object. Upgrading a
+    shared lock to exclusive therefore creates a new `Hold`.
     """
 
     name: str
@@ -42,20 +43,23 @@ class Hold(msgspec.Struct, array_like=True, eq=False, gc=False):
     """The re-entrancy count: the number of releases needed to end the hold."""
     permits: int = 1
     confirm_by_ms: int = 0
-    """The log time at which the grant is revoked unless confirmed. 0 means no such deadline."""
+    """The deadline by which the client must confirm the grant, or it is revoked. 0 means no
+    deadline. The time is on the leader's clock as recorded in the Raft log.
+    """
     until_ms: int = 0
     end_reason: str = ""
     """The reason the hold ended, or "" while the lock is still held."""
 
 
 class History:
-    """Ended holds, oldest first.
+    """The history of past lock holders: one `Hold` per ended grant, oldest first.
 
     Compaction keeps at most HISTORY_PER_LOCK_MAX holds per lock, so a busy lock cannot evict the
     history of the others.
 
     Attributes:
-        record: appends a hold. It is the list's bound `append`, because every release calls it.
+        record: appends a hold. It is the list's bound `append` for speed, because every release
+            calls it.
     """
 
     def __init__(self) -> None:
@@ -70,7 +74,10 @@ class History:
         return len(self._ended)
 
     def compact(self) -> None:
-        """Drop old holds once there are twice HISTORY_MAX. Call this after each log entry."""
+        """Trim the history to HISTORY_MAX records once it has twice that many.
+
+        Call this after each log entry.
+        """
         ended = self._ended
         if len(ended) < 2 * HISTORY_MAX:
             return

@@ -1,6 +1,7 @@
 """The stored results of requests that have an `Idempotency-Key`.
 
-A key is kept for IDEMPOTENCY_KEEP_MS of log time, and is never evicted early.
+A key is kept for IDEMPOTENCY_KEEP_MS, measured on the leader's clock as recorded in the Raft log.
+It is never evicted early.
 """
 
 from __future__ import annotations
@@ -19,9 +20,10 @@ from dss.base.limits import (
 )
 
 KeyRow = tuple[str, bytes, int, int, Any]
-"""A snapshot row: (key, digest, until_ms, status, body).
+"""An idempotency key in a snapshot: (key, request hash, expiry time, result status, result body).
 
-While the request is waiting for a lock, the status is 0 and the body is the waiter's ticket.
+While the request is waiting for a lock, the status is 0 and the body is the waiter's ticket (its
+serial number).
 """
 
 
@@ -66,7 +68,7 @@ class IdempotencyKeys:
         )
 
     def add(self, key: str, digest: bytes, now_ms: int, result: tuple[int, Any]) -> None:
-        """Add a key with a provisional result, which has the default size until `set_result`."""
+        """Add a key with a provisional result. It counts as RESULT_BYTES until `set_result`."""
         size = _size(key, digest, RESULT_BYTES)
         self._entries[key] = KeyEntry(digest, now_ms + IDEMPOTENCY_KEEP_MS, result, size)
         self.bytes += size
@@ -78,7 +80,7 @@ class IdempotencyKeys:
             self.bytes -= entry.size
 
     def set_result(self, key: str, result: tuple[int, Any], result_bytes: int) -> None:
-        """Store the result for `key`. Do nothing if the key expired during the wait."""
+        """Store the result for `key`, unless the key expired while its request was waiting."""
         entry = self._entries.get(key)
         if entry is not None:
             entry.result = result
@@ -91,10 +93,11 @@ class IdempotencyKeys:
         return self._entries.items()
 
     def restore(self, rows: Iterable[KeyRow], size_of: Callable[[tuple[int, Any]], int]) -> None:
-        """Replace the contents with snapshot rows.
+        """Replace all idempotency keys with those from a snapshot.
 
         Args:
-            size_of: returns the size of a stored result, or of a pending one: (0, waiter's ticket).
+            size_of: returns the size in bytes of a (status, body) result. For a request that is
+                still waiting for a lock, the status is 0 and the body identifies the waiter.
         """
         self._entries = OrderedDict()
         for key, digest, until_ms, status, body in rows:

@@ -27,9 +27,13 @@ WaitEvent = tuple[str, str, str, str, str, str, int]
 The type is WAITING, GAVE_UP or LAPSED. The detail is the mode for WAITING, otherwise the reason.
 """
 JournalEvent = Hold | tuple[Hold] | WaitEvent
-"""A journal entry. A bare `Hold` records its grant, and a `Hold` in a 1-tuple records its end."""
+"""A lock event. A bare `Hold` means that the lock was granted to that holder. A `Hold` wrapped in a
+1-tuple means that the holder released or lost the lock.
+"""
 Loss = tuple[str, str, int, str, str]
-"""A lost lock: (session id, lock name, token, owner, reason). An empty name means a lost session.
+"""A lock or session that a client has lost: (session id, lock name, fencing token, owner, reason).
+
+The lock name is empty if the whole session was lost.
 """
 
 
@@ -46,7 +50,8 @@ class Journal:
         self._losses: deque[Loss] = deque(maxlen=EVENTS_MAX)
         self.record: Callable[[JournalEvent], None] = self._events.append
         self.resets = 0
-        """The number of times that a snapshot has replaced the state. Each may have skipped losses.
+        """How often a snapshot has replaced the lock state. A snapshot skips log entries, so after
+        this count changes, sessions and locks may have ended without being recorded here.
         """
 
     @property
@@ -66,24 +71,27 @@ class Journal:
         return self._events[start : start + count]
 
     def trim(self) -> None:
-        """Drop the oldest events once there are twice EVENTS_MAX, which amortizes the cost."""
+        """Keep only the newest EVENTS_MAX events, once there are twice that many.
+
+        Trimming in bulk amortizes the cost.
+        """
         surplus = len(self._events) - EVENTS_MAX
         if surplus > EVENTS_MAX:
             del self._events[:surplus]
             self._base_number += surplus
 
     def record_loss(self, loss: Loss) -> None:
-        """Record that a session ended, or that a hold was taken from its owner."""
+        """Record that a session ended or a lock was revoked, so that its client can be notified."""
         self._losses.append(loss)
 
     def take_losses(self) -> list[Loss]:
-        """Return and clear the recorded losses, oldest first."""
+        """Return and clear the recorded ended sessions and revoked locks, oldest first."""
         losses = list(self._losses)
         self._losses.clear()
         return losses
 
     def reset(self, newest: int) -> None:
-        """Empty the journal when the state is replaced, and number new events after `newest`."""
+        """Discard all events after a snapshot is installed. The next event is `newest` + 1."""
         self._events.clear()
         self._losses.clear()
         self._base_number = newest

@@ -63,12 +63,13 @@ from dss.core.locks.waiters import Reservation, Waiter
 from dss.core.machine import CommandCodec, Result, SnapshotData, Wake
 
 HOLDS_PER_EXPIRY: Final = 4
-"""Weights a session's expiry by its size: this many holds or waits cost one EXPIRY_BATCH_MAX slot.
+"""When the leader batches session expiries, every this many locks that a session holds or waits for
+count as one more item towards EXPIRY_BATCH_MAX.
 """
 
 
 class LockMachine(LockRevocations):
-    """The lock group's state machine. Implements `core.machine.Machine`.
+    """The state machine of the lock Raft group. Implements `core.machine.Machine`.
 
     For metrics, `grants`, `releases`, `timeouts`, `expirations`, `deadlocks` and
     `expired_reservations` count what this process has applied since it started. `held`, `waiting`,
@@ -120,7 +121,7 @@ class LockMachine(LockRevocations):
         return results
 
     def take_wakes(self) -> list[Wake]:
-        """Return and clear the deferred results of commands that were waiting."""
+        """Return and clear the results of earlier acquires whose wait for a lock has now ended."""
         wakes = self._wakes
         if not wakes:
             return []  # not `wakes`: the machine keeps appending to that list
@@ -128,7 +129,10 @@ class LockMachine(LockRevocations):
         return wakes
 
     def leader_changed(self, index: int, log_ms: int) -> None:
-        """Restart the TTL of every session from `log_ms`, without visiting the sessions."""
+        """Restart every session's TTL at `log_ms`, so that a failover does not expire sessions.
+
+        One timestamp is stored for all sessions, so the sessions are not visited.
+        """
         self._index = index
         self._now_ms = log_ms
         self._floor_ms = log_ms
@@ -141,7 +145,10 @@ class LockMachine(LockRevocations):
         self._postponed.clear()
 
     def set_level(self, index: int, log_ms: int, level: int) -> None:
-        """Raise the feature level, and set an expiry on the reservations that have none."""
+        """Raise the feature level, which enables the behaviour of newer releases.
+
+        Wait queue positions that were reserved at level 1 have no expiry time, so they get one now.
+        """
         self._index = index
         self._now_ms = log_ms
         self.level = level
@@ -157,7 +164,7 @@ class LockMachine(LockRevocations):
         return snapshots.encode(self)
 
     def snapshot_rows(self) -> int:
-        """Return the approximate number of rows that a snapshot would contain."""
+        """Estimate a snapshot's size as its number of sessions, locks, waiters and other items."""
         kept = self.ended_holds.size + len(self.keys)
         return len(self._sessions) + len(self._locks) + len(self._waiters) + kept
 
@@ -188,8 +195,8 @@ class LockMachine(LockRevocations):
     def reset_for_restore(self, log_ms: int, floor: int) -> None:
         """Reset the state for a cluster restored from backup, keeping only the lock history.
 
-        Fencing tokens and event numbers continue above `floor`. Holds are not restored, because the
-        old cluster may have granted their locks to other clients after the backup was taken.
+        New fencing tokens and event numbers will be greater than `floor`. All locks start out free,
+        because the old cluster may have granted them to other clients after the backup was taken.
         """
         assert self.counter_max < floor, (self.counter_max, floor)
         self._now_ms = log_ms
@@ -250,10 +257,10 @@ class LockMachine(LockRevocations):
         return OK
 
     def _end_session(self, session: Session, reason: str) -> None:
-        """End a session: fail its waits, then release its locks.
+        """End a session: fail its waiting requests, then release its locks.
 
-        Waits are processed in ticket order and holds in token order, so that a replica restored
-        from a snapshot behaves identically.
+        Waits are processed in arrival order and locks in fencing token order, so that a replica
+        restored from a snapshot behaves identically.
         """
         # The waits must end first. If one owner holds a lock that another owner in the session
         # waits for, releasing it first would grant it to the session that is ending.
@@ -340,9 +347,10 @@ class LockMachine(LockRevocations):
     # --- expiry -------------------------------------------------------------------------
 
     def next_due_ms(self) -> int | None:
-        """Return the log time at which to call `due` next, or None if nothing is scheduled.
+        """Return when the leader should next call `due` for expiries, or None if none is pending.
 
-        The time may be too early, for example after a session was renewed, but is never too late.
+        The time is on the leader's clock as recorded in the Raft log. It may be too early, for
+        example after a session was renewed, but is never too late.
         """
         heap = self._due
         while heap and self._deadline_of(heap[0][2]) is None:

@@ -1,4 +1,4 @@
-"""Error results of the lock group: a status, an error code and a human-readable message.
+"""Error results of the lock state machine: a status, an error code and a readable message.
 
 The results of deduplicated commands are stored in the replicated state, and their text counts
 toward its size limits. Rewording a message that can be stored would therefore make the replicas of

@@ -1,7 +1,8 @@
-"""Commands that end a wait without a grant, or a hold without a release.
+"""Commands that end a wait without granting the lock, or take a lock away from its holder.
 
-They cover cancellation, node shutdown, an administrator's break, wait timeouts, and the expiry of
-reservations and unconfirmed grants. Session expiry is in machine.py.
+They cover cancellation, node shutdown, an administrator's forced release, wait timeouts, and the
+expiry of reserved wait queue positions and of grants that the client did not confirm. Session
+expiry is in machine.py.
 """
 
 from __future__ import annotations
@@ -83,7 +84,7 @@ class LockRevocations(LockAcquires):
         return 200, {"broken": broken}
 
     def _revoke(self, hold: Hold, reason: str) -> Lock:
-        """Take a hold away from its owner, and record the loss so that the client is notified."""
+        """Take a lock away from its holder, and record that so that the client is notified."""
         self.journal.record_loss((hold.session, hold.name, hold.token, hold.owner, reason))
         return self._end_hold(hold, self._sessions[hold.session], reason)
 

@@ -27,7 +27,7 @@ def size_of(result: Result) -> int:
 
 
 def size_of_pending_result(names: Iterable[str]) -> int:
-    """Return the number of bytes to reserve for the result of a wait for these locks."""
+    """Return the bytes to reserve for the future result of an acquire that waits for `names`."""
     return RESULT_BYTES + sum(RESULT_ITEM_BYTES + _text_size(name) for name in names)
 
 

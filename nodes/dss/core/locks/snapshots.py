@@ -1,11 +1,11 @@
-"""Encoding and decoding of the lock group's snapshots.
+"""Encoding and decoding of the lock state machine's snapshots.
 
 A snapshot consists of msgpack arrays, with fields identified by position. There are three versions:
 
 * Version 1 predates semaphores, multi-lock requests, history and deduplication. It is only read.
-* Version 2 is written at BASE_LEVEL, because releases without feature levels must be able to read
-  it.
-* Version 3 appends `level`, and the fields that later levels added.
+* Version 2 is written while the cluster is at the lowest feature level (BASE_LEVEL), because
+  releases that predate feature levels must be able to read it.
+* Version 3 appends the feature level, and the fields that later feature levels added.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class _ReservationRow(msgspec.Struct, array_like=True, frozen=True):
     ticket: int
     since_ms: int
     until_ms: int = 0
-    """Absent in snapshot version 2."""
+    """When the reserved wait queue position expires. Absent in snapshot version 2."""
 
 
 _SessionRow = tuple[str, str, int, int, int, int, list[_ResultRow], list[_ReservationRow]]
@@ -80,7 +80,9 @@ class _WaiterRow(msgspec.Struct, array_like=True, frozen=True):
     seq: int
     key: str
     duplicates: list[tuple[int, int]] | None = None
-    """Absent in snapshot version 2."""
+    """The (log index, position in the entry) of earlier attempts of the same request. Absent in
+    snapshot version 2.
+    """
 
 
 class _State(msgspec.Struct, array_like=True, frozen=True):

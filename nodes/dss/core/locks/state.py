@@ -1,4 +1,4 @@
-"""The lock group's state: sessions, locks, wait queues, the expiry heap and their invariants."""
+"""The replicated lock state: sessions, locks, wait queues, the expiry heap and their invariants."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Lock(msgspec.Struct, eq=False, gc=False):
     mode: str
     holders: dict[tuple[str, str], Hold]
     waiters: list[Waiter] | None = None
-    """The wait queue, sorted by (rank, ticket). None if it is empty."""
+    """The wait queue, sorted by arrival time adjusted for priority. None if it is empty."""
     limit: int = 0
     used: int = 0
 
@@ -52,16 +52,18 @@ class Session(msgspec.Struct, eq=False, gc=False):
     acked_seq: int = 0
     """The client has acknowledged the results of all commands up to this sequence number."""
     results: dict[int, tuple[int, Any]] | None = None
-    """The stored results of unacknowledged commands, by sequence number.
+    """The stored (status, body) results that the client has not acknowledged yet, by the command's
+    sequence number. Retries are served from here.
 
-    A command that is still waiting has the entry (0, bytes reserved for its result).
+    A command that is still waiting for a lock has the entry (0, bytes reserved for its result).
     """
     reservations: dict[tuple[str, tuple[str, ...]], Reservation] | None = None
     """Reserved wait queue positions by (owner, lock names), for requests that will be retried."""
     results_bytes: int = 0
     """The estimated size of `results`. It is derived, so snapshots omit it."""
     default_holder: tuple[str, str] = ("", "")
-    """The (session id, owner) key of the default owner. Its holds share this tuple to save memory.
+    """The key in `Lock.holders` for requests that name no owner: (session id, session id). All such
+    locks of the session share this one tuple, to save memory.
     """
 
     def __post_init__(self) -> None:
@@ -75,8 +77,9 @@ class LockState:
     """All sessions, locks and waiters, and a heap of their deadlines.
 
     Attributes:
-        held: the number of holds across all locks.
-        level: the feature level (base/levels.py). Behaviour that differs between levels checks it.
+        held: the number of holders, summed over all locks.
+        level: the feature level (base/levels.py), which enables newer behaviour once all nodes
+            support it.
     """
 
     def __init__(self) -> None:
@@ -130,10 +133,10 @@ class LockState:
         return self._locks.keys()
 
     def session_deadline_ms(self, session: Session) -> int:
-        """Return the earliest log time at which the session may expire.
+        """Return the earliest time at which the session may expire.
 
-        A new leader restarts every session's TTL, so the deadline is never less than one TTL after
-        the last leader change (`_floor_ms`).
+        The time is on the leader's clock as recorded in the Raft log. A new leader restarts every
+        session's TTL, so the deadline is never less than one TTL after the last leader change.
         """
         floor_ms = self._floor_ms + session.ttl_ms
         return floor_ms if floor_ms > session.deadline_ms else session.deadline_ms
@@ -149,7 +152,10 @@ class LockState:
     # --- wait queues --------------------------------------------------------------------
 
     def _enqueue(self, waiter: Waiter, session: Session) -> None:
-        """Add the waiter to the indexes and to the queue of each of its locks, which must exist."""
+        """Register the waiter, and add it to the wait queue of each lock that it requests.
+
+        The locks must already exist.
+        """
         for name in waiter.names:
             lock = self._locks[name]
             queue = lock.waiters
@@ -167,7 +173,10 @@ class LockState:
         self.waits_bytes += waiter.size
 
     def _dequeue(self, waiter: Waiter, session: Session) -> None:
-        """Remove the waiter from its queues and the indexes. The caller must serve those queues."""
+        """Unregister the waiter, and remove it from its wait queues.
+
+        The caller must then call `_serve_queue`, because the next waiters may now be grantable.
+        """
         for name in waiter.names:
             lock = self._locks[name]
             queue = lock.waiters
@@ -202,7 +211,7 @@ class LockState:
     def _drop_reservation(
         self, session: Session, owner: str, names: tuple[str, ...]
     ) -> Reservation | None:
-        """Remove and return the owner's reservation for `names`, or None if there is none."""
+        """Remove and return the owner's reserved wait queue position for `names`, if any."""
         reservation = (
             session.reservations.pop((owner, names), None) if session.reservations else None
         )

@@ -1,4 +1,4 @@
-"""Read-only queries of the lock group's state.
+"""Read-only queries of the replicated lock state.
 
 Results are plain values that encode as JSON or msgpack, and every list in them is bounded. Reads
 are not in the log, so nothing here may modify the replicated state.
@@ -125,7 +125,10 @@ def list_in_steps(
 
 
 def describe_session(state: LockState, session_id: str, log_ms: int) -> dict[str, Any] | None:
-    """Describe a session's TTL, holds and reservations. Return None if it does not exist."""
+    """Describe a session's TTL, its locks and its reserved wait queue positions.
+
+    Return None if the session does not exist.
+    """
     session = state.find_session(session_id)
     if session is None:
         return None
@@ -169,12 +172,12 @@ def verify(state: LockState, name: str, token: int) -> dict[str, Any]:
 
 
 def _newest_token(lock: Lock) -> int:
-    """Return the largest token of a held lock. `holders` is in grant order, so it is the last."""
+    """Return a held lock's largest fencing token, which belongs to its most recent holder."""
     return next(reversed(lock.holders.values())).token
 
 
 def history(state: LockState, name: str, log_ms: int) -> dict[str, Any]:
-    """Return the lock's current and past holds as `{name, items}`, newest first."""
+    """Return the lock's current and past holders as `{name, items}`, newest first."""
     lock = state.find_lock(name)
     holders = reversed(lock.holders.values()) if lock is not None else ()
     items = [
@@ -232,7 +235,11 @@ def explain(state: LockState, name: str, log_ms: int) -> dict[str, Any]:
 
 
 def _blocked_by(state: LockState, lock: Lock, waiter: Waiter) -> list[str]:
-    """Return the labels of the blockers: the holders for a queue's head, else the waiter ahead."""
+    """Return the display names of the owners that block `waiter`.
+
+    The first waiter in the queue is blocked by the lock's holders. Any other waiter is blocked by
+    the one directly ahead of it.
+    """
     assert lock.waiters is not None
     if lock.waiters[0] is not waiter:
         before = lock.waiters[queue_index(lock.waiters, waiter) - 1]

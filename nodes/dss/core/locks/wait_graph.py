@@ -28,18 +28,22 @@ from dss.core.locks.state import Lock, LockState, Session, is_compatible
 from dss.core.locks.waiters import Waiter, queue_index
 
 HOLDS_PER_EDGE: Final = 8
-"""Scanning this many holds costs about as much as visiting one edge of the graph."""
+"""For the deadlock search's work budget, scanning this many of a session's held locks counts as
+visiting one edge of the wait-for graph.
+"""
 
 Agent = tuple[str, str]
 Node = int | Agent
-"""A node of the wait-for graph: a wait's ticket, or an agent's (session id, owner)."""
+"""A node of the wait-for graph: either a waiting request, identified by its ticket (serial number),
+or a lock owner, identified by (session id, owner).
+"""
 
 
 class Blockers:
-    """The outgoing edges of one wait in the wait-for graph.
+    """The outgoing edges of one waiting request in the wait-for graph.
 
     Attributes:
-        nodes: the waits and agents that must all proceed first.
+        nodes: the waiting requests and lock owners that must all proceed first.
         holders: for a semaphore request, the current holders.
         missing: the number of permits that those holders must release.
     """
@@ -90,7 +94,7 @@ def _can_share(one: Waiter, other: Waiter) -> bool:
 
 
 class Deadlock:
-    """A set of deadlocked nodes: those on the cycles that pass through one wait."""
+    """One deadlock: the wait-for graph's nodes on the cycles through a given waiting request."""
 
     def __init__(self, edges: dict[Node, list[Node]], members: dict[Node, None]) -> None:
         self._edges = edges
@@ -98,11 +102,14 @@ class Deadlock:
 
     @property
     def tickets(self) -> Iterable[int]:
-        """The tickets of the waits that are part of the deadlock."""
+        """The tickets (serial numbers) of the waiting requests that are part of the deadlock."""
         return (node for node in self._members if isinstance(node, int))
 
     def cycle(self, ticket: int) -> list[int]:
-        """Return the tickets on a shortest cycle through `ticket`, starting with `ticket`."""
+        """Return a shortest cycle of waiting requests, starting with the request `ticket`.
+
+        Each request is identified by its ticket (serial number).
+        """
         came_from: dict[Node, Node] = {}
         queue: deque[Node] = deque([ticket])
         while queue:
@@ -161,7 +168,7 @@ def find_deadlock(state: LockState, waiter: Waiter, budget: int) -> tuple[Deadlo
 
 
 def precheck_cost(session: Session) -> int:
-    """Return the cost of calling `is_waited_for` for this session, measured in edges."""
+    """Return how much of the deadlock search's edge budget one `is_waited_for` call uses."""
     return 1 + len(session.holds) // HOLDS_PER_EDGE
 
 
@@ -172,9 +179,9 @@ def count_holder_edges(state: LockState, waiter: Waiter) -> int:
 
 
 def is_waited_for(state: LockState, waiter: Waiter) -> bool:
-    """Return True if another waiter may be blocked by this wait or its agent.
+    """Return True if another waiter may be blocked by this waiter or by its owner.
 
-    If none is, the wait cannot be on a cycle, and the full search is unnecessary.
+    If none is, this waiter cannot be part of a deadlock, and the full search is unnecessary.
     """
     session = state._sessions[waiter.session]
     for name, own_wait in session.waits[waiter.owner].items():
@@ -229,7 +236,7 @@ def _stuck_nodes(edges: dict[Node, list[Node]], semaphore_waits: dict[Node, Bloc
 def _cycle_members(
     start: Node, edges: dict[Node, list[Node]], stuck: set[Node]
 ) -> dict[Node, None]:
-    """Return the stuck nodes on cycles through `start`, or an empty dict if there are none."""
+    """Return the nodes of `stuck` that lie on a wait-for cycle through `start`, if any."""
     forward: set[Node] = set()
     predecessors: dict[Node, list[Node]] = {}
     todo = [start]

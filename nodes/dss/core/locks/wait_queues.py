@@ -1,8 +1,9 @@
 """Wait queues: granting locks, starting and ending waits, and resolving deadlocks.
 
-A lock's wait queue is sorted by rank and served strictly from the head: while the head cannot be
-granted, no waiter behind it is. This prevents starvation of writers by readers, of large semaphore
-requests by small ones, and of multi-lock requests.
+A lock's wait queue is sorted by rank, which is the arrival time adjusted for priority. It is served
+strictly from the head: while the head cannot be granted, no waiter behind it is. This prevents
+starvation of writers by readers, of large semaphore requests by small ones, and of multi-lock
+requests.
 
 A multi-lock waiter is in the queue of each of its locks, with the same rank in all of them. It
 holds nothing while it waits, and is granted all of the locks in a single log entry
@@ -35,15 +36,18 @@ from dss.core.machine import PENDING, Result, Wake
 
 NO_KEY: Final = ""
 RETRYABLE_STATUSES: Final = (429, 503)
-"""Statuses meaning "nothing was done, retry". They are not stored, so that a retry can succeed."""
+"""The statuses that mean "nothing was done, retry". Such results are not stored for deduplication,
+so that a retry is executed again and can succeed.
+"""
 
 
 class LockWaitQueues(LockState):
     """The part of `LockMachine` that grants locks and manages their wait queues.
 
-    `_index`, `_now_ms` and `_key` are the log index, log time and idempotency key of the command
-    being applied. `_suspects` lists the waiters to check for deadlock after that command, and
-    `_edges_left` is the remaining budget of deadlock detection for the log entry.
+    `_index`, `_now_ms` and `_key` are the log index, leader's timestamp and idempotency key of the
+    command being applied. `_suspects` lists the waiters to check for deadlock after that command.
+    `_edges_left` is how many more wait-for graph edges deadlock detection may visit for this log
+    entry.
     """
 
     def __init__(self) -> None:
@@ -118,10 +122,10 @@ class LockWaitQueues(LockState):
         return 200, {"locks": found, "expires_in_ms": left_ms}
 
     def _upgrade_now(self, lock: Lock, hold: Hold, session: Session) -> Result:
-        """Replace a shared hold with an exclusive one that has a new fencing token.
+        """Upgrade a shared lock to exclusive, and issue a new fencing token for it.
 
         The old token cannot be reused: a later reader may have presented a larger one to the
-        resource.
+        protected resource.
         """
         self._clear_confirm_deadline(hold)
         del session.holds[hold.token]
@@ -134,7 +138,10 @@ class LockWaitQueues(LockState):
         return result
 
     def _end_hold(self, hold: Hold, session: Session, reason: str) -> Lock:
-        """Remove a hold, record `reason`, and return its lock. The caller must serve the queue."""
+        """Remove a holder from its lock, record `reason` in the history, and return the lock.
+
+        The caller must then call `_serve_queue`, to grant the lock to the next waiters.
+        """
         lock = self._locks[hold.name]
         del session.holds[hold.token]
         del lock.holders[session.id, hold.owner]
@@ -153,9 +160,9 @@ class LockWaitQueues(LockState):
         return lock
 
     def _clear_confirm_deadline(self, hold: Hold) -> None:
-        """Cancel the hold's confirmation deadline, if it has one.
+        """Cancel the deadline by which the client must confirm this grant, if there is one.
 
-        Call this when the hold ends, or when the client confirms or upgrades it.
+        Call this when the lock is released or revoked, or when the client confirms or upgrades it.
         """
         if hold.confirm_by_ms:
             hold.confirm_by_ms = 0
@@ -227,7 +234,10 @@ class LockWaitQueues(LockState):
         return None
 
     def _start_wait(self, waiter: Waiter, session: Session) -> Result:
-        """Enqueue the waiter, at its reserved position if it has one, and return PENDING."""
+        """Add the waiter to its wait queues, and return PENDING.
+
+        If a queue position was reserved for this retry, the waiter takes that position.
+        """
         reservation = self._drop_reservation(session, waiter.owner, waiter.names)
         if reservation is None:
             self._ticket += 1
@@ -254,7 +264,10 @@ class LockWaitQueues(LockState):
         return PENDING
 
     def _end_wait(self, waiter: Waiter, session: Session, result: Result) -> None:
-        """End a wait with the error `result`. The caller must serve the affected queues."""
+        """End a wait with the error `result`.
+
+        The caller must then call `_serve_queue`, because the next waiters may now be grantable.
+        """
         if waiter.mode != "exclusive":
             self._suspects += self._next_waiters(waiter)
         self._dequeue(waiter, session)
@@ -266,7 +279,7 @@ class LockWaitQueues(LockState):
             )
 
     def _abort_wait(self, waiter: Waiter, result: Result) -> None:
-        """End a wait with the error `result`, then serve the queues that it was in."""
+        """End a wait with the error `result`, and grant its locks to any waiters it blocked."""
         self._end_wait(waiter, self._sessions[waiter.session], result)
         for name in waiter.names:
             lock = self._locks.get(name)
@@ -281,13 +294,13 @@ class LockWaitQueues(LockState):
         ]
 
     def _complete_wait(self, waiter: Waiter, session: Session, result: Result) -> None:
-        """Deliver the final result of a wait, and store it for retries if it is deduplicated."""
+        """Deliver a wait's final result, and store it if it has a `seq` or idempotency key."""
         if waiter.seq or waiter.key:
             self._store_wait_result(waiter, session, result)
         self._wake_requests(waiter, result)
 
     def _wake_requests(self, waiter: Waiter, result: Result) -> None:
-        """Deliver `result` to every request that is attached to the waiter."""
+        """Deliver `result` to the waiter's request, and to all retries of that request."""
         self._wakes.append(Wake(waiter.index, waiter.position, *result))
         if waiter.duplicates:
             self._wakes += [Wake(*request, *result) for request in waiter.duplicates]
@@ -315,7 +328,10 @@ class LockWaitQueues(LockState):
     def _queue_key_for(
         self, session: Session, owner: str, names: tuple[str, ...], priority: int
     ) -> tuple[int, int]:
-        """Return the queue sort key that a new request would get, honouring any reservation."""
+        """Return the key by which a new request would be sorted in a wait queue.
+
+        If a queue position is reserved for the request, return that position's key.
+        """
         reservation = session.reservations.get((owner, names)) if session.reservations else None
         if reservation is not None:
             return rank(reservation.since_ms, priority), reservation.ticket
@@ -331,7 +347,7 @@ class LockWaitQueues(LockState):
     # --- deadlocks ----------------------------------------------------------------------
 
     def _resolve_deadlocks(self) -> None:
-        """Resolve every deadlock that involves a suspect, by failing its youngest wait."""
+        """Check recently affected waiters for deadlocks, and fail the youngest wait in each."""
         suspects: dict[int, Waiter] = {}
         while True:
             suspects |= {waiter.ticket: waiter for waiter in self._suspects}

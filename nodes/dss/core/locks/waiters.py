@@ -10,7 +10,9 @@ import msgspec
 from dss.base.limits import PRIORITY_STEP_MS
 
 UPGRADE_RANK: Final = -(1 << 60)
-"""The rank of an upgrade. It goes first, since every other waiter is blocked by its hold anyway."""
+"""The sort key that puts a shared-to-exclusive upgrade first in the wait queue. The other waiters
+are blocked by the upgrading owner's shared lock anyway.
+"""
 
 
 class Waiter(msgspec.Struct, eq=False, gc=False):
@@ -21,7 +23,8 @@ class Waiter(msgspec.Struct, eq=False, gc=False):
     """
 
     ticket: int
-    """A serial number that orders waits by their start. A deadlock's victim has the highest ticket.
+    """A serial number that identifies the wait and increases in arrival order. In a deadlock, the
+    wait with the highest ticket is the one that fails.
     """
     names: tuple[str, ...]
     """The names of the requested locks. The waiter is in the wait queue of each."""
@@ -36,16 +39,17 @@ class Waiter(msgspec.Struct, eq=False, gc=False):
     since_ms: int
     deadline_ms: int
     joined_ms: int
-    """The log time of the most recent request for this wait."""
+    """When the client last sent or retried this request, on the leader's clock as recorded in the
+    Raft log.
+    """
     confirm_ms: int
     index: int
     position: int
     seq: int = 0
     key: str = ""
     duplicates: list[tuple[int, int]] | None = None
-    """The (log index, position) of earlier requests with the same `seq` or idempotency key.
-
-    They all receive the same result.
+    """Earlier attempts of this request (same `seq` or idempotency key), each as (log index,
+    position in the entry). They all receive the same result.
     """
     rank: int = 0
     size: int = 0
@@ -53,7 +57,7 @@ class Waiter(msgspec.Struct, eq=False, gc=False):
 
     @property
     def requests(self) -> list[tuple[int, int]]:
-        """The (log index, position) of every request that awaits this result, oldest first."""
+        """The (log index, position in the entry) of each attempt of this request, oldest first."""
         newest = (self.index, self.position)
         return [*self.duplicates, newest] if self.duplicates else [newest]
 
@@ -62,7 +66,7 @@ class Waiter(msgspec.Struct, eq=False, gc=False):
 
 
 def rank(since_ms: int, priority: int) -> int:
-    """Return a waiter's rank. Lower ranks are served first, and tickets break ties.
+    """Return a waiter's sort key in a wait queue. Lower is served first; ties go by arrival.
 
     Each priority level counts as arriving PRIORITY_STEP_MS earlier. This is priority aging, in a
     form that never reorders two waiters that are already queued.
@@ -79,7 +83,9 @@ class Reservation(msgspec.Struct, eq=False, gc=False):
     names: tuple[str, ...]
     since_ms: int
     until_ms: int = 0
-    """The log time at which it expires. 0 (below feature level 2) means when its session ends."""
+    """When the reservation expires, on the leader's clock as recorded in the Raft log. Below
+    feature level 2 it is 0, and the reservation lasts until its session ends.
+    """
 
 
 def queue_key(waiter: Waiter) -> tuple[int, int]:

@@ -1,4 +1,4 @@
-"""Cluster metadata (Raft group 0): registered nodes, the partition table and the queue registry.
+"""Cluster metadata (Raft group 0): registered nodes, partition assignments and queue definitions.
 
 * `commands.py`: the commands, and the values that the state consists of.
 * `machine.py`: the state machine that applies the commands.

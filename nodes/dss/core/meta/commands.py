@@ -1,4 +1,4 @@
-"""The commands and values of the metadata group, as structs with validated bounds."""
+"""The commands and values of the metadata Raft group, as structs with validated bounds."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class Replica(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Partition(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One row of the partition table: the assigned replicas, with the preferred leader first."""
+    """The queue nodes assigned to replicate one partition, with the preferred leader first."""
 
     replicas: Annotated[tuple[Replica, ...], msgspec.Meta(min_length=1, max_length=9)]
 
@@ -46,11 +46,12 @@ class Address(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Member(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A registered node.
+    """A node that is registered in the cluster metadata.
 
-    `lost_disks` lists the other incarnations that tried to register under this node id, which
-    suggests that the original disk was lost. A lock node's `incarnation` is empty, because the lock
-    nodes' own Raft groups track their disks.
+    `incarnation` is the unique id of the node's data directory. It is empty for a lock node,
+    because the lock nodes' own Raft groups track their disks. `lost_disks` lists any other
+    directory ids that tried to register under this node id, which suggests that the original disk
+    was lost.
     """
 
     node_id: str
@@ -61,7 +62,7 @@ class Member(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class QueueEntry(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A queue's entry in the registry.
+    """A queue's definition in the cluster metadata.
 
     `incarnation` distinguishes queues that reuse a name: a queue created later has a higher one.
     `version` increases with each change of the settings.
@@ -74,7 +75,10 @@ class QueueEntry(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class RegisterNode(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Register a node. This fails if the node is already registered with another incarnation."""
+    """Register a node with the id of its data directory (`incarnation`).
+
+    This fails if the node is already registered with a different data directory.
+    """
 
     node_id: NodeName
     role: Literal["lock", "queue", "cache"]
@@ -82,9 +86,10 @@ class RegisterNode(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class AnnounceAddress(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Record a node's address, so that nodes whose peer lists omit it can still reach it.
+    """Record a node's address, so that nodes whose configuration omits it can still reach it.
 
-    Lock nodes do not register. They set `role`, and this command adds them as members.
+    Lock nodes never send `RegisterNode`. Instead they set `role` here, which adds them to the list
+    of registered nodes.
     """
 
     since_level: ClassVar[int] = 3
@@ -104,7 +109,11 @@ class ForgetNode(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class SetTable(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Set the partition table, as a compare-and-swap on `expected_version` (0: no table yet)."""
+    """Set the table that assigns queue partitions to nodes.
+
+    This is a compare-and-swap: `expected_version` must be the table's current version, or 0 if
+    there is no table yet.
+    """
 
     expected_version: Annotated[int, msgspec.Meta(ge=0)]
     partitions: Annotated[
@@ -113,9 +122,10 @@ class SetTable(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class MoveTable(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Reassign partitions, as a compare-and-swap on the table's `expected_version`.
+    """Reassign queue partitions to nodes, if the assignment is still at `expected_version`.
 
-    This also marks all partition groups as bootstrapped (see `State.founded`).
+    This also sets `State.founded`, so that newly assigned nodes join each partition's existing Raft
+    group instead of bootstrapping a new one.
     """
 
     since_level: ClassVar[int] = 3
@@ -127,7 +137,10 @@ class MoveTable(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class ReplaceDisk(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Replace a node's `lost` incarnation with that of its new, empty data directory."""
+    """Accept a node's new, empty data directory in place of the one that it lost.
+
+    `lost` is the id of the old directory, and `incarnation` is the id of the new one.
+    """
 
     since_level: ClassVar[int] = 3
 
@@ -169,13 +182,14 @@ class ExpireQueue(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Sync(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A no-op that returns the current version. It serves as a linearizable read barrier."""
+    """A no-op that returns the current metadata version. It is a linearizable read barrier."""
 
 
 class Origin(msgspec.Struct, frozen=True, array_like=True):
     """The backup from which a cluster was restored.
 
-    `backup` is its name. The restored groups issue tokens and sequence numbers above `floor`.
+    `backup` is its name. The restored cluster issues only fencing tokens and sequence numbers
+    greater than `floor`, so that they cannot collide with the old cluster's.
     """
 
     backup: str
@@ -201,7 +215,7 @@ class State(msgspec.Struct, frozen=True, omit_defaults=True):
     Otherwise two new replicas could elect a leader with an empty log.
     """
     origin: Origin | None = None
-    """None unless the cluster was restored from a backup. Never set below feature level 3."""
+    """The backup from which the cluster was restored, or None. Never set below feature level 3."""
 
 
 META_OPS: dict[str, type[msgspec.Struct]] = {
@@ -236,5 +250,5 @@ def merge_settings(
 
 
 def meta_codec() -> CommandCodec:
-    """Return the command codec for the metadata group."""
+    """Return the command codec for the metadata Raft group."""
     return CommandCodec(META_OPS)

@@ -1,10 +1,10 @@
-"""The metadata state machine: registered nodes, the partition table and the queue registry.
+"""The metadata state machine: registered nodes, partition assignments and queue definitions.
 
 A single `version` counts all changes, so that a watcher can wait for any state newer than its own.
-
-The partition table is the desired placement. Each partition's leader moves the partition to match
-it (core/ring/moves.py). A node that returns with a different disk is refused and recorded in
-`lost_disks`, until an administrator confirms the loss with `ReplaceDisk`.
+The partition table says which queue nodes should replicate each partition. Each partition's leader
+changes its Raft membership to match (core/ring/moves.py). A node that returns with a different disk
+is refused and recorded in `lost_disks`, until an administrator confirms the loss with
+`ReplaceDisk`.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ _FULL: Final = _error(429, "overloaded", f"{MEMBERS_MAX} nodes are registered al
 
 
 class MetaMachine:
-    """The state machine of the metadata group. Implements `core.machine.Machine`.
+    """The state machine of the metadata Raft group. Implements `core.machine.Machine`.
 
     Callers read the public attributes or `state()`. Every successful result includes `version`: any
     copy of the metadata with at least that version reflects the command.
@@ -64,7 +64,9 @@ class MetaMachine:
         self.level = BASE_LEVEL
         self.version = 0
         self.table_version = 0
-        """The `version` at which the table last changed, or 0 if there is no table."""
+        """The metadata `version` at which the assignment of partitions to nodes last changed, or 0
+        if partitions have not been assigned yet.
+        """
         self.table: tuple[Partition, ...] = ()
         self.bootstrapped = False
         self.origin: Origin | None = None
@@ -124,7 +126,10 @@ class MetaMachine:
         self._state = None
 
     def reset_for_restore(self, origin: Origin) -> None:
-        """Prepare state from a backup for a new cluster: keep the queues, drop nodes and table."""
+        """Prepare metadata from a backup for a new cluster.
+
+        Queue definitions are kept. The old nodes and their partition assignments are dropped.
+        """
         self.origin = origin
         self.members = {}
         self.table, self.table_version, self.bootstrapped = (), 0, False
@@ -256,7 +261,7 @@ class MetaMachine:
         return result
 
     def _replace_disk(self, command: ReplaceDisk) -> Result:
-        """Switch a node to its new incarnation. The partition leaders then rebuild its replicas."""
+        """Record a node's new data directory. Partition leaders then rebuild its replicas."""
         member = self.members.get(command.node_id)
         if member is None or member.incarnation not in (command.lost, command.incarnation):
             return _error(

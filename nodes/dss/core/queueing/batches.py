@@ -1,8 +1,9 @@
-"""Record batches: body-only messages that are sent, leased and acknowledged as one record.
+"""Record batches: many messages that are sent, leased and acknowledged as one stored record.
 
-A record batch is only a cheaper representation. Results, counts and snapshots are equivalent to
-those of individual records. Send, receive and ack have fast paths that work on whole batches. Any
-other operation first expands the affected part of a batch into individual records.
+Only messages that consist of a body alone, with no key, headers or options, can be batched. A
+record batch is only a cheaper representation. Results, counts and snapshots are equivalent to those
+of individual records. Send, receive and ack have fast paths that work on whole batches. Any other
+operation first expands the affected part of a batch into individual records.
 """
 
 from __future__ import annotations
@@ -17,16 +18,16 @@ from dss.core.queueing.partition import Partition
 from dss.core.queueing.records import GONE, LEASED, READY, Queue, Record, RecordBatch
 
 EXPAND_CHUNK: Final = 16
-"""The number of messages expanded at a time when one of them needs its own record.
+"""When one message of a batch needs a record of its own, this many are split off together.
 
-Expanding whole batches would be slow for a command that names one message in each of many batches.
-Expanding single messages would be slow for a command that names all messages of one batch, because
-each split has to index the front part again.
+Splitting up the whole batch would be slow for a command that names one message in each of many
+batches. Splitting off single messages would be slow for a command that names all messages of one
+batch, because each split has to index the front part again.
 """
 
 
 class RecordBatches(Partition):
-    """The operations that split record batches and expand them into individual records."""
+    """Splits record batches (many messages stored as one record) into smaller parts or records."""
 
     def _index_batch(self, queue: Queue, batch: RecordBatch) -> None:
         """Index `batch` under the sequence number of each of its messages."""
@@ -48,7 +49,10 @@ class RecordBatches(Partition):
         return part
 
     def _reinsert(self, queue: Queue, parts: Sequence[Record | RecordBatch]) -> None:
-        """Restore the timer (if leased) or the index entries (if visible) of a batch's parts."""
+        """Reschedule the parts that were split off a batch.
+
+        Leased parts get their visibility timer back. Visible parts are queued for delivery again.
+        """
         if parts[0].state == LEASED:
             self._set_timer(queue, parts, LEASED, parts[0].due_ms)
             return
@@ -61,16 +65,19 @@ class RecordBatches(Partition):
     def _remove_range(
         self, queue: Queue, batch: RecordBatch, first: int, count: int
     ) -> RecordBatch:
-        """Remove up to `count` messages, starting at `first`, from the batch and the queue.
+        """Remove up to `count` messages, from sequence number `first`, from the batch and queue.
 
-        Return them as a batch. The caller updates the counts.
+        Return them as a new batch. The caller updates the queue's message counts.
         """
         part = self._extract(queue, batch, first, count)
         deque(map(queue.records.pop, part.sequences()), maxlen=0)
         return part
 
     def _to_records(self, queue: Queue, batch: RecordBatch) -> list[Record]:
-        """Replace `batch` in `queue.records` with individual records. The caller schedules them."""
+        """Replace `batch` in `queue.records` with one record per message, and return those.
+
+        The caller must set their timers or queue them for delivery.
+        """
         records = list(map(batch.record, batch.sequences()))
         for record in records:
             queue.records[record.sequence] = record
@@ -91,9 +98,10 @@ class RecordBatches(Partition):
     def _leased_records(
         self, queue: Queue, deliveries: tuple[tuple[int, int], ...]
     ) -> tuple[list[Record], tuple[int, ...]]:
-        """Return the records leased under `deliveries`, and the positions of stale deliveries.
+        """Look up the leased messages for (sequence number, delivery count) pairs.
 
-        A delivery that is listed twice is stale the second time.
+        Return their records, and the positions in `deliveries` of the stale pairs, whose lease has
+        already ended. A pair that is listed twice is stale the second time.
         """
         leased: dict[int, Record] = {}
         stale = []

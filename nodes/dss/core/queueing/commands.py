@@ -69,15 +69,17 @@ class QueueSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
         "expires_ms": 3,
         "max_bytes": 4,
     }
-    """The feature level that each newer setting needs, in any command that contains settings."""
+    """The cluster feature level that each newer setting requires. A command that uses the setting
+    is refused until all nodes support that level.
+    """
 
     visibility_ms: Annotated[int, msgspec.Meta(ge=1, le=VISIBILITY_MS_MAX)] = VISIBILITY_MS_DEFAULT
     """The default visibility timeout in ms: how long a received message is hidden from other
     consumers.
     """
     max_deliveries: Annotated[int, msgspec.Meta(ge=1, le=QUEUE_DELIVERIES_MAX)] = 20
-    """A message becomes a dead letter after this many failed attempts. A released delivery does not
-    count as an attempt.
+    """A message becomes a dead letter after this many failed attempts. A delivery that the consumer
+    releases unprocessed does not count as an attempt.
     """
     max_length: Annotated[int, msgspec.Meta(ge=1, le=QUEUE_LENGTH_MAX)] = QUEUE_LENGTH_MAX
     """The maximum number of messages, excluding dead letters. Further sends fail with `queue_full`.
@@ -135,7 +137,11 @@ class MessageWithOptions(msgspec.Struct, frozen=True, omit_defaults=True, gc=Fal
 
 
 class Configure(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Create a queue or update its settings. An outdated incarnation or version is ignored."""
+    """Create a queue in this partition, or update its settings.
+
+    `incarnation` distinguishes queues that reuse a name, and `version` orders changes of the
+    settings. The command is ignored if the partition already has a newer one of either.
+    """
 
     queue: Name
     incarnation: Counter
@@ -144,17 +150,20 @@ class Configure(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Drop(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Delete a queue and its messages, unless the name now belongs to a newer incarnation."""
+    """Delete a queue and its messages, unless the queue has since been recreated.
+
+    A recreated queue has the same name but a higher `incarnation`.
+    """
 
     queue: Name
     incarnation: Counter
 
 
 class Send(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Append messages atomically.
+    """Append messages to a queue atomically.
 
-    `incarnation` identifies the queue as the sending node knows it. The send fails if the partition
-    has a different incarnation.
+    `incarnation` distinguishes queues that reuse a name. The send fails if the partition's value
+    differs from the sending node's, because one of the two has missed a recreation of the queue.
     """
 
     queue: Name
@@ -215,7 +224,9 @@ class Purge(msgspec.Struct, frozen=True, omit_defaults=True):
 
     queue: Name
     through: Counter | None = None
-    """If None, the newest sequence number is used, and returned in the result's `until`."""
+    """The highest sequence number to delete. If None, the partition's newest sequence number is
+    used, and returned in the result's `until`.
+    """
 
 
 class Receive(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -230,8 +241,10 @@ class Receive(msgspec.Struct, frozen=True, omit_defaults=True):
     visibility_ms: VisibilityMs | None = None
     bytes_max: Annotated[int, msgspec.Meta(ge=1, le=RECEIVE_BYTES_MAX)] = RECEIVE_BYTES_MAX
     mark: Counter = 0
-    """A random id by which the proposing node recognizes this command when it is applied.
-    Replicated state does not depend on it, so older releases can ignore it.
+    """A random id by which the proposing node recognizes this command when it is applied. If the
+    node has given up on the receive by then, it releases the leased messages.
+
+    Replicated state does not depend on the id, so older releases can ignore it.
     """
 
 
@@ -248,7 +261,7 @@ class Ack(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class AckRanges(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A compact form of `Ack` for first deliveries with consecutive sequence numbers.
+    """A compact form of `Ack` for consecutive messages that have been delivered only once.
 
     Each item of `runs` is a range, given as (first sequence number, count).
     """
@@ -280,7 +293,7 @@ class Nack(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Fail(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A `Nack` that allows a longer delay, and a reason that is kept with a dead letter."""
+    """A `Nack` with a longer maximum delay, and a `reason` that is stored if it dead-letters."""
 
     since_level: ClassVar[int] = 3
 
@@ -318,11 +331,12 @@ class Extend(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Redrive(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Requeue the dead letters in `sequences` or, if that is empty, all up to `until_ms`.
+    """Requeue dead letters, so that they are delivered again.
 
-    The messages keep their sequence numbers, and their attempt count is reset. If `queue` is a
-    dead-letter queue, the messages that were moved to it return to their original queues. Without
-    `sequences`, one command handles at most SWEEP_ITEMS_MAX messages.
+    `sequences` selects them by sequence number. If it is empty, all that were dead-lettered by the
+    time `until_ms` are selected, at most SWEEP_ITEMS_MAX per command. The messages keep their
+    sequence numbers, and their attempt count is reset. If `queue` is a dead-letter queue, the
+    messages that were moved to it return to their original queues.
     """
 
     since_level: ClassVar[int] = 3
@@ -330,15 +344,20 @@ class Redrive(msgspec.Struct, frozen=True, omit_defaults=True):
     queue: Name
     sequences: Annotated[tuple[Counter, ...], msgspec.Meta(max_length=BATCH_ITEMS_MAX)] = ()
     until_ms: Counter | None = None
-    """If None, the current log time is used, and returned in the result's `until`."""
+    """Only messages dead-lettered by this time are requeued. If None, the timestamp of this
+    command's Raft log entry is used, and returned in the result's `until`.
+    """
     to: Name | None = None
-    """A different destination queue, which must not be ordered."""
+    """The queue that receives the messages instead of their own. It must not be an ordered
+    queue.
+    """
 
 
 class DropDead(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Delete the dead letters in `sequences` or, if that is empty, all up to `until_ms`.
+    """Delete the dead letters whose sequence numbers are in `sequences`.
 
-    Without `sequences`, one command deletes at most SWEEP_ITEMS_MAX dead letters.
+    If `sequences` is empty, delete all that were dead-lettered by the time `until_ms`, at most
+    SWEEP_ITEMS_MAX per command.
     """
 
     since_level: ClassVar[int] = 3
@@ -349,10 +368,12 @@ class DropDead(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Expire(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Advance log time so that due leases, delays and TTLs expire. Only the leader proposes this.
+    """Make overdue leases, delays and TTLs expire. Only the leader proposes this.
 
-    The command names no messages: the state decides what is due when the entry is applied. An ack
-    or extend earlier in the log therefore wins, and a late or duplicate `Expire` is harmless.
+    A partition's clock advances only with the timestamps of log entries, so an idle partition needs
+    this empty command. It names no messages: the state decides what is due when the entry is
+    applied. An ack or extend earlier in the log therefore wins, and a late or duplicate `Expire` is
+    harmless.
     """
 
 
@@ -379,7 +400,7 @@ QUEUE_OPS: dict[str, type[msgspec.Struct]] = {
 
 
 def queue_codec() -> CommandCodec:
-    """Return the command codec for partition groups."""
+    """Return the command codec for the Raft groups of queue partitions."""
     return CommandCodec(QUEUE_OPS)
 
 
@@ -404,7 +425,7 @@ class SentWithOptions(msgspec.Struct, frozen=True, gc=False):
 
 
 class Delivered(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A leased message in a receive result. If `more` is set, it represents a record batch."""
+    """A leased message in a receive result, or a batch of consecutive messages if `more` is set."""
 
     sequence: int
     deliveries: int
@@ -413,16 +434,16 @@ class Delivered(msgspec.Struct, frozen=True, array_like=True, gc=False):
     headers: dict[str, str] | None = None
     key: str | None = None
     tries: int = 0
-    """The attempt number: deliveries that were not released, including this one. It is 0 from an
-    older node that does not count attempts; every delivery is then an attempt.
+    """The attempt number: the count of deliveries, including this one, that the consumer did not
+    release unprocessed. A node of an older release sends 0; use `deliveries` in that case.
     """
     token: int = 0
-    """A fencing token. It increases with every delivery in the partition, and therefore from one
-    message of a key to the next. It is 0 below feature level 3.
+    """The fencing token of this delivery. It increases with every delivery in the partition, so a
+    key's later message always has a higher token. It is 0 below feature level 3.
     """
     more: Sequence[bytes] = ()
-    """The bodies of the batch's remaining messages. Their sequence numbers and tokens continue from
-    this message's, and their other fields are the same.
+    """If this item is a batch, the bodies of the messages after the first. Their sequence numbers
+    and fencing tokens count up from this item's, and their other fields are the same.
     """
 
     def subrange(self, begin: int, end: int) -> Delivered:
@@ -456,7 +477,10 @@ class Settled(msgspec.Struct, frozen=True, gc=False):
 
 
 class Withdrawn(msgspec.Struct, frozen=True, gc=False):
-    """The result of `Withdraw`: the request positions of the messages not deleted."""
+    """The result of `Withdraw`: the positions in the request of messages that were not deleted.
+
+    They were either not found (`missing`) or held by a consumer (`leased`).
+    """
 
     missing: tuple[int, ...] = ()
     leased: tuple[int, ...] = ()

@@ -38,7 +38,9 @@ DEAD_CAUSE: Final = "dss-dead-cause"
 DEAD_REASON: Final = "dss-dead-reason"
 DEAD_TRIES: Final = "dss-dead-tries"
 DEAD_LETTER_HEADERS: Final = (DEAD_QUEUE, DEAD_CAUSE, DEAD_REASON, DEAD_TRIES)
-"""The headers added to a message in a dead-letter queue. limits.DEATH_HEADERS is their number."""
+"""The headers added to a message when it moves to a dead-letter queue. Their number must equal
+limits.DEAD_LETTER_HEADERS_ADDED.
+"""
 TTL_REASON: Final = "expired after a failed attempt"
 
 
@@ -46,7 +48,10 @@ class DeadLetters(Partition):
     """Dead-lettering, and the handlers for redriving and dropping dead letters."""
 
     def _dead_letter(self, queue: Queue, record: Record, cause: int, reason: str) -> None:
-        """Dead-letter a message after its final failure, and unblock its key."""
+        """Dead-letter a message after its final failure.
+
+        In an ordered queue, this unblocks the next message with the same key.
+        """
         queue.counters.dead_lettered += 1
         now_ms = self._log_ms
         if self.level < QUEUES_LEVEL:
@@ -69,7 +74,8 @@ class DeadLetters(Partition):
     def _expire_message(self, queue: Queue, record: Record) -> None:
         """Remove a message whose TTL has expired while it was not leased.
 
-        After a failed attempt it becomes a dead letter, so that the failure is not lost.
+        If a consumer has already failed to process the message, it becomes a dead letter, so that
+        the failure is not lost. Otherwise it is deleted.
         """
         if record.tries and self.level >= BACKLOG_LEVEL:
             self._dead_letter(queue, record, TTL, TTL_REASON)
@@ -118,7 +124,10 @@ class DeadLetters(Partition):
     def _redrivable_records(
         self, queue: Queue, command: Redrive, target: Queue | None
     ) -> Iterator[Record]:
-        """Yield the unleased messages of a dead-letter queue that have a redrive destination."""
+        """Yield the messages in a dead-letter queue that `command` can move to another queue.
+
+        Leased messages are skipped. Without a `target`, so are those whose original queue is gone.
+        """
         if target is queue:
             return iter(())
         # Sort by name, because the dict's insertion order can differ between replicas.

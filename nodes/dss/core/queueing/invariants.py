@@ -67,7 +67,7 @@ def sequences_of(record: Record | RecordBatch) -> Iterable[int]:
 
 
 def _check_metadata(queue: Queue, context: str) -> None:
-    """Count keys, headers and reasons again, and compare the sums with the queue's."""
+    """Recompute the size of keys, headers and failure reasons, and assert the queue's totals."""
     counted = Queue(queue.name, queue.incarnation, queue.version, queue.settings)
     for record in queue.distinct():
         if isinstance(record, Record):
@@ -91,7 +91,10 @@ def _check_batches(queue: Queue, context: str) -> None:
 
 
 def _check_indexes(queue: Queue, context: str) -> None:
-    """Assert that each waiting message is in exactly one index, and that tombstones are counted."""
+    """Assert that each visible or blocked message is in exactly one of the queue's indexes.
+
+    Also check the queue's count of tombstones (removed messages that are still in an index).
+    """
     fresh = [record.sequence for record in queue.fresh]
     assert fresh == sorted(fresh), context
     indexed = list(queue.fresh)

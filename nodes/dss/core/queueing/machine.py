@@ -4,9 +4,10 @@ A message is READY, LEASED, DELAYED or, in an ordered queue, BEHIND an earlier m
 key. Visible messages of equal priority are delivered in FIFO order. Messages with the same key
 share a partition, so they keep their order.
 
-Leases, delays and TTLs end at a log time. The first entry at or after that time fires the timer
-before its own commands run. If no entry arrives, `due` has the leader propose an `Expire`. Log time
-stands still during a failover, so a lease may end late, but never early.
+Leases, delays and TTLs are measured in log time (the leader's clock as recorded in the Raft log).
+The first entry at or after a deadline fires the timer before its own commands run. If no entry
+arrives, `due` has the leader propose an `Expire`. Log time stands still during a failover, so a
+lease may end late, but never early.
 
 The command handlers are in sends.py, receives.py, settlements.py and dead_letters.py. Choosing a
 partition and long polling belong to the queue service. Only `Record`, `RecordBatch` and
@@ -74,7 +75,9 @@ class QueueMachine(Sends, Receives, Settlements):
         super().__init__(partition, {} if prioritized is None else prioritized)
         self.codec: CommandCodec = queue_codec()
         self._expire_proposed_ms: int | None = None
-        """When `due` last returned an `Expire`, or None if an entry has been applied since."""
+        """When the leader last proposed an `Expire` command, so that it can retry a lost one. None
+        if a log entry has been applied since.
+        """
         self._shrunk_at_ms = 0
         self._handlers: dict[type, Callable[[Any], Result]] = {
             Configure: self._configure,
@@ -113,7 +116,7 @@ class QueueMachine(Sends, Receives, Settlements):
         return []
 
     def leader_changed(self, index: int, log_ms: int) -> None:
-        """Do nothing. Log time stood still without a leader, so no timer needs adjusting."""
+        """Do nothing. The partition's clock stops while it has no leader, so timers stay valid."""
 
     def set_level(self, index: int, log_ms: int, level: int) -> None:
         """Raise the feature level. See core.machine.Machine.set_level."""
@@ -147,7 +150,7 @@ class QueueMachine(Sends, Receives, Settlements):
         return b"".join(self.snapshot_pieces())
 
     def snapshot_rows(self) -> int:
-        """Estimate the work of a snapshot in rows. A KiB of payload costs about one row."""
+        """Estimate the cost of a snapshot: one unit per message, dedup id and KiB of payload."""
         return self._messages + self._dedup_id_count + (self._bytes + self._metadata_memory) // KIB
 
     def snapshot_pieces(self) -> Iterator[bytes]:
@@ -183,8 +186,9 @@ class QueueMachine(Sends, Receives, Settlements):
     def reset_for_restore(self, log_ms: int, floor: int) -> None:
         """Prepare state from a backup for a new cluster.
 
-        All leases are released. Sequence numbers and tokens continue above `floor`, so that they
-        cannot collide with those that the old cluster issued after the backup.
+        All leased messages become visible again. New sequence numbers and fencing tokens will be
+        greater than `floor`, so that they cannot collide with those that the old cluster issued
+        after the backup.
         """
         assert self.counter_max < floor, (self.counter_max, floor)
         self._log_ms = log_ms
@@ -222,7 +226,7 @@ class QueueMachine(Sends, Receives, Settlements):
     def top_priority(self, queue: str) -> int:
         """Return the highest priority among the visible messages of `queue`, or 0.
 
-        The result can be too high, because the top of the heap may be a tombstone.
+        The result can be too high, because removed messages leave the priority heap only lazily.
         """
         found = self._queues.get(queue)
         if found is None or not found.by_priority or found.settings.paused:
@@ -258,7 +262,10 @@ class QueueMachine(Sends, Receives, Settlements):
         return {queue.name: self.memory_of(queue.name) for queue in used}
 
     def size(self, queue: str) -> int:
-        """Return what counts towards the queue's `max_bytes` in this partition."""
+        """Return the bytes of bodies, keys and headers that `queue` stores in this partition.
+
+        This is the size that the queue's `max_bytes` setting limits.
+        """
         found = self._queues.get(queue)
         return found.bytes + found.metadata_bytes if found else 0
 
@@ -272,7 +279,7 @@ class QueueMachine(Sends, Receives, Settlements):
         return len(found.dedup_ids) if found else 0
 
     def shrink(self) -> None:
-        """Free the index memory that drained queues no longer need. The state does not change."""
+        """Free the dict memory left over from drained queues. Replicated state is unchanged."""
         if self._shrunk_at_ms != self._log_ms:
             self._shrunk_at_ms = self._log_ms
             for queue in self._queues.values():
@@ -294,11 +301,17 @@ class QueueMachine(Sends, Receives, Settlements):
         return len(found.dead) if found else 0
 
     def queues(self) -> dict[str, tuple[int, int]]:
-        """Return the (incarnation, version) of each queue in this partition, by name."""
+        """Return each queue's (incarnation, settings version) in this partition, by name.
+
+        The incarnation distinguishes queues that reuse a name.
+        """
         return {queue.name: (queue.incarnation, queue.version) for queue in self._queues.values()}
 
     def configured(self, queue: str) -> tuple[int, int] | None:
-        """Return the (incarnation, version) of `queue`, or None if it is not configured here."""
+        """Return the (incarnation, settings version) of `queue`, or None if it is unknown here.
+
+        The incarnation distinguishes queues that reuse a name.
+        """
         found = self._queues.get(queue)
         return (found.incarnation, found.version) if found else None
 

@@ -30,7 +30,9 @@ from dss.core.queueing.records import (
 
 DONE: Final[Result] = (200, Settled())
 TOMBSTONES_MAX: Final = 1_024
-"""A queue's indexes are rebuilt only when they hold more tombstones than this."""
+"""A queue's indexes are rebuilt only when they hold more tombstones (entries for messages that were
+already removed) than this.
+"""
 NEVER_MS: Final = 2**63
 
 
@@ -48,8 +50,8 @@ class Partition:
 
     Args:
         prioritized: collects the names of queues that have had a visible message with a priority.
-            All partitions of a node share it. It only guides receive balancing and does not affect
-            replicated state.
+            All partitions of a node share it. It only helps a receive to choose which partition to
+            try first, and does not affect replicated state.
     """
 
     def __init__(self, partition: int, prioritized: dict[str, None]) -> None:
@@ -57,7 +59,9 @@ class Partition:
         self.level = BASE_LEVEL
         self.partition = partition
         self._sequence = 0
-        """The newest sequence number. All queues of the partition share it; it is never reused."""
+        """The newest message's sequence number. All queues of the partition share this counter, and
+        a number is never reused.
+        """
         self._token = 0
         """The newest delivery's fencing token. All queues of the partition share this counter."""
         self._queues: dict[str, Queue] = {}
@@ -65,11 +69,13 @@ class Partition:
         """The number of messages in all queues, including dead letters."""
         self._bytes = 0
         self._metadata_memory = 0
-        """The sum of the queues' `metadata_memory`."""
+        """The estimated memory of the keys, headers, options and failure reasons in all queues."""
         self._dedup_id_count = 0
         """The number of dedup ids in all queues."""
         self._dedup_sweep_ms = NEVER_MS
-        """The log time of the next removal of expired dedup ids. It may differ by replica."""
+        """When expired deduplication ids are next removed, on the leader's clock as recorded in the
+        Raft log. It may differ between replicas.
+        """
         self._timers: list[tuple[int, int, Queue, Sequence[Record | RecordBatch]]] = []
         """A heap of (due_ms, tie-breaker, queue, records). Records that one command schedules for
         the same time share an entry.
@@ -80,9 +86,13 @@ class Partition:
         self._timer_records = 0
         self._became_ready: dict[str, None] = {}
         self._abandoned: dict[int, None] = {}
-        """The `Receive.mark` of each receive that this node has abandoned. Not replicated."""
+        """The ids (`Receive.mark`) of receive commands whose result this node no longer waits for,
+        but which may still be applied. Not replicated.
+        """
         self._orphaned: list[tuple[str, list[Delivered]]] = []
-        """The messages that abandoned receives have leased, as (queue, messages)."""
+        """The messages leased by receive commands that this node had given up on, as (queue,
+        messages). No client will get them, so they must be released.
+        """
         self._log_ms = 0
         self.effort = 0
         """A running count of messages leased or acked in bulk, which the applier uses to decide
@@ -94,7 +104,10 @@ class Partition:
     def _set_timer(
         self, queue: Queue, records: Sequence[Record | RecordBatch], state: int, due_ms: int
     ) -> None:
-        """Put `records` into `state` with a timer at `due_ms`. The caller updates the counts."""
+        """Put `records` into `state`, with a timer at `due_ms`.
+
+        The caller updates `queue.counts`, the number of messages in each state.
+        """
         for record in records:
             record.state = state
             record.due_ms = due_ms
@@ -117,9 +130,9 @@ class Partition:
         self._timer_records = sum(len(entry[3]) for entry in kept)
 
     def _set_state(self, queue: Queue, record: Record, state: int) -> None:
-        """Put `record` into a state without a lease or delay, and set its TTL timer if it has one.
+        """Mark `record` as visible or blocked (`state`), and start its TTL timer if it has a TTL.
 
-        The caller decrements the count of the previous state.
+        The caller decrements `queue.counts` for the record's previous state.
         """
         queue.counts[state] += 1
         expires_ms = record.options.expires_ms if record.options is not None else 0
@@ -129,7 +142,7 @@ class Partition:
             record.state, record.due_ms = state, 0
 
     def _make_ready(self, queue: Queue, record: Record) -> None:
-        """Make `record` visible to consumers. The caller decrements its previous state's count."""
+        """Make `record` visible. The caller decrements `queue.counts` for its previous state."""
         self._set_state(queue, record, READY)
         priority = record.options.priority if record.options is not None else 0
         if priority:
@@ -142,7 +155,7 @@ class Partition:
     def _delay(self, queue: Queue, record: Record, until_ms: int) -> None:
         """Hide `record` until `until_ms`, or until its TTL expires if that is sooner.
 
-        The caller decrements the count of the previous state.
+        The caller decrements `queue.counts` for the record's previous state.
         """
         queue.counts[DELAYED] += 1
         expires_ms = record.options.expires_ms if record.options is not None else 0
@@ -151,7 +164,7 @@ class Partition:
     # --- adding and removing messages ----------------------------------------------------
 
     def _enqueue(self, queue: Queue, record: Record) -> None:
-        """Add `record` to the queue. In an ordered queue it may be blocked behind its key."""
+        """Add `record` to the queue. In an ordered queue, it waits behind others with its key."""
         queue.records[record.sequence] = record
         if record.options is not None and record.options.moved:
             queue.index_moved(record)
@@ -170,14 +183,15 @@ class Partition:
         self._activate(queue, record)
 
     def _block(self, queue: Queue, blocked: list[tuple[int, Record]], record: Record) -> None:
-        """Block `record` behind the first message of its key."""
+        """Hold back `record` until the earlier messages with the same key have left the queue."""
         heappush(blocked, (record.sequence, record))
         self._set_state(queue, record, BEHIND)
 
     def _demote_head(self, queue: Queue, blocked: list[tuple[int, Record]], first: Record) -> None:
-        """Block `first`, a key's unleased head, because an earlier message was redriven.
+        """Block `first`, the next message of its key, behind an older one that was requeued.
 
-        The message keeps the remainder of its delay.
+        This happens in an ordered queue when a dead letter is redriven. `first` must not be leased.
+        If it is delayed, it keeps the remainder of its delay.
         """
         options = first.options
         if first.state == DELAYED:
@@ -204,11 +218,11 @@ class Partition:
             self._make_ready(queue, record)
 
     def _dequeue(self, queue: Queue, record: Record) -> Message:
-        """Remove `record` from the queue, unblock the next message of its key, and return its
-        message.
+        """Remove `record` from the queue, and return its message.
 
-        The partition's message and byte totals are unchanged, because the caller may keep the
-        message as a dead letter.
+        In an ordered queue, this unblocks the next message with the same key. The partition's
+        message and byte totals are unchanged, because the caller may keep the message as a dead
+        letter.
         """
         message, state = record.message, record.state
         del queue.records[record.sequence]
@@ -246,7 +260,7 @@ class Partition:
         self._bytes -= len(self._dequeue(queue, record).body)
 
     def _count_metadata(self, queue: Queue, record: Record, sign: int) -> None:
-        """Account for the key, headers and options of a message that enters (1) or leaves (-1)."""
+        """Add (`sign` 1) or subtract (-1) the memory of a message's key, headers and options."""
         message = record.message
         if message.key is not None or message.headers is not None or record.options is not None:
             self._metadata_memory += queue.count_metadata(record, sign)

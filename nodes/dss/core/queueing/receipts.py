@@ -69,10 +69,10 @@ def parse_receipts(texts: Sequence[str]) -> tuple[int, tuple[tuple[int, int], ..
 
 
 def receipt_ranges(texts: Sequence[str]) -> tuple[int, tuple[tuple[int, int], ...]] | None:
-    """Compress receipts into (partition, ranges) for `AckRanges`.
+    """Compress receipts into (partition, [(first sequence number, count), ...]) for `AckRanges`.
 
-    Return None unless all are first deliveries in one partition, with mostly consecutive sequence
-    numbers.
+    Return None unless all the messages are in one partition, have been delivered only once, and
+    have mostly consecutive sequence numbers.
     """
     ranges: list[tuple[int, int]] = []
     partition = at = 0
@@ -97,7 +97,7 @@ def receipt_ranges(texts: Sequence[str]) -> tuple[int, tuple[tuple[int, int], ..
 def _consecutive_count(texts: Sequence[str], at: int, partition: int, first: int) -> int:
     """Count the receipts from index `at` whose sequence numbers count up from `first`.
 
-    Return 0 if the binary search does not find a valid range.
+    The end of the range is found by binary search and then verified. Return 0 if that check fails.
     """
 
     def breaks(step: int) -> bool:

@@ -17,13 +17,13 @@ from dss.core.queueing.records import LEASED, QUEUES_LEVEL, READY, Queue, Record
 from dss.core.queueing.sizes import metadata_size
 
 ABANDONED_MAX: Final = 1_000
-"""The maximum number of abandoned receives to track. An outage leaves one for each long poll in
-progress, and most of them are never applied.
+"""The most receive commands that a node remembers after giving up on their result. An outage leaves
+one for each long poll in progress, and most of them are never applied.
 """
 
 
 class Receives(DeadLetters, RecordBatches):
-    """The handler for receive, and the tracking of receives that their caller has abandoned."""
+    """Applies receive commands, and tracks those whose result this node no longer waits for."""
 
     def _receive(self, command: Receive) -> Result:
         queue = self._queues.get(command.queue)
@@ -79,23 +79,28 @@ class Receives(DeadLetters, RecordBatches):
         return 200, delivered
 
     def abandon_receive(self, mark: int) -> None:
-        """Record that the caller no longer waits for the receive with this `mark`.
+        """Record that this node no longer waits for the receive command whose id is `mark`.
 
-        The command may still be applied. `take_orphaned` then returns the messages that it leased.
+        The command may still be applied. `take_orphaned` then returns the messages that it leased,
+        so that they can be released.
         """
         self._abandoned[mark] = None
         if len(self._abandoned) > ABANDONED_MAX:
             del self._abandoned[next(iter(self._abandoned))]
 
     def take_orphaned(self) -> list[tuple[str, list[Delivered]]]:
-        """Return (queue, messages) for each abandoned receive applied since the last call."""
+        """Return and clear the messages that were leased after their caller had stopped waiting.
+
+        Each item is (queue, messages). The caller should release them.
+        """
         orphaned, self._orphaned = self._orphaned, []
         return orphaned
 
     def _take(self, queue: Queue, count: int, bytes_left: int) -> list[Record | RecordBatch]:
-        """Pop up to `count` messages from all indexes, in delivery order and within `bytes_left`.
+        """Take up to `count` visible messages in delivery order, totalling at most `bytes_left`.
 
-        Tombstones are discarded, and messages whose TTL has passed are expired.
+        The first message is taken whatever its size. Along the way, index entries of removed
+        messages are discarded, and messages whose TTL has passed are expired.
         """
         taken: list[Record | RecordBatch] = []
         record: Record | RecordBatch
@@ -135,7 +140,7 @@ class Receives(DeadLetters, RecordBatches):
         return taken
 
     def _take_fresh(self, queue: Queue, count: int, bytes_left: int) -> list[Record | RecordBatch]:
-        """Pop messages from `fresh` alone: the fast path when the other indexes are empty."""
+        """Take messages in FIFO order: the fast path when none is requeued or has a priority."""
         fresh = queue.fresh
         taken: list[Record | RecordBatch] = []
         while count and fresh:
@@ -160,9 +165,9 @@ class Receives(DeadLetters, RecordBatches):
         bytes_left: int,
         taken: list[Record | RecordBatch],
     ) -> tuple[int, int]:
-        """Move the messages of the front batch that fit into `taken`.
+        """Append messages from the front of `batch` to `taken`, within `count` and `bytes_left`.
 
-        Return the remaining message count and the remaining bytes.
+        Return what remains of `count` and `bytes_left`.
         """
         fit = min(count, len(batch.bodies))
         if batch.size > bytes_left:
@@ -193,7 +198,7 @@ class Receives(DeadLetters, RecordBatches):
     def _size(self, message: Message) -> int:
         """Return the bytes that `message` counts towards a receive's `bytes_max`.
 
-        Below QUEUES_LEVEL only the body counts.
+        This is the size of its body, key and headers. Below feature level 3, only the body counts.
         """
         size = len(message.body)
         if self.level < QUEUES_LEVEL or (message.headers is None and message.key is None):

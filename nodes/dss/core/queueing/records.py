@@ -23,14 +23,17 @@ QUEUES_LEVEL: Final = 3
 dead-lettering. Snapshots below this level cannot store them.
 """
 BACKLOG_LEVEL: Final = 4
-"""From this feature level on, a message that expires after a failed attempt becomes a dead letter,
-and small queues may exceed the partition's limits."""
+"""The feature level from which two rules apply. A message whose TTL expires after a failed attempt
+becomes a dead letter. A queue that holds little may still accept sends when its partition is full.
+"""
 
 READY: Final = 0
 LEASED: Final = 1
 DELAYED: Final = 2
 DEAD: Final = 3
-"""Used only in snapshots. In memory, a dead letter is a `DeadLetter` and has no state."""
+"""The state code of a dead letter, used only in snapshots. In memory, a dead letter is a
+`DeadLetter` object, which has no state field.
+"""
 GONE: Final = 4
 """A tombstone: the message has left the queue, but an index or timer may still refer to its record.
 """
@@ -43,8 +46,8 @@ EXPIRED: Final = 2
 REJECTED: Final = 3
 TTL: Final = 4
 CAUSES: Final = (None, "nacked", "expired", "rejected", "ttl")
-"""Why a message was dead-lettered, by cause code. None means that the cause was not recorded, as
-below QUEUES_LEVEL.
+"""The name of each reason for dead-lettering, indexed by cause code. None means that the cause was
+not recorded, which is the case below feature level 3.
 """
 
 DEAD_QUEUE: Final = "dss-dead-queue"
@@ -53,7 +56,9 @@ DEAD_QUEUE: Final = "dss-dead-queue"
 NO_MESSAGE: Final = Message(b"")
 
 _SPARSE_BYTES: Final = 512
-"""A dict that uses more bytes per entry than this is at least three quarters empty."""
+"""A dict that uses more bytes per entry than this is at least three quarters empty, so it is worth
+copying to free memory.
+"""
 _Key = TypeVar("_Key")
 _Value = TypeVar("_Value")
 
@@ -84,8 +89,8 @@ class DeliveryOptions(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The optional delivery attributes of a stored message. Most messages have none."""
 
     not_before_ms: int = 0
-    """The log time at which the message's delay ends. A message that is blocked behind its key gets
-    a timer for this only once it is unblocked.
+    """When the message's delay ends, on the leader's clock as recorded in the Raft log. A message
+    that waits behind another with the same key gets its delay timer only once it is unblocked.
     """
     expires_ms: int = 0
     priority: int = 0
@@ -101,8 +106,9 @@ def options_for(priority: int, moved: bool) -> DeliveryOptions | None:
 class Record(msgspec.Struct, gc=False):
     """One stored message and its delivery state.
 
-    `due_ms` is the log time at which the lease or delay ends. If the message has neither, it is the
-    end of its TTL. 0 means that there is no timer.
+    `due_ms` is when the message's lease or delay ends, on the leader's clock as recorded in the
+    Raft log. If the message is neither leased nor delayed, it is the end of its TTL. 0 means that
+    there is no timer.
     """
 
     sequence: int
@@ -113,19 +119,22 @@ class Record(msgspec.Struct, gc=False):
     deliveries: int = 0
     """The number of deliveries so far. It is part of each receipt, so it never decreases."""
     tries: int = 0
-    """The number of attempts: deliveries that were not released. `max_deliveries` limits it."""
+    """The number of processing attempts, which `max_deliveries` limits. A delivery that the
+    consumer releases unprocessed does not count.
+    """
     options: DeliveryOptions | None = None
 
     def __lt__(self, other: Record | RecordBatch) -> bool:
         """Treat all records as equal, so that a tie in a heap does not raise TypeError.
 
-        A tie occurs when a redriven message meets the tombstone with its own sequence number.
+        A tie occurs when a dead letter is requeued while the heap still holds its old record, which
+        has the same sequence number.
         """
         return False
 
 
 class RecordBatch(msgspec.Struct, gc=False):
-    """Body-only messages with consecutive sequence numbers, stored as one record.
+    """Consecutive messages without a key, headers or options, stored as one record.
 
     They are either all READY and never delivered, or all LEASED for the first time. See batches.py.
     """
@@ -187,7 +196,9 @@ class DeadLetter(msgspec.Struct, frozen=True, gc=False):
     tries: int
     priority: int = 0
     died_ms: int = 0
-    """The log time at which the message was dead-lettered. It is 0 below QUEUES_LEVEL."""
+    """When the message was dead-lettered, on the leader's clock as recorded in the Raft log. It is
+    0 below feature level 3.
+    """
     cause: int = 0
     reason: str = ""
     moved: bool = False
@@ -226,17 +237,20 @@ class Queue:
         self.version = version
         self.settings = settings
         self.records: dict[int, Record | RecordBatch] = {}
-        """The messages by sequence number, in insertion order. A redriven message comes after newer
-        ones. A record batch appears once for each of its messages.
+        """The messages by sequence number, in insertion order, so a requeued dead letter comes
+        after newer messages. A `RecordBatch` appears once for each of its messages.
         """
         self.counts = [0] * len(STATES)
         """The number of messages in each state."""
         self.fresh: deque[Record | RecordBatch] = deque()
-        """A FIFO of visible messages without options, in sequence order. It holds those that have
-        been visible since they were sent, or since the indexes were last rebuilt.
+        """The main FIFO of visible messages, in sequence order. It holds only messages without
+        delivery options. A message that becomes visible again later goes into `requeued` instead,
+        until the indexes are rebuilt.
         """
         self.requeued: list[tuple[int, Record | RecordBatch]] = []
-        """A heap, by sequence number, of all other visible messages without a priority."""
+        """A heap, by sequence number, of the visible messages that have no priority and are not in
+        the `fresh` FIFO, such as those that were nacked or delayed.
+        """
         self.by_priority: list[tuple[int, int, Record]] = []
         """A heap of the visible messages with a priority, as (-priority, sequence, record)."""
         self.key_queues: dict[str, list[tuple[int, Record]]] | None = (
@@ -246,15 +260,21 @@ class Queue:
         the queue is not ordered.
         """
         self.key_heads: dict[str, Record] = {}
-        """The first message of each key in `key_queues`."""
+        """For each message key of an ordered queue, the one message that is not blocked by
+        others.
+        """
         self.tombstones = 0
-        """The number of GONE records in `fresh`, `requeued`, `by_priority` and `key_queues`."""
+        """The number of already removed messages that still have an entry in `fresh`, `requeued`,
+        `by_priority` or `key_queues`.
+        """
         self.dead: dict[int, DeadLetter] = {}
         """The dead letters by sequence number, in the order in which they were dead-lettered."""
         self.moved: dict[str, dict[int, Record]] = {}
         """The messages moved here as dead letters, by original queue and in order of arrival."""
         self.dedup_ids: dict[str, tuple[int, int]] = {}
-        """dedup_id -> (sequence, log time of the send), oldest first. Some may have expired."""
+        """For each deduplication id, the (sequence number, send time) of the message that used it,
+        oldest first. Some may have expired.
+        """
         self.bytes = 0
         """The total length of all bodies, including those of dead letters."""
         self.metadata_bytes = 0
@@ -271,11 +291,14 @@ class Queue:
             yield one.record(sequence) if isinstance(one, RecordBatch) else one
 
     def distinct(self) -> Iterator[Record | RecordBatch]:
-        """Yield each record and each record batch once."""
+        """Yield each stored record once, although a batch is indexed once per message."""
         return (one for sequence, one in self.records.items() if one.sequence == sequence)
 
     def count_metadata(self, item: Record | DeadLetter, sign: int) -> int:
-        """Add (`sign` 1) or remove (-1) a message's metadata. Return the change in memory."""
+        """Add (`sign` 1) or subtract (-1) a message's key and headers in the queue's size totals.
+
+        Return the change in estimated memory, which also covers options and a failure reason.
+        """
         size, memory = metadata_size(item.message, ordered=self.key_queues is not None)
         if isinstance(item, DeadLetter):
             memory += reason_memory(item.reason)
@@ -287,13 +310,13 @@ class Queue:
         return memory
 
     def shrink(self) -> None:
-        """Copy the dicts that have become sparse: a dict keeps its table when entries leave."""
+        """Copy the dicts that are mostly empty, because Python never shrinks a dict on deletion."""
         self.records, self.dead = _shrunk(self.records), _shrunk(self.dead)
         if self.key_queues is not None:
             self.key_queues, self.key_heads = _shrunk(self.key_queues), _shrunk(self.key_heads)
 
     def free(self) -> None:
-        """Free the messages of a deleted queue, which the partition's timers still refer to."""
+        """Free a deleted queue's messages, which pending timers would otherwise keep in memory."""
         for record in self.distinct():
             if isinstance(record, RecordBatch):
                 record.bodies = []
@@ -314,7 +337,10 @@ class Queue:
         self.moved.setdefault(origin_of(record.message), {})[record.sequence] = record
 
     def unindex_moved(self, record: Record) -> None:
-        """Remove a record from the `moved` index, if present. Its message must still be set."""
+        """Remove a record from the index of messages moved here from other queues, if present.
+
+        Call this before clearing `record.message`, whose headers name the original queue.
+        """
         if record.options is not None and record.options.moved:
             origin = origin_of(record.message)
             del self.moved[origin][record.sequence]
@@ -322,7 +348,10 @@ class Queue:
                 del self.moved[origin]
 
     def drop_tombstones(self) -> None:
-        """Pop leading tombstones, so that removing messages in order needs no index rebuild."""
+        """Pop already removed messages from the front of the delivery indexes.
+
+        Removing messages in delivery order then never requires an index rebuild.
+        """
         while self.fresh and self.fresh[0].state == GONE:
             self.fresh.popleft()
             self.tombstones -= 1

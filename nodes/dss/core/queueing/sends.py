@@ -116,8 +116,8 @@ class Sends(RecordBatches):
     def _fits(self, added: int, in_queue: int, in_partition: int, limit: int) -> bool:
         """Return True if `added` more messages, bytes or dedup ids fit the partition's `limit`.
 
-        Small queues may exceed the limit a little. Otherwise one key's backlog would block every
-        message of other queues that hashes to its partition.
+        A queue that holds little may exceed the limit slightly. Otherwise one queue's backlog would
+        fill the partition and block the messages of all other queues that hash to it.
         """
         return in_partition + added <= limit or (
             self.level >= BACKLOG_LEVEL
@@ -167,7 +167,7 @@ class Sends(RecordBatches):
         return 200, SentWithOptions(tuple(sequences), tuple(duplicates))
 
     def _append(self, queue: Queue, record: Record) -> None:
-        """Add a newly sent message. One without options takes the cheaper path through `fresh`."""
+        """Add a newly sent message, with a fast path for unordered messages without options."""
         if record.options is not None or queue.key_queues is not None:
             self._enqueue(queue, record)
             return
@@ -190,7 +190,7 @@ class Sends(RecordBatches):
         return Record(sequence, item.message, now_ms, options=options)
 
     def _wrong_incarnation(self, command: Send | SendWithOptions) -> Result:
-        """Return the error for a send whose queue is missing here or has another incarnation."""
+        """Return the error for a send whose queue is not configured here yet, or was recreated."""
         queue = self._queues.get(command.queue)
         if queue is None or queue.incarnation < command.incarnation:
             return problem(
@@ -212,7 +212,10 @@ class Sends(RecordBatches):
     # --- deduplication -------------------------------------------------------------------
 
     def _find_duplicate(self, queue: Queue, dedup_id: str) -> int | None:
-        """Return the sequence number of the message sent with `dedup_id` in the window, if any."""
+        """Return the sequence number of the message that already used `dedup_id`, or None.
+
+        Only messages sent within the queue's deduplication window count.
+        """
         found = queue.dedup_ids.get(dedup_id)
         if found is None or found[1] <= self._log_ms - queue.settings.dedup_window_ms:
             return None
@@ -235,9 +238,10 @@ class Sends(RecordBatches):
             self._schedule_ids(queue)
 
     def _schedule_ids(self, queue: Queue) -> None:
-        """Schedule the removal of the queue's oldest dedup ids, late enough to remove many.
+        """Schedule the removal of the queue's expired dedup ids, delayed so as to remove many.
 
-        Removal does not wait for the next send: a node that is full of ids accepts none.
+        Removal needs its own timer. It cannot be left to the next send, because a node whose memory
+        is full of dedup ids refuses all sends.
         """
         oldest = next(iter(queue.dedup_ids.values()), None)
         if oldest is not None:

@@ -1,4 +1,7 @@
-"""The commands that settle or extend a lease, and the timers that end leases, delays and TTLs."""
+"""The commands that ack, nack, reject, release or extend a leased message, and the timers.
+
+The timers end leases, delays and TTLs.
+"""
 
 from __future__ import annotations
 
@@ -62,9 +65,10 @@ class Settlements(DeadLetters, RecordBatches):
         return (200, Settled(tuple(stale))) if stale else DONE
 
     def _ack_ranges(self, command: AckRanges) -> Result:
-        """Acknowledge ranges of messages in leased record batches.
+        """Acknowledge ranges of consecutive messages, removing stored batches in bulk.
 
-        At the first message that is not in a leased batch, fall back to `_ack` for the rest.
+        At the first message that is not part of a leased `RecordBatch`, fall back to `_ack` for the
+        rest.
         """
         queue = self._queues.get(command.queue)
         if queue is None:

@@ -27,7 +27,9 @@ DEDUP_ID_BYTES: Final = 320
 DEAD_LETTER_HEADERS_BYTES: Final = 512
 """The memory of the headers that a message gains in a dead-letter queue, excluding the reason."""
 FREE_REASON_BYTES: Final = 64
-"""A dead letter has no timer, so MESSAGE_BYTES covers an ASCII reason of this length."""
+"""A dead letter's failure reason of up to this many ASCII characters is not counted as extra
+memory. MESSAGE_BYTES includes space for a timer, which a dead letter does not need.
+"""
 
 _STRING_BYTES: Final = 64
 _HEADERS_BYTES: Final = 192
@@ -55,7 +57,7 @@ def text_memory(text: str) -> int:
 
 
 def reason_memory(reason: str) -> int:
-    """Estimate the memory that a dead letter's reason adds to MESSAGE_BYTES."""
+    """Estimate the memory of a dead letter's failure reason, beyond the fixed cost per message."""
     return max(0, text_memory(reason) - _STRING_BYTES - FREE_REASON_BYTES)
 
 
@@ -97,6 +99,6 @@ def send_memory(command: Send | SendBodies | SendWithOptions) -> int:
 
 
 def payload_bytes(item: Message | MessageWithOptions) -> int:
-    """Return what a message counts towards its queue's `max_bytes`."""
+    """Return the bytes of a message's body, key and headers, which count towards `max_bytes`."""
     message = item if isinstance(item, Message) else item.message
     return len(message.body) + metadata_size(message, ordered=False)[0]

@@ -27,7 +27,7 @@ from dss.core.queueing.records import (
 FORMAT: Final = 3
 """The newest snapshot format. All formats from 1 up to this one can be read."""
 _OLD_COUNTERS: Final = 7
-"""The number of `Counters` fields in formats 1 and 2."""
+"""The number of `Counters` fields in snapshot formats 1 and 2."""
 
 
 class RecordState(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -40,7 +40,9 @@ class RecordState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     due_ms: int
     deliveries: int
     tries: int | None = None
-    """The number of attempts. None in formats 1 and 2, where it equals `deliveries`."""
+    """The number of processing attempts. Snapshot formats 1 and 2 omit it; `deliveries` is used
+    instead.
+    """
     options: DeliveryOptions | None = None
     died_ms: int = 0
     cause: int = 0
@@ -58,7 +60,7 @@ class QueueState(msgspec.Struct, frozen=True, array_like=True):
     restoring thread neither holds the GIL for long nor keeps a second object per message."""
     dead: list[msgspec.Raw]
     ids: list[tuple[str, int, int]] = []
-    """The unexpired dedup ids, as (dedup_id, sequence, log time)."""
+    """The unexpired deduplication ids, as (dedup_id, message's sequence number, send time)."""
 
 
 class PartitionState(msgspec.Struct, frozen=True, array_like=True):
@@ -159,7 +161,7 @@ def _record_row(record: Record) -> tuple[Any, ...]:
 
 
 def _batch_rows(batch: RecordBatch) -> Iterator[tuple[Any, ...]]:
-    """Return one row for each message of the batch, identical to what `_record_row` produces."""
+    """Return one snapshot row per message of the batch, as if each were stored individually."""
     messages = map(Message, batch.bodies, repeat(batch.base64))
     same = (batch.sent_ms, batch.state, batch.due_ms, batch.deliveries, batch.deliveries)
     return zip(batch.sequences(), messages, *map(repeat, same), strict=False)

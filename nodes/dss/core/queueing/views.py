@@ -17,7 +17,10 @@ def ready(queue: Queue) -> int:
 
 
 def stats(queue: Queue) -> dict[str, int]:
-    """Return the queue's counts, and its oldest message's log time (if any) as `oldest_ms`."""
+    """Return the queue's message counts, plus `oldest_ms`: when its oldest message was sent.
+
+    `oldest_ms` is omitted if the queue is empty.
+    """
     counters = queue.counters
     found = {field: getattr(counters, field) for field in Counters.__struct_fields__}
     found.update(

@@ -1,6 +1,6 @@
 """Consistent hashing and partition placement, as pure functions.
 
-* `ring.py`: the hash ring, which assigns slots of the key space to nodes.
-* `placement.py`: the partition table, which assigns replicas to nodes.
-* `moves.py`: the membership changes that move a partition to its assigned nodes.
+* `ring.py`: the hash ring, which assigns the hash slots of cache keys to nodes.
+* `placement.py`: the partition table, which assigns the replicas of queue partitions to nodes.
+* `moves.py`: the Raft membership changes that move a partition to its assigned nodes.
 """

@@ -1,4 +1,4 @@
-"""The membership changes that move a partition to the nodes that the table assigns it to.
+"""The Raft membership changes that move a queue partition to the nodes that it is assigned to.
 
 The partition's own leader makes the changes, one at a time. Each step follows from the desired and
 current members alone, so there is no plan to persist: after a crash the new leader computes the

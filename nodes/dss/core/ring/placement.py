@@ -1,9 +1,9 @@
-"""The partition table: initial placement from the hash ring, and rebalancing.
+"""The partition table, which assigns queue partitions to nodes: initial placement and rebalancing.
 
 The replicas of a partition are on distinct nodes, and the first is the preferred leader. The
-initial placement applies the ring's load bound to both replicas and leaders. When nodes are added
-or removed, as few replicas as possible move, and afterwards the nodes' replica counts differ by at
-most one.
+initial placement uses the consistent-hash ring, and caps each node's replicas and leaderships at
+1.25 times the mean. When nodes are added or removed, as few replicas as possible move, and
+afterwards the nodes' replica counts differ by at most one.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ Table = tuple[tuple[str, ...], ...]
 
 
 def place(partitions: int, nodes: Iterable[str], replication_factor: int) -> Table:
-    """Compute the initial partition table. The order of `nodes` does not affect the result.
+    """Compute the initial assignment of partitions to `nodes`, whose order does not matter.
 
     Args:
         replication_factor: the number of replicas per partition, capped at the number of nodes.
@@ -43,7 +43,7 @@ def place(partitions: int, nodes: Iterable[str], replication_factor: int) -> Tab
 
 
 def rebalance(table: Table, nodes: Iterable[str], replication_factor: int) -> Table:
-    """Adapt `table` to a new set of `nodes`, creating as few new replicas as possible.
+    """Reassign the partitions in `table` to a new set of `nodes`, moving as few as possible.
 
     Raises:
         ValueError: `table` or `nodes` is empty, or `replication_factor` is below 1.
@@ -67,10 +67,10 @@ def rebalance(table: Table, nodes: Iterable[str], replication_factor: int) -> Ta
 
 
 def _even_out(table: Table, rows: list[list[str]], load: dict[str, int]) -> bool:
-    """Move one replica to a node with at least two fewer. Return False if the load is even.
+    """Move one replica from a node to another node that has at least two fewer replicas.
 
-    Newly assigned replicas are moved first. Their data has not been copied yet, so reassigning them
-    is free.
+    Return False if the load is already even. Newly assigned replicas are moved first. Their data
+    has not been copied yet, so reassigning them is free.
     """
     new: dict[str, list[list[str]]] = {node: [] for node in load}
     for before, row in zip(table, rows, strict=True):
@@ -128,7 +128,7 @@ def _move_any(rows: list[list[str]], source: str, target: str) -> bool:
 
 
 def _with_leaders(rows: list[list[str]], names: Sequence[str]) -> Table:
-    """Return the table with each partition's preferred leader first.
+    """Choose each partition's preferred leader, and list it first among the partition's nodes.
 
     The current leader stays unless another replica's node leads at least two fewer partitions.
     """
@@ -152,8 +152,8 @@ def _with_leaders(rows: list[list[str]], names: Sequence[str]) -> Table:
 def _pick(walk: Sequence[str], count: int, load: dict[str, int], bound: int) -> list[str]:
     """Choose the first `count` nodes of `walk` whose load is below `bound`, and add to their load.
 
-    If too few qualify, as for the last partitions of a dense table, the least loaded of the others
-    are added. Every partition thus gets all its replicas, and the bound is exceeded minimally.
+    If too few nodes are below the bound, the least loaded of the others are added. Every partition
+    thus gets all its replicas, and the bound is exceeded minimally.
     """
     chosen = [node for node in walk if load[node] < bound][:count]
     if len(chosen) < count:

@@ -19,7 +19,9 @@ from typing import Final
 VIRTUAL_NODES: Final = 128
 """Points on the ring per node. The nodes' shares differ by about 1/sqrt(128) = 9%."""
 SLOTS: Final = 1_024
-"""The number of slots in the key space: enough to balance 9 nodes, and few enough to list."""
+"""The number of hash slots that cache keys map to: enough to balance 9 nodes, and few enough to
+list.
+"""
 LOAD_PERCENT_MAX: Final = 125
 """The maximum load of a node, as a percentage of the mean."""
 
@@ -68,7 +70,7 @@ class Ring:
         return self._owners[slot]
 
     def home(self, key: str) -> str:
-        """Return the home node of `key`, which is the owner of the key's slot."""
+        """Return the cache node responsible for `key`: the owner of the key's hash slot."""
         return self._owners[slot_of(key)]
 
     def walk(self, position: int) -> Iterator[str]:

@@ -24,14 +24,16 @@ Waiting = Acquire | AcquireMany | Upgrade
 """The commands that may wait for a lock."""
 
 RELEASE_BACKOFF_S: Final = (0.0, 0.5, 1.0, 2.0, 4.0, 8.0)
-"""The delay before each attempt to release an undelivered grant. The total outlasts an election."""
+"""The delay before each attempt to release a lock whose client disconnected before learning of the
+grant. The delays add up to more than a leader election takes.
+"""
 
 
 class DisconnectCleanup:
-    """Cancels the waits of disconnected clients and releases their undelivered grants.
+    """Cancels the waits of disconnected clients, and releases locks they never learned they got.
 
     Args:
-        write: `LockService.write`.
+        write: proposes a lock command (`LockService.write`).
         spawn: runs a coroutine as a background task that is cancelled when the service stops.
     """
 
@@ -60,15 +62,19 @@ class DisconnectCleanup:
         )
 
     def on_stream_disconnect(self, waits: Mapping[int, Waiting]) -> None:
-        """Schedule cancellation of a closed stream's waits.
+        """Schedule the cancellation of the lock waits of a WebSocket connection that has closed.
 
         Args:
-            waits: a live view of the stream's waiting requests. Completed ones disappear from it.
+            waits: a live view of the connection's waiting requests. Completed ones disappear.
         """
         self._after_grace_period(lambda before_ms: self._cancel_all(waits, before_ms))
 
     def on_undelivered_grant(self, command: Waiting, body: Any) -> None:
-        """Schedule the release of a grant whose stream has closed, unless it has a `seq`."""
+        """Schedule the release of a lock that was granted after its client's connection closed.
+
+        If the request has a sequence number (`seq`), the lock is kept, because the client's retry
+        will receive the grant.
+        """
         if not command.seq:
             self._after_grace_period(lambda before_ms: self._release_grant(command, body))
 
@@ -120,14 +126,15 @@ class DisconnectCleanup:
 
 
 def releases_for(command: Waiting, body: Any) -> list[Release]:
-    """Return the releases that undo the grant in `body`.
+    """Return the release commands that undo a grant that never reached its client.
 
-    Each release undoes a single acquire, so a re-entrant acquire made in the meantime stays in
-    effect. Two kinds of grant are never undone:
+    `body` is the result of the acquire. Each release undoes a single acquire, so a re-entrant
+    acquire made in the meantime stays in effect. Two kinds of grant are never undone:
 
     * A grant with `confirm_ms` expires by itself, and the client may have confirmed it over another
       connection.
-    * A reconnected client may already rely on an upgrade, and the hold count would not show that.
+    * An upgrade to exclusive mode stays, because a reconnected client may already rely on it.
+      Repeating an upgrade does not raise the re-entrancy count, so a release would free the lock.
     """
     session, owner = command.session, command.owner
     if isinstance(command, AcquireMany):

@@ -1,7 +1,7 @@
 """Delivery of lock events to this node's clients: session push notifications and event streams.
 
-Every node applies the whole log, so it serves its own clients from its local journal without
-contacting other nodes.
+Every lock node applies the whole Raft log, so it serves its own clients from its local buffer of
+recent events, without contacting other nodes.
 """
 
 from __future__ import annotations
@@ -26,7 +26,9 @@ EVENTS_PER_BATCH: Final = 500
 RETRY_MS: Final = 1_000
 """How long a client is told to wait before it reconnects to an event stream."""
 UNKNOWN: Final = "unknown"
-"""The reason reported for a lost session when a snapshot skipped the entry that ended it."""
+"""The reason reported for an ended session when this node does not know why it ended, because it
+caught up from a snapshot instead of applying that log entry.
+"""
 
 
 class Watcher(Protocol):
@@ -38,7 +40,7 @@ class Watcher(Protocol):
 
 
 class LockEvents:
-    """Publishes the lock machine's journal to session watchers and event streams."""
+    """Pushes recent lock events to the clients that watch a session or follow an event stream."""
 
     def __init__(self, consensus: Consensus) -> None:
         self._consensus = consensus
@@ -46,7 +48,7 @@ class LockEvents:
         self._watched: dict[Watcher, dict[str, None]] = {}
         self._grant_watches = 0
         self._pushed = 0
-        """The number of the last event that was checked for grants to push."""
+        """The number of the last lock event that was scanned for `lock_granted` notifications."""
         self._resets = 0
         self._streams = 0
         self._change: asyncio.Future[None] | None = None
@@ -151,7 +153,7 @@ class LockEvents:
     # --- event streams ------------------------------------------------------------------
 
     def open_stream(self) -> None:
-        """Reserve a slot for an event stream. The caller must free it with `close_stream`.
+        """Count a new event stream against the node's limit. The caller must call `close_stream`.
 
         Raises:
             NoQuorum: this node knows no leader.

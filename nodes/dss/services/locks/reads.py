@@ -1,8 +1,8 @@
-"""Linearizable reads of the lock group, from any of its nodes.
+"""Linearizable reads of the lock state, from any lock node.
 
 The leader executes reads after a ReadIndex round. Other nodes forward them with the `locks.read`
-call. Long reads yield to the event loop periodically. A page of a listing is therefore not an
-atomic snapshot, but each item in it was accurate at some moment after the read began.
+RPC. Long reads yield to the event loop periodically. A page of a listing is therefore not an atomic
+snapshot, but each item in it was accurate at some moment after the read began.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ TIME_SLICE_S: Final = 0.002
 """How long reads may run before they yield to the event loop."""
 
 CHECKED_CURSORS_LEVEL: Final = 3
-"""The feature level from which cursors are checksummed.
+"""The feature level from which the pagination cursors of lock listings are checksummed.
 
 Below it, a cursor is a plain lock name, because a node of an older release may serve the next page.
 """
@@ -52,7 +52,7 @@ _results = msgspec.msgpack.Decoder(list[tuple[int, Any]])
 
 
 def lock_machine(consensus: Consensus) -> LockMachine | None:
-    """Return this node's replica of the lock state, or None before the group is bootstrapped."""
+    """Return this node's lock state machine, or None until its Raft group is bootstrapped."""
     try:
         machine: LockMachine = consensus.machine(LOCK_GROUP)
     except KeyError:
@@ -61,7 +61,7 @@ def lock_machine(consensus: Consensus) -> LockMachine | None:
 
 
 class LockReads:
-    """Executes reads on the leader, and forwards them to the leader on other nodes.
+    """Serves lock reads: executes them if this node is the leader, and otherwise forwards them.
 
     Args:
         spawn: runs a coroutine as a background task that is cancelled when the service stops.

@@ -1,4 +1,4 @@
-"""One node's lock service: turns stream and HTTP requests into lock group commands and reads.
+"""One node's lock service, which turns WebSocket and HTTP requests into Raft commands and reads.
 
 Writes are handed to the consensus layer, which forwards them to the leader.
 """
@@ -58,7 +58,7 @@ def _with_session_id(command: SessionCreate) -> SessionCreate:
 
 
 class LockSink(StreamSink, Watcher, Subscriber, Protocol):
-    """A client's stream, as the lock service uses it. Implemented in api/lock_stream.py."""
+    """A client's WebSocket connection, as the lock service uses it. See api/lock_stream.py."""
 
     def track_wait(self, request_id: int, command: Waiting) -> None:
         """Register a request that may wait, so that it is cancelled if the client disconnects."""
@@ -84,7 +84,7 @@ class LockService:
         self._reads = LockReads(consensus, transport, self._spawn, read_timeout_ms)
 
     async def start(self) -> None:
-        """Start serving forwarded reads and publishing events. `node.py` opens the lock group."""
+        """Start serving forwarded reads and publishing events. `node.py` opens the Raft group."""
         self._reads.start()
         self.events.start()
 
@@ -118,7 +118,7 @@ class LockService:
             await asyncio.sleep(WITHDRAW_POLL_INTERVAL_S)
 
     def readiness(self) -> str | None:
-        """Return None if this node has opened the lock group, otherwise the reason it is not ready.
+        """Return None if this node has opened the lock Raft group, or else why it is not ready.
 
         Readiness does not require a leader
         (docs/internals/decisions.md#readiness-without-a-leader).
@@ -128,7 +128,7 @@ class LockService:
         return None
 
     def status(self) -> dict[str, Any]:
-        """Return the size of the local replica, and counts of what it has applied since startup."""
+        """Return the current numbers of sessions and locks, and operation counts since startup."""
         machine = lock_machine(self._consensus)
         if machine is None:
             return {"leader": None}
@@ -217,7 +217,7 @@ class LockService:
             self.disconnects.on_stream_disconnect(waits)
 
     async def _serve_reads(self, sink: Sink, reads: Sequence[tuple[int, Read]]) -> None:
-        """Serve all reads of one message with a single ReadIndex round or call to the leader."""
+        """Serve all reads of one WebSocket message with one ReadIndex round or forwarded call."""
         results: Sequence[Result]
         try:
             results = await self._reads.read([read for _, read in reads])

@@ -1,7 +1,7 @@
-"""Lock event subscriptions on a client's stream: the ops `events` and `events.stop`.
+"""Lock event subscriptions on a client's WebSocket: the operations `events` and `events.stop`.
 
-The client's own node serves them from its local replica. A subscription is identified by the id of
-the request that opened it.
+The node that the client is connected to serves them from its local replica. A subscription is
+identified by the id of the request that opened it.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class Subscriptions:
         self._tasks: dict[Subscriber, dict[int, asyncio.Task[None]]] = {}
 
     def handle(self, sink: Subscriber, request_id: int, command: Local) -> None:
-        """Open or stop a subscription. The caller must flush `sink`.
+        """Open or stop a lock event subscription. The caller must flush the connection, `sink`.
 
         The response is written immediately, so it precedes the subscription's first event.
         """

@@ -14,22 +14,26 @@ from dss.transport.ports import Transport
 WATCH: Final = "meta.watch"
 PROPOSE: Final = "meta.propose"
 REGISTER: Final = "meta.register"
-"""The call that registers a node. Its body is the node's `Address`, or empty from releases before
-feature level 3.
+"""The RPC by which a node registers with the lock nodes. Its body is the node's `Address`. Releases
+that predate feature level 3 send an empty body.
 """
 LED: Final = "queue.led"
-"""The call by which a lock node gets the partitions that a queue node leads, and their levels."""
+"""The RPC by which a lock node asks a queue node which partitions it leads, and the feature level
+of each.
+"""
 WATCH_MS: Final = 10_000
-"""How long a watch waits for a change before it returns an empty response."""
+"""How long a long poll for metadata changes waits before it returns an empty response."""
 
 
 class Response(msgspec.Struct, frozen=True, array_like=True):
-    """The response to `meta.propose` and `meta.register`: the metadata group's result."""
+    """The response to the `meta.propose` and `meta.register` RPCs: the Raft command's result."""
 
     status: int
     body: Any
     incarnation: str = ""
-    """For `meta.register`, the caller's incarnation as authenticated by its link."""
+    """For `meta.register`, the id of the caller's data directory, as authenticated by its peer
+    connection.
+    """
 
 
 def address_of(node: NodeSpec) -> Address:
@@ -59,9 +63,10 @@ def assigned_nodes(table: Iterable[Partition]) -> frozenset[str]:
 def with_active(
     config: NodeConfig, members: Iterable[Member], needed: Container[str], transport: Transport
 ) -> NodeConfig:
-    """Return `config` extended by the discovered members that are `needed` or connected.
+    """Return `config` with its peer lists extended by the active nodes among `members`.
 
-    Any other discovered member is assumed to have left the cluster permanently.
+    A member is active if it is in `needed` or is connected to this node. Any other member that the
+    configuration does not list is assumed to have left the cluster permanently.
     """
     return with_discovered(
         config,

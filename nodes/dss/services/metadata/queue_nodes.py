@@ -1,7 +1,7 @@
 """Adding, removing and replacing queue nodes. This runs on the lock nodes.
 
-Each operation is a single change to the partition table. The partitions' leaders then move the
-replicas on their own (services/queues/moves.py).
+Each operation is a single change to the table that assigns partitions to queue nodes. The
+partitions' leaders then move the replicas on their own (services/queues/moves.py).
 """
 
 from __future__ import annotations
@@ -99,7 +99,8 @@ class QueueNodes:
         Raises:
             Invalid: the node is not a queue node.
             Unavailable: the node is not connected.
-            Conflict: `lost_disk` or `feature_level`.
+            Conflict: the node has lost its disk (`lost_disk`), or a node's release is too old
+                (`feature_level`).
         """
         machine = await self._machine()
         member = machine.members.get(node_id)
@@ -124,12 +125,12 @@ class QueueNodes:
         return await self._move(machine, [*assigned_nodes(machine.table), node_id], dry_run=dry_run)
 
     async def remove(self, node_id: str, *, dry_run: bool) -> Plan:
-        """Reassign the replicas of `node_id` to other nodes. It keeps serving until they have
-        moved.
+        """Reassign the replicas of `node_id` to other nodes. It serves until they have moved.
 
         Raises:
             NotFound: there is no such queue node.
-            Conflict: `too_few` nodes would remain, or `feature_level`.
+            Conflict: too few nodes would remain (`too_few`), or a node's release is too old
+                (`feature_level`).
         """
         machine = await self._machine()
         self._member(machine, node_id)
@@ -152,7 +153,8 @@ class QueueNodes:
         Raises:
             NotFound: there is no such queue node.
             Unavailable: the node is not connected.
-            Conflict: `same_disk` or `feature_level`.
+            Conflict: the node still has its registered disk (`same_disk`), or a node's release is
+                too old (`feature_level`).
         """
         machine = await self._machine()
         member = self._member(machine, node_id)
@@ -181,7 +183,7 @@ class QueueNodes:
         return member
 
     async def _machine(self) -> MetaMachine:
-        """Return the local metadata machine once it reflects everything committed so far."""
+        """Return the local metadata state machine once it reflects everything committed so far."""
         version = (await self._call(Sync()))["version"]
         machine: MetaMachine = self._consensus.machine(META_GROUP)
         end = asyncio.get_running_loop().time() + CATCH_UP_S
@@ -204,7 +206,7 @@ class QueueNodes:
         await self._call(ReplaceDisk(member.node_id, member.incarnation, incarnation))
 
     async def _move(self, machine: MetaMachine, nodes: Sequence[str], *, dry_run: bool) -> Plan:
-        """Rebalance the table over `nodes`. This fails if the table has changed in the meantime."""
+        """Rebalance the partitions over `nodes`. A concurrent reassignment makes this fail."""
         version = machine.table_version
         before = tuple(tuple(partition.nodes) for partition in machine.table)
         after = rebalance(before, nodes, self._config.replication_factor)
@@ -225,10 +227,11 @@ class QueueNodes:
         return Plan(len(after), _copies(machine.table), copies)
 
     async def _check_bootstrapped(self, machine: MetaMachine) -> None:
-        """Raise unless it is safe to change the initial partition table.
+        """Raise unless it is safe to reassign partitions for the first time.
 
-        No group is bootstrapped after the first change. Every partition must therefore have a
-        leader already, and all its members must run a release that follows this rule.
+        After the first reassignment, nodes only join existing Raft groups and never bootstrap one.
+        Every partition must therefore have a leader already, and all its members must run a release
+        that follows this rule.
         """
         if machine.bootstrapped:
             return
@@ -265,7 +268,8 @@ class QueueNodes:
 def _check_release(peer: Peer) -> None:
     """Refuse a node whose release is too old to receive partitions.
 
-    It would bootstrap its assigned partitions instead of joining their existing groups.
+    Such a node would bootstrap new Raft groups for its assigned partitions instead of joining the
+    existing ones.
     """
     if peer.feature_level < LEVEL:
         raise Conflict(

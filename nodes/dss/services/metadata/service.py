@@ -1,7 +1,7 @@
 """The metadata service of a lock node.
 
 It serves other nodes' registrations, watches and proposals, and announces this node's address. On
-the leader, it also creates the partition table once all queue nodes have registered.
+the leader, it also assigns the queue partitions to nodes, once all queue nodes have registered.
 """
 
 from __future__ import annotations
@@ -52,8 +52,9 @@ from dss.transport.ports import Peer, Transport
 log = logging.getLogger("dss.metadata")
 
 _PROPOSABLE: Final = (PutQueue, ChangeQueue, DeleteQueue, ExpireQueue, Sync)
-"""The commands that a peer may propose. Registration has its own call, which uses the peer's
-authenticated identity, and only lock nodes change the partition table.
+"""The metadata commands that another node may propose. Node registration is excluded because it has
+its own RPC, which uses the caller's authenticated identity. Partition assignment is excluded
+because only lock nodes may change it.
 """
 
 ANNOUNCE_INTERVAL_S: Final = 1.0
@@ -98,7 +99,9 @@ class MetadataService:
         self._config = config
         self._codec = meta_codec()
         self._watchers: dict[str, _Watcher] = {}
-        """The pending watch of each node. A new watch from the same node ends the previous one."""
+        """Each node's pending long poll for metadata changes. A new poll from the same node ends
+        the previous one.
+        """
         self._encoded: tuple[int, bytes] = (0, b"")
         self._making_table = False
         self._waiting_for = ""
@@ -122,7 +125,10 @@ class MetadataService:
             self._respond_to_watcher(node_id, b"")
 
     def readiness(self) -> str | None:
-        """Return None once the metadata group exists on this node, even without a leader."""
+        """Return why this node is not ready, or None once it has the metadata Raft group.
+
+        Readiness does not require a leader.
+        """
         if self._machine() is None:
             return "the metadata group is not bootstrapped yet"
         return None
@@ -216,9 +222,10 @@ class MetadataService:
             self._announce(AnnounceAddress(peer.node_id, _decode_address(body)))
 
     async def _announce_loop(self) -> None:
-        """Keep this node's address in the metadata, and remove departed nodes.
+        """Keep this node's address in the metadata, and remove nodes that have long been absent.
 
-        Lock nodes do not register, so this announcement is what adds them as members.
+        Unlike other nodes, lock nodes do not register. Announcing its address is what adds a lock
+        node to the metadata.
         """
         command = AnnounceAddress(self._config.node_id, address_of(self._config.me), "lock")
         while True:
@@ -250,8 +257,8 @@ class MetadataService:
     def _announce(self, command: AnnounceAddress) -> None:
         """Propose a node's address if the metadata does not have it yet.
 
-        This does nothing while the feature level is too low. The node announces its address again
-        after the level has risen.
+        This does nothing while the cluster's feature level is too low to store addresses. The node
+        announces its address again after the level has risen.
         """
         machine = self._machine()
         if machine is not None and machine.level >= AnnounceAddress.since_level:
@@ -266,7 +273,7 @@ class MetadataService:
             self._make_table()
 
     def _make_table(self) -> None:
-        """On the leader, create the initial table once all queue nodes have registered."""
+        """On the leader, assign the partitions to the queue nodes once all have registered."""
         machine = self._machine()
         if (
             machine is None
@@ -307,7 +314,7 @@ class MetadataService:
 
 
 def make_table(members: dict[str, Member], nodes: list[str], config: NodeConfig) -> SetTable:
-    """Return the command that sets the initial partition table for the registered `nodes`."""
+    """Return the command that makes the initial assignment of queue partitions to `nodes`."""
     rows = place(config.partitions, nodes, config.replication_factor)
     return SetTable(
         expected_version=0,

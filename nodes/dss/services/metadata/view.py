@@ -1,4 +1,4 @@
-"""The metadata client of nodes other than lock nodes.
+"""The metadata client that runs on queue and cache nodes.
 
 It registers this node, and keeps a copy of the metadata by long-polling the lock nodes. It retries
 indefinitely, so nodes can start in any order.
@@ -50,7 +50,7 @@ RETRY_MIN_S: Final = 0.05
 RETRY_MAX_S: Final = 1.0
 ADDRESS_CHECK_INTERVAL_S: Final = 5.0
 CATCH_UP_S: Final = 2.0
-"""How long `propose` waits for the local copy to reflect a change that is already committed."""
+"""How long `propose` waits for this node's copy of the metadata to reflect a committed change."""
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode_state = msgspec.msgpack.Decoder(State).decode
@@ -77,7 +77,9 @@ class MetadataView:
         self.state = State(version=0)
         self.queues: dict[str, QueueEntry] = {}
         self.incarnation = ""
-        """This node's incarnation, as authenticated by its links. Empty until it has registered."""
+        """The id of this node's data directory, as the lock nodes authenticated it. Empty until
+        this node has registered.
+        """
         self._registered_at: int | None = None
         self._assigned = frozenset(node.id for node in config.queue_nodes)
         self.problem = "waiting for a lock node to respond"
@@ -89,7 +91,7 @@ class MetadataView:
 
     @property
     def table(self) -> tuple[Partition, ...]:
-        """The partition table. It is empty until one has been created and has reached this node."""
+        """The queue nodes assigned to each partition. Empty until this node has received them."""
         return self.state.table
 
     @property
@@ -115,10 +117,10 @@ class MetadataView:
 
     @property
     def is_current(self) -> bool:
-        """True if this copy includes everything that was committed when this process registered.
+        """True if the local metadata includes everything committed before this process registered.
 
-        Until then the copy may come from a lock node that lags arbitrarily, so it must not be used
-        to bootstrap a partition or to delete a replica.
+        Until then the metadata may come from a lock node that lags arbitrarily, so it must not be
+        used to bootstrap a partition or to delete a replica.
         """
         return self._registered_at is not None and self.version >= self._registered_at
 
@@ -136,13 +138,13 @@ class MetadataView:
         return self.problem or None
 
     def on_change(self, listener: Callable[[], None]) -> None:
-        """Call `listener` after every change of the local copy, and when this node registers."""
+        """Call `listener` whenever this node's copy of the metadata changes, or it registers."""
         self._listeners.append(listener)
 
     async def propose(
         self, command: PutQueue | ChangeQueue | DeleteQueue | ExpireQueue | Sync
     ) -> tuple[int, Any]:
-        """Propose a command, and return its result once the local copy reflects it.
+        """Propose a metadata change, and return its result once this node's copy reflects it.
 
         The wait for the local copy lasts at most CATCH_UP_S. Errors are returned as results: 503
         `no_quorum` means that nothing changed, and 504 `indeterminate` that the outcome is unknown.
@@ -156,10 +158,10 @@ class MetadataView:
         return response.status, response.body
 
     async def refresh(self) -> bool:
-        """Update the local copy to include everything that was committed before this call.
+        """Update this node's metadata to include everything that was committed before this call.
 
-        Concurrent callers share one round trip. Return False if the copy may still be stale,
-        because no lock node with a quorum responded or the copy did not catch up within CATCH_UP_S.
+        Concurrent callers share one round trip. Return False if the metadata may still be stale,
+        because no lock node with a quorum responded or the update did not arrive within CATCH_UP_S.
         """
         wanted = self._refreshes + 1
         async with self._refreshing:
@@ -176,7 +178,10 @@ class MetadataView:
             self._link_up.set()
 
     async def _call(self, method: str, body: bytes) -> Response:
-        """Call the lock nodes in round-robin order, until one may have received the request."""
+        """Send an RPC to one lock node, and try the next one if the call fails.
+
+        After a 504 error the request may have been executed, so no further node is tried.
+        """
         error: DssError | None = None
         lock_nodes = self._lock_nodes
         for _ in lock_nodes:
@@ -235,10 +240,10 @@ class MetadataView:
             delay_s = await self._backoff(delay_s)
 
     async def _wait_until_address_missing(self, address: Address) -> None:
-        """Wait until the metadata could store this node's address, but does not have it.
+        """Wait until this node needs to register again because the metadata lacks its address.
 
-        That happens when the feature level has risen, or when the node was unreachable for so long
-        that it was removed.
+        That happens when the cluster reaches the feature level that stores addresses, or when the
+        node was unreachable for so long that it was removed.
         """
         while True:
             await asyncio.sleep(ADDRESS_CHECK_INTERVAL_S)
@@ -276,7 +281,7 @@ class MetadataView:
                 number += 1
 
     def _adopt(self, state: State) -> None:
-        """Install `state` if it is newer than the local copy. A lagging lock node's is ignored."""
+        """Replace this node's metadata with `state`, unless `state` is no newer."""
         if state.version <= self.version:
             return
         self.state = state

@@ -50,8 +50,8 @@ are batched in seven places, from the client to the disk:
    have the same operation, queue and options into one call of this service.
 5. An ack that arrives together with a long poll is piggybacked: it waits up to 2 ms for another
    proposal (piggyback.py).
-6. On a queue node, the first proposal delays the next engine cycle by three iterations
-   (consensus/host.py), so that related proposals can join it.
+6. On a queue node, the first proposal delays the next engine cycle (one pass of Raft log writing
+   and replication) by three iterations, so that related proposals can join it (consensus/host.py).
 7. The engine cycle makes one log entry of each partition's pending proposals, and syncs all
    partitions together (group commit).
 

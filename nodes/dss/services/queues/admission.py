@@ -80,7 +80,7 @@ class Admission:
         return None
 
     def limit_reason(self, queue: str, reason: str) -> str:
-        """Shorten the reason of a failed attempt while `queue` may not grow.
+        """Return a nack's or reject's `reason`, truncated if `queue` is out of memory or disk.
 
         A nack or reject is never refused, but its reason stays in memory with the dead letter.
         """
@@ -118,8 +118,9 @@ class Admission:
     def _measure(self, queue: str) -> tuple[int, int]:
         """Return the queue's memory, and the extra memory if all its messages were dead-lettered.
 
-        This node's replicas serve as an estimate for those of other nodes. The result is cached
-        until this node's usage is measured again.
+        Moving a message to a dead-letter queue adds headers to it. This node's replicas serve as an
+        estimate for those of other nodes. The result is cached until this node's usage is measured
+        again.
         """
         own = self._capacity.own()
         if own is not self._measured_with:
@@ -170,7 +171,7 @@ class Admission:
 
 
 def _has_capacity(usage: Usage, size: int, needed: int) -> bool:
-    """Check whether a queue of `size` bytes may take `needed` more of one resource."""
+    """Check whether a queue of `size` bytes may grow by `needed` bytes of memory or disk."""
     free = usage.free - needed
     is_small = size + needed <= usage.capacity // NODE_SMALL_QUEUE_DIVISOR
     overdraft = usage.capacity // NODE_OVERDRAFT_DIVISOR if is_small else 0
@@ -178,9 +179,10 @@ def _has_capacity(usage: Usage, size: int, needed: int) -> bool:
 
 
 def _is_tight(report: Report, added: int) -> bool:
-    """Check cheaply whether a queue could be too large for the node's remaining capacity.
+    """Return True if the node is full enough that a send needs the exact, per-queue check.
 
-    The factor 2 covers the headers that messages gain in a `dead_letter_queue`.
+    This cheap test compares the free capacity with twice the stored bytes. The factor 2 covers the
+    headers that messages gain in a dead-letter queue.
     """
     return report.free - added < 2 * report.disk.used
 

@@ -17,8 +17,8 @@ RANDOM_PEER_EVERY: Final = 64
 local messages would otherwise starve those of other nodes.
 """
 BACKLOG_RATIO: Final = 2
-"""A peer is preferred only if it can supply this many times as many messages as this node, because
-receiving from it costs a round trip.
+"""A receive goes to another node first only if that node can supply this many times as many
+messages as this node, because receiving from it costs a round trip.
 """
 LOCAL_EVERY: Final = 8
 """One receive in this many ignores the peers' backlogs, so that a few local messages do not starve
@@ -35,7 +35,10 @@ class ReceiveBalancer:
         self._receives = 0
 
     def local_order(self, queue: str) -> list[int]:
-        """Return the partitions that this node leads, by priority and then round-robin."""
+        """Return the partitions that this node leads, in the order in which to receive from them.
+
+        Those with the highest-priority message of `queue` come first. Ties rotate round-robin.
+        """
         led = self._partitions.led
         if not led:
             return []
@@ -47,7 +50,11 @@ class ReceiveBalancer:
         return order
 
     def preferred_peer(self, queue: str) -> str | None:
-        """Return a peer to try before the local partitions, for priority or fairness, or None."""
+        """Return another node to receive from before the local partitions, or None.
+
+        A node is chosen if it has a message of higher priority, and occasionally at random so that
+        its messages do not starve.
+        """
         prioritized = queue in self._partitions.prioritized
         random_peer = random() * RANDOM_PEER_EVERY < 1.0  # noqa: S311  # not used for security
         if not (random_peer or prioritized):
@@ -64,11 +71,11 @@ class ReceiveBalancer:
         return None
 
     def fullest_peer(self, queue: str, wanted: int) -> str | None:
-        """Return the peer that can fill a receive of `wanted` messages far better than this node.
+        """Return the peer that can supply far more of the `wanted` messages than this node, if any.
 
-        Return None if there is none. Every receive costs a log write, however few messages it gets.
-        Keyed messages are spread over all nodes, so a consumer that always took the few local ones
-        would let the other nodes' backlogs grow.
+        Every receive costs a log write, however few messages it gets. Messages with keys are spread
+        over all nodes, so a consumer that always took the few local ones would let the other nodes'
+        backlogs grow.
         """
         if wanted < BACKLOG_RATIO or queue in self._partitions.prioritized:
             return None

@@ -33,7 +33,7 @@ class Outcome(msgspec.Struct, frozen=True, gc=False):
 
     status: int
     body: Any = None
-    """The error document if `status` >= 400. For a sent message, its (partition, sequence)."""
+    """The error body if `status` >= 400. For a sent message, its (partition, sequence number)."""
     duplicate: bool = False
     """True if the message was deduplicated. `body` then identifies the original message."""
 
@@ -67,7 +67,7 @@ class Bodies(Sequence[Message]):
 
 
 class SentRange(Sequence[Outcome]):
-    """The outcomes of a batch that one partition accepted whole, created only on access."""
+    """The per-message results of a batch that went to a single partition, created lazily."""
 
     __slots__ = ("partition", "sequences")
 
@@ -92,8 +92,9 @@ class SentRange(Sequence[Outcome]):
 
 
 PartitionItems = list[tuple[int, tuple[int, ...]]]
-"""One partition's share of a request, as (position in the request, parsed id or receipt). The
-parsed numbers exclude the partition.
+"""The message ids or receipts of a request that belong to one partition. Each item is (position in
+the request, numbers), where the numbers are (sequence,) for an id and (sequence, delivery count)
+for a receipt.
 """
 
 
@@ -129,7 +130,10 @@ class QueueBase:
         )
 
     async def _touch(self, name: str) -> None:
-        """Check that the queue exists, and reset its idle timer. Raises like `Registry.get`."""
+        """Check that the queue exists, and reset the idle timer that `expires_ms` depends on.
+
+        Raises the same errors as `Registry.get`.
+        """
         self._maintenance.used(await self._registry.get(name))
 
     def _counts_of(self, queue: str) -> Counts:
@@ -143,7 +147,8 @@ class QueueBase:
     ) -> tuple[list[Outcome], dict[int, PartitionItems]]:
         """Parse message ids or receipts, and group them by partition.
 
-        Also return the initial outcomes: an error for each malformed item, and DONE for the rest.
+        Return (outcomes, groups). `outcomes` has an error for each malformed item, and a
+        provisional success for every other item.
         """
         outcomes = [DONE] * len(names)
         groups: dict[int, PartitionItems] = {}

@@ -38,13 +38,16 @@ REPORT_EVERY_S: Final = 0.2
 REPORT_STEP_BYTES: Final = 256 * KIB
 """A node reports again when its free capacity has changed by this much."""
 FRAGMENTATION_REPORTS: Final = 15
-"""Unexplained memory counts as fragmentation after this many report intervals: longer than a
-snapshot's copy exists."""
+"""Resident memory that messages and logs do not explain counts as fragmentation once it has
+persisted for this many report intervals. That is longer than a snapshot's temporary buffer exists.
+"""
 MEASUREMENT_TTL_S: Final = 0.01
 """How long a measurement of this node's usage is cached."""
 HOUSEKEEPING_EVERY_S: Final = 1.0
 CAPACITY_BYTES_MIN: Final = 8 * MIB
-"""The minimum capacity, used when the memory limit is too small to cover the reserves."""
+"""The minimum capacity for messages, used when the node's memory limit is too small to cover the
+process itself, the Raft logs and requests in flight.
+"""
 
 
 class Usage(msgspec.Struct, frozen=True):
@@ -113,12 +116,14 @@ class Capacity:
         self.largest_partition = 0
         """The estimated memory of this node's largest partition, at the last measurement."""
         self._unexplained = 0
-        """The resident memory that neither messages nor logs account for."""
+        """The resident memory beyond the idle process that neither messages nor Raft logs
+        explain.
+        """
         self._unexplained_history = deque([0], maxlen=FRAGMENTATION_REPORTS)
         self._largest_queue = ""
         self._peers: dict[str, Report] = {}
         self._sent: dict[str, Report] = {}
-        """The last report that each peer was sent over its current link."""
+        """The last usage report sent to each peer over its current connection."""
         self._tasks: list[asyncio.Task[None]] = []
         # A peer reports as soon as its link is up, which can be before `start`.
         transport.on_cast(REPORT, self._on_report)
@@ -132,7 +137,7 @@ class Capacity:
             task.cancel()
 
     def own(self) -> Report:
-        """Return this node's usage."""
+        """Return this node's memory and disk usage."""
         now_s = self._loop.time()
         if self._own is None or now_s - self._measured_s >= MEASUREMENT_TTL_S:
             self._own, self._measured_s = self._measure(), now_s
@@ -176,7 +181,10 @@ class Capacity:
             await asyncio.sleep(REPORT_EVERY_S)
 
     async def _housekeep(self) -> None:
-        """Free unused index memory and find the largest queue, one partition per loop iteration."""
+        """Periodically free unused dict memory, and find the queue that uses the most memory.
+
+        The task yields to the event loop between partitions.
+        """
         while True:
             await asyncio.sleep(HOUSEKEEPING_EVERY_S)
             sizes: Counter[str] = Counter()

@@ -1,4 +1,7 @@
-"""Tracking of in-flight sends, so that a receive can be proposed right behind them in the log."""
+"""Tracking of sends that are proposed to Raft but not yet applied.
+
+A receive can then be proposed right behind such a send, and share its log write.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,7 @@ class _Send:
 
 
 class InFlightSends:
-    """The in-flight sends of one queue and partition.
+    """The sends to one queue and partition that are proposed but not yet applied.
 
     Sends complete roughly in FIFO order, so finished ones are removed only from the front.
     """

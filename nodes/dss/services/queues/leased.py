@@ -1,4 +1,4 @@
-"""The result of a receive: leased messages and record batches, with their partitions."""
+"""The result of a receive: leased messages, singly or in batches, with their partitions."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from dss.core.queueing.commands import Delivered
 
 
 class Leased(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A message or record batch that was leased from `partition`."""
+    """A message, or a batch of consecutive messages, that was leased from `partition`."""
 
     partition: int
     delivered: Delivered
 
 
 def expand_batches(leased: Iterable[Leased]) -> list[Leased]:
-    """Expand any record batches, returning one item per message."""
+    """Split any items that hold a batch of messages, returning one item per message."""
     found: list[Leased] = []
     for one in leased:
         if one.delivered.more:
@@ -30,7 +30,7 @@ def expand_batches(leased: Iterable[Leased]) -> list[Leased]:
 
 
 class LeasedBuffer:
-    """The messages of one combined receive, to be divided among its requests.
+    """The messages leased for several merged receive requests, to be divided among them.
 
     The buffer is truthy while it has messages left.
     """

@@ -39,7 +39,7 @@ CALL_TIMEOUT_MS: Final = 5_000
 DeadLetterAge = tuple[int, int]
 """A dead letter, as (milliseconds since it was dead-lettered, sequence number)."""
 DeadLetterSummary = dict[int, tuple[int, list[DeadLetterAge]]]
-"""partition -> (its number of dead letters, the oldest of them)."""
+"""For each partition, its total number of dead letters and a list of the oldest ones."""
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode_request = msgspec.msgpack.Decoder(tuple[str, int]).decode
@@ -49,7 +49,7 @@ _decode_unused = msgspec.msgpack.Decoder(list[int]).decode
 
 
 class Maintenance:
-    """Enforces `max_dead_letters` and `expires_ms` in a background task.
+    """Drops excess dead letters (`max_dead_letters`) and deletes idle queues (`expires_ms`).
 
     Args:
         others: returns the ids of the other queue nodes.
@@ -70,13 +70,14 @@ class Maintenance:
         self._others = others
         self._started_s = self._expiry_checked_s = 0.0
         self._used: dict[str, tuple[int, float]] = {}
-        """For each queue that can expire: its version, and when this node last served a request for
-        it or first saw that version. A queue that was just created or changed therefore does not
-        expire.
+        """For each queue with `expires_ms`: (settings version, time of last use on this node).
+
+        Seeing a new version also counts as a use, so a queue that was just created or changed does
+        not expire.
         """
         self._seen_s: dict[str, float] = {}
-        """When each peer was last listed by `others`. A node without partitions is not listed while
-        it is unreachable.
+        """When each other queue node was last known to be part of the cluster. A node without
+        partitions stops counting while it is unreachable, but may have used a queue until then.
         """
         self._task: asyncio.Task[None] | None = None
 
@@ -174,7 +175,7 @@ class Maintenance:
                 await self._partitions.submit(partition, DropDead(queue, some))
 
     def _oldest_dead(self, queue: str, count: int) -> DeadLetterSummary:
-        """Return the count and the oldest dead letters of each partition that this node leads."""
+        """Return the number of dead letters, and the `count` oldest, per partition led here."""
         found: DeadLetterSummary = {}
         for partition in self._partitions.led:
             machine = self._partitions.machines[partition]
@@ -220,7 +221,7 @@ class Maintenance:
             log.info("queue %r was deleted: unused for %d s", entry.name, seconds)
 
     def _unused_ms(self, names: Iterable[str]) -> list[int]:
-        """Return how long each queue has been idle on this node, at most since the node started."""
+        """Return how long each queue has been unused on this node, capped at the node's uptime."""
         now_s = asyncio.get_running_loop().time()
         never = (0, self._started_s)
         return [round(1_000 * (now_s - self._used.get(name, never)[1])) for name in names]

@@ -90,10 +90,11 @@ class Management(QueueBase):
         return sum(result.count for result in results)
 
     async def _run_on_all(self, command: Callable[[int | None], msgspec.Struct]) -> int:
-        """Run a bulk command to completion in every partition, and return the total count.
+        """Run a purge, redrive or dead-letter drop in every partition, and return the total count.
 
-        Each partition's first result fixes the upper bound for its later rounds, so that the
-        operation ends even while new messages arrive.
+        One command handles a limited number of messages, so it is repeated until none remain. The
+        first result fixes a cutoff for the repeats, so that the operation ends even while new
+        messages arrive.
         """
 
         async def drain(partition: int) -> int:
@@ -107,7 +108,7 @@ class Management(QueueBase):
         return sum(await asyncio.gather(*map(drain, range(self.partitions.count))))
 
     async def _submit_bulk(self, partition: int, command: msgspec.Struct) -> BulkResult:
-        """Submit one bulk command, and raise RemoteError if it fails.
+        """Submit one purge, redrive or dead-letter drop, and raise RemoteError if it fails.
 
         Other partitions' work is not rolled back, but the request is safe to retry.
         """

@@ -1,13 +1,13 @@
-"""Partition moves: adding and removing replicas until each partition matches the partition table.
+"""Partition moves: adding and removing replicas until each partition is on its assigned nodes.
 
-Each leader moves its own partitions step by step (core/ring/moves.py). It adds one replica at a
-time, and a node accepts at most two at a time. There is no stored plan, so a move resumes after any
-crash.
+The partition table in the cluster metadata assigns partitions to queue nodes. Each leader moves its
+own partitions step by step (core/ring/moves.py). It adds one replica at a time, and a node accepts
+at most two at a time. There is no stored plan, so a move resumes after any crash.
 
-A removed node deletes its replica only when two sources agree: a copy of the table that is not
-older than this process, and the partition's leader. A node rejoins a group only after it has seen
-the table that assigns it the partition again, so it never deletes entries that it acknowledged
-after rejoining.
+A node deletes its replica only when both the partition's leader and the table say that it was
+removed. Its copy of the table must be no older than its own process. A node rejoins a Raft group
+only after its table assigns it the partition again, so it never deletes entries that it
+acknowledged after rejoining.
 """
 
 from __future__ import annotations
@@ -42,9 +42,13 @@ CALL_TIMEOUT_MS: Final = 2_000
 BUSY_INTERVAL_S: Final = 0.05
 """The interval between reconcile passes while a move is in progress."""
 IDLE_INTERVAL_S: Final = 1.0
-"""The interval between reconcile passes while idle or blocked, and so the retry delay of a step."""
+"""The interval between checks for replicas to move, while no move is making progress. It is also
+the delay before a failed membership change is retried.
+"""
 RESERVATION_S: Final = 2.0
-"""How long a join reservation is held while the joining node waits for the leader to contact it."""
+"""After a node agrees to receive a replica, how long that counts towards JOINS_MAX even though the
+partition's leader has not contacted the node yet.
+"""
 JOINS_MAX: Final = 2
 """The maximum number of replicas that a node receives at once. More would take too much disk and
 network bandwidth from its clients.
@@ -56,7 +60,9 @@ _decode_partition = msgspec.msgpack.Decoder(int).decode
 
 
 class Moves:
-    """Moves replicas to match the table. Serves `queue.join`, `queue.member` and `queue.led`.
+    """Moves partition replicas to the queue nodes that the cluster metadata assigns them to.
+
+    It also serves the RPCs `queue.join`, `queue.member` and `queue.led`.
 
     Args:
         check_capacity: called with a node and a partition. It raises DssError if the node has no
@@ -84,7 +90,9 @@ class Moves:
         self._logged_errors: dict[int, str] = {}
         """The last error logged for each partition, so that it is not logged repeatedly."""
         self._reserved_s: dict[int, float] = {}
-        """When this node accepted each partition's join request, which reserves a join slot."""
+        """When this node agreed to receive a replica of each partition. It is used to limit
+        concurrent transfers to JOINS_MAX.
+        """
 
     def start(self) -> None:
         self._transport.on_call(JOIN, self._on_join)
@@ -100,14 +108,14 @@ class Moves:
         await asyncio.gather(*tasks, return_exceptions=True)
 
     def desired(self, partition: int) -> list[Member]:
-        """Return the members that the table assigns to `partition`, preferred leader first."""
+        """Return the nodes that the metadata assigns to `partition`, preferred leader first."""
         row = self._view.table[partition].replicas
         return [Member(replica.node_id, replica.incarnation) for replica in row]
 
     def missing(self, partition: int) -> list[str]:
-        """Return the assigned replicas that are not voters or are unreachable.
+        """Return the nodes assigned to `partition` that are not voters yet or are unreachable.
 
-        This node must lead `partition`. The result is empty until the table is known.
+        This node must lead `partition`. The result is empty until the assignments are known.
         """
         if not self._view.table:
             return []
@@ -140,7 +148,10 @@ class Moves:
                     await self._changed.wait()
 
     async def _reconcile(self) -> float:
-        """Take the next step for each partition, and return the delay until the next pass."""
+        """Make the next membership change that each partition needs to reach its assigned nodes.
+
+        Return the delay in seconds until the next pass.
+        """
         moved = False
         learners = [m for p in self._partitions.led for m in self._partitions.members(p).learners]
         adding = any(self._is_reachable(member) for member in learners)
@@ -168,7 +179,7 @@ class Moves:
         return BUSY_INTERVAL_S if moved or adding else IDLE_INTERVAL_S
 
     async def _try_step(self, partition: int, step: Step) -> DssError | None:
-        """Execute and log one step. Return the error, or None on success."""
+        """Execute and log one membership change. Return the error, or None on success."""
         description = f"partition {partition}: {step.kind} {step.member.node_id}"
         try:
             await self._execute(partition, step)
@@ -202,7 +213,7 @@ class Moves:
             raise Conflict(code, f"the Raft group refused the change ({code})")
 
     async def _successor(self, partition: int) -> str | None:
-        """Choose the next leader: the first reachable voter that the table assigns.
+        """Choose the next leader: the first reachable voter among the partition's assigned nodes.
 
         An unresponsive target would block the partition until the transfer times out. Return None
         if no voter is assigned, and raise Unavailable if none of the assigned ones is reachable.
@@ -231,10 +242,11 @@ class Moves:
         self._reply_later(reply, self._joined)
 
     def _is_joining(self, partition: int) -> bool:
-        """Return True if a reserved replica is being transferred to this node, or soon may be.
+        """Return True if this node is receiving a replica of `partition`, or has just agreed to.
 
-        A large partition arrives as a snapshot, and its members are unknown until that is complete.
-        The check therefore uses the leader instead.
+        A large partition arrives as a snapshot, and its Raft membership is unknown until that is
+        complete. A transfer is therefore taken to be in progress if this node knows the partition's
+        leader.
         """
         if self._partitions.is_voter(partition):
             return False
@@ -244,14 +256,17 @@ class Moves:
         return asyncio.get_running_loop().time() - self._reserved_s[partition] < RESERVATION_S
 
     async def _expire_reservations(self) -> None:
-        """Drop reservations for joins that the leader cancelled before this node had the data."""
+        """Forget the replica transfers to this node that the leader cancelled midway.
+
+        They would otherwise keep counting towards JOINS_MAX.
+        """
         for partition in list(self._reserved_s):
             waits = self._is_joining(partition) and not self._is_fresh(partition)
             if waits and await self._left_at(partition) and not self._is_fresh(partition):
                 del self._reserved_s[partition]
 
     async def _joined(self) -> bytes:
-        """Wait until the new group is durable, which it must be before the leader sends entries."""
+        """Wait until the new, empty Raft group is on disk, so that the leader may send entries."""
         await self._consensus.durable()
         return b""
 
@@ -264,9 +279,10 @@ class Moves:
         return left_at > 0 and await self._delete_replica(partition, log_end, left_at)
 
     async def _left_at(self, partition: int) -> int:
-        """Request from the leader a committed log index at which this node is not a member.
+        """Ask the partition's leader to confirm that this node was removed from the Raft group.
 
-        Return 0 if this node is still a member, or if the leader is unreachable.
+        Return a committed log index at which this node is not a member. Return 0 if this node is
+        still a member, or if the leader is unreachable.
         """
         for node in self._partitions.reachable_peers(partition):
             with contextlib.suppress(DssError):
@@ -304,10 +320,11 @@ class Moves:
         self._reply_later(reply, partial(self._outside, partition, peer.node_id))
 
     async def _outside(self, partition: int, node: str) -> bytes:
-        """Return, encoded, a committed log index at which `node` is not a member, or 0.
+        """Confirm to `node` that it was removed from the partition's Raft group.
 
-        An uncommitted removal does not count, because it may never commit. The ReadIndex round
-        ensures that this node is still the leader.
+        Return the encoded response: a committed log index at which `node` is not a member, or 0 if
+        there is none. An uncommitted removal does not count, because it may never commit. A
+        ReadIndex round first ensures that this node is still the leader.
         """
         group = partition_group(partition)
         await self._consensus.read(group)

@@ -1,10 +1,12 @@
 """The partition replicas of a queue node: bootstrap, routing, reconciliation and leader balancing.
 
-A node bootstraps a partition's Raft group only if the initial partition table lists it with its
-current incarnation. After the table has changed, nodes only join existing groups (moves.py).
+A node bootstraps a partition's Raft group only if the cluster's initial assignment of partitions
+lists the node with its current data directory. Once that assignment has changed, nodes only join
+existing groups (moves.py).
 
 Creating, changing or deleting a queue updates every partition immediately. In case a partition
-misses that update, its leader also reconciles it with the queue registry.
+misses that update, its leader also reconciles it with the queue definitions in the cluster
+metadata.
 """
 
 from __future__ import annotations
@@ -52,11 +54,12 @@ COMMAND_TIMEOUT_MS: Final = 5_000
 NO_REPLICA: Final = "no_replica"
 REACH_TIMEOUT_MS: Final = 1_000
 RECONCILE_INTERVAL_S: Final = 5.0
-"""How often a leader reconciles its partitions with the registry, and transfers leaderships to
-preferred leaders. It also reconciles on every metadata change.
+"""How often a leader updates its partitions to match the queue definitions in the cluster metadata,
+and transfers leaderships to preferred leaders. The update also runs on every metadata change.
 """
 TRANSFERS_MAX: Final = 4
-"""The maximum number of leadership transfers per round. Each stalls its partition for a round trip.
+"""The most leadership transfers that a node starts per RECONCILE_INTERVAL_S. Each stalls its
+partition for a round trip.
 """
 TRANSFER_RETRY_S: Final = 60.0
 """The minimum time before a leadership transfer that failed or was undone is tried again."""
@@ -93,8 +96,8 @@ class Partitions:
         on_ready: called with (queue, partition) when a message becomes visible in a partition that
             this node leads. When the node becomes leader, it is called for each queue with visible
             messages.
-        on_orphaned: called with (queue, partition, messages) when an abandoned receive has leased
-            messages.
+        on_orphaned: called with (queue, partition, messages) when a receive leases messages after
+            its caller has stopped waiting for the result.
         seeds: the backup that `dss restore` left in the data directory, if any.
     """
 
@@ -130,14 +133,16 @@ class Partitions:
         self.piggyback = Piggyback()
         self._opened = False
         self._caught_up = False
-        """True once this process has been a voter in all of its assigned partitions."""
+        """True once this process has been a voter in all of its assigned partitions. From then on,
+        joining further partitions does not make the node unready.
+        """
         self._reconcile_timer: asyncio.TimerHandle | None = None
         self._reconciling: dict[tuple[int, str], None] = {}
         self._transferred_s: dict[int, float] = {}
         """For each partition, when a transfer to its preferred leader was last attempted."""
 
     async def start(self) -> None:
-        """Open the recovered partitions, yielding after each so that peers are still served."""
+        """Open the partitions found on disk, yielding after each so that peers are still served."""
         self._transport.on_call(COMMAND, self._on_command)
         self._consensus.on_role(self._role_changed)
         for group in sorted(self._consensus.recovered_groups()):
@@ -160,7 +165,7 @@ class Partitions:
         """The number of partitions in the cluster.
 
         Raises:
-            Unavailable: this node does not have the partition table yet.
+            Unavailable: this node has not received the partition assignments yet.
         """
         count = len(self._view.table)
         if not count:
@@ -202,9 +207,9 @@ class Partitions:
     def _check_caught_up(self) -> tuple[list[int], int]:
         """Return the partitions assigned to this node, and the number in which it is a voter.
 
-        This also sets `_caught_up`. A node that has caught up once stays ready while it receives
-        further partitions. A node with a replaced disk is not ready before that, because its
-        partitions are one replica short.
+        Once the node votes in all of them, this sets `_caught_up`, so that the node stays ready
+        while it receives further partitions. Until then, a node with a replaced disk is not ready,
+        because its partitions are one replica short.
         """
         assigned = [p for p, row in enumerate(self._view.table) if self._me in row.nodes]
         voting = sum(self.is_voter(partition) for partition in assigned)
@@ -239,7 +244,8 @@ class Partitions:
         """Return the other nodes that lead a partition, or that might.
 
         If this node lacks a replica of some partition, it cannot know that leader, so all other
-        queue nodes are returned. The table does not help, because a partition may be moving.
+        queue nodes are returned. The assignments in the metadata cannot narrow this down, because a
+        partition may be moving.
         """
         if len(self.machines) < len(self._view.table):
             return dict.fromkeys(self._view.queue_nodes)
@@ -264,8 +270,9 @@ class Partitions:
         return asyncio.ensure_future(self._forward(partition, command))
 
     def _seems_removed(self, partition: int) -> bool:
-        """Return True if this node seems to have been removed from the group but still has the
-        data.
+        """Return True if this node's replica seems to be left over from a move to other nodes.
+
+        That is, it knows no leader, and the partition is no longer assigned to this node.
         """
         return (
             self.leader(partition) is None
@@ -276,9 +283,9 @@ class Partitions:
     async def release(
         self, partition: int, queue: str, deliveries: tuple[tuple[int, int], ...]
     ) -> Result:
-        """Release unprocessed messages.
+        """Make leased, unprocessed messages visible again, without counting an attempt.
 
-        Below feature level 3 this falls back to a nack, which counts as an attempt.
+        Below feature level 3 this falls back to a nack, which does count as an attempt.
         """
         newer, older = Release(queue, deliveries), Nack(queue, deliveries)
         return await self.submit_with_fallback(partition, newer, older)
@@ -293,7 +300,10 @@ class Partitions:
         return result
 
     def supports_batches(self, partition: int) -> bool:
-        """Return True if the partition is known to accept `SendBodies` and `AckRanges`."""
+        """Return True if the partition's feature level allows `SendBodies` and `AckRanges`.
+
+        The result is False if this node has no replica of the partition.
+        """
         return partition in self.machines and self.machines[partition].level >= QUEUES_LEVEL
 
     def check_level(self, settings: QueueSettings) -> None:
@@ -323,7 +333,7 @@ class Partitions:
                 )
 
     async def configure(self, entry: QueueEntry) -> None:
-        """Apply a registry entry to all partitions. Any without a quorum are reconciled later."""
+        """Apply a queue's definition to all partitions. Any without a quorum are updated later."""
         known = (entry.incarnation, entry.version)
         behind = [
             partition
@@ -380,7 +390,7 @@ class Partitions:
             self._adopt(partition, machine)
 
     def join(self, partition: int) -> None:
-        """Create an empty group for `partition`, so that its leader can replicate to this node."""
+        """Create an empty Raft group for `partition`, so that its leader can replicate to it."""
         if partition in self.machines or partition in self.non_voting:
             return
         machine = QueueMachine(partition, self.prioritized)
@@ -411,7 +421,10 @@ class Partitions:
         self._promote(partition, machine)
 
     def _promote(self, partition: int, machine: QueueMachine) -> None:
-        """Start using the replica if this node is a voter. Before that, its state is too stale."""
+        """Start serving requests from a joining replica, if this node has become a voter.
+
+        Before that, the replica's state is too stale to use.
+        """
         if self.is_voter(partition):
             del self.non_voting[partition]
             self.machines[partition] = machine
@@ -419,10 +432,12 @@ class Partitions:
                 self._lead(partition)
 
     def _bootstrap(self) -> None:
-        """Bootstrap the Raft groups of the partitions that the initial table assigns to this node.
+        """Create the Raft groups of the partitions that are assigned to this node but missing.
 
-        If the groups are already bootstrapped, create empty groups instead. This node may have been
-        a member since the initial table, in which case no leader will invite it to join.
+        In a new cluster, each group is bootstrapped with its assigned nodes as voters. If the
+        groups are known to exist already, they are created empty instead, ready to be filled by
+        their leaders. This node may have been a member from the start, in which case no leader will
+        ask it to join.
         """
         if self._restoring is not None and not self._restoring.done():
             return
@@ -450,7 +465,7 @@ class Partitions:
                 self._adopt(partition, machine)
 
     def _missing_groups(self) -> dict[int, Configuration]:
-        """Return the initial voters of each assigned partition that has no local group yet."""
+        """Return the initial voters of each assigned partition that has no local Raft group yet."""
         me = Replica(self._me, self._view.incarnation)
         found = {}
         for partition, row in enumerate(self._view.table):
@@ -464,7 +479,7 @@ class Partitions:
         return found
 
     async def _restore(self, missing: dict[int, Configuration], origin: Origin | None) -> None:
-        """Bootstrap the `missing` partitions from the backup one by one, then discard it.
+        """Bootstrap the `missing` partitions from the backup one by one, then delete the backup.
 
         A node that was added after the restore has no partitions to bootstrap.
         """
@@ -498,9 +513,9 @@ class Partitions:
             self._reconcile(partition)
 
     def _is_deleted(self, queue: str) -> bool:
-        """Return True if neither the registry nor any local partition has `queue`.
+        """Return True if neither the cluster metadata nor any local partition has `queue`.
 
-        The registry alone is not enough, because this node's copy may be empty or stale.
+        The metadata alone is not enough, because this node's copy of it may be empty or stale.
         """
         machines = self.machines.values()
         return queue not in self._view.queues and not any(m.configured(queue) for m in machines)
@@ -544,7 +559,7 @@ class Partitions:
         self._schedule_reconcile()
 
     def _rebalance_leaders(self) -> None:
-        """Start transferring partitions to their preferred leaders, where those are connected."""
+        """Start leadership transfers to the partitions' preferred leaders that are connected."""
         now_s = asyncio.get_running_loop().time()
         transfers = 0
         for partition in self.led:
@@ -588,7 +603,7 @@ class Partitions:
             self._consensus.transfer(partition_group(partition), node)
 
     def _reconcile(self, partition: int) -> None:
-        """Propose the commands that make the partition's queues match the registry."""
+        """Propose commands that make the partition's queues match those in the cluster metadata."""
         for command in reconcile_commands(
             self._view.queues, self._view.version, self.machines[partition]
         ):

@@ -1,7 +1,7 @@
 """Peek: reading the messages and dead letters of all partitions without leasing them.
 
 Each partition is read on its leader, or on this node's replica if the leader does not respond.
-Every partition has its own log time, so times are reported as ages.
+Every partition has its own clock, so times are reported as ages instead of timestamps.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class PeekRequest(msgspec.Struct, frozen=True, array_like=True):
-    """The body of the `queue.look` call: read up to `limit` items of each partition led there.
+    """The body of the peek RPC: read up to `limit` items from each partition that the peer leads.
 
     With `dead`, the items are the dead letters after the cursor, ordered by partition and sequence
     number. Otherwise they are the oldest messages, or the newest if `newest` is set.
@@ -75,7 +75,7 @@ _decode_pages = msgspec.msgpack.Decoder(dict[int, Page]).decode
 
 
 class Peeker:
-    """Collects messages and dead letters from all partitions, and serves `queue.look` to peers."""
+    """Reads messages and dead letters of all partitions, for clients and peers, without leasing."""
 
     def __init__(self, transport: Transport, partitions: Partitions) -> None:
         self._transport = transport

@@ -1,4 +1,4 @@
-"""Piggybacked acks: an ack that is not urgent waits for the next log write, to share its sync."""
+"""Piggybacked acks: an ack that is not urgent waits for the next log write, to share its fsync."""
 
 from __future__ import annotations
 
@@ -6,12 +6,16 @@ import asyncio
 from typing import Final
 
 LINGER_S: Final = 0.002
-"""The longest wait for another write. If writes are rarer than this, the disk can afford one more.
+"""The longest that an ack waits to share another command's log write. If writes are rarer than
+this, the disk is idle enough for the ack to have a write of its own.
 """
 
 
 class Piggyback:
-    """Holds back tasks until another command is proposed, or for at most LINGER_S."""
+    """Delays acks until another command is proposed, so that both share one log write.
+
+    The delay is at most LINGER_S.
+    """
 
     def __init__(self) -> None:
         self._waiting: list[asyncio.Future[None]] = []
@@ -26,10 +30,10 @@ class Piggyback:
         return self._waiting[-1]
 
     def flush(self) -> None:
-        """Wake all waiting tasks.
+        """Wake all tasks that are waiting to propose an ack.
 
-        Call this before proposing, so that they run before the engine cycle that the proposal
-        schedules.
+        Call this just before proposing a command. The woken tasks then run before that command's
+        log write starts, so their acks are included in it.
         """
         if self._timer is None:
             return

@@ -26,23 +26,24 @@ HINT: Final = "queue.hint"
 RECHECK_INTERVAL_S: Final = 1.0
 INTEREST_REFRESH_S: Final = 10.0
 INTEREST_TTL_S: Final = 45.0
-"""How long a peer's interest is remembered: longer than INTEREST_REFRESH_S plus the longest poll
-(30 s).
+"""How long a node remembers that a peer has long polls waiting for a queue. This must exceed
+INTEREST_REFRESH_S plus the longest poll (30 s).
 """
 
 _encode = msgspec.msgpack.Encoder().encode
 
 
 class Interest(msgspec.Struct, frozen=True, array_like=True):
-    """Subscribes the sending node to hints for `queue`, or unsubscribes it if `on` is False."""
+    """Asks a peer to send a `Hint` when `queue` has messages. If `on` is False, asks it to stop."""
 
     queue: str
     on: bool = True
 
 
 class Hint(msgspec.Struct, frozen=True, array_like=True):
-    """A notice that the sender has `count` visible messages of `queue` that its own polls left
-    over.
+    """Tells a peer with waiting long polls that the sender has messages available in `queue`.
+
+    `count` is the number of visible messages that the sender's own long polls will not take.
     """
 
     queue: str
@@ -66,7 +67,7 @@ class Poll:
         self.disconnected = disconnected
         self.woken: asyncio.Future[None] = loop.create_future()
         self.hinted: str | None = None
-        """The node whose hint woke this poll. It is tried first."""
+        """The node that woke this poll by reporting available messages. The poll tries it first."""
 
     def arm(self) -> None:
         """Reset `woken` before checking for messages, so that no wake-up is missed."""
@@ -82,7 +83,7 @@ class Poll:
 
 
 class Polls:
-    """The long polls on this node, and the queues in which other nodes are interested.
+    """The long polls on this node, and the queues for which other nodes have long polls waiting.
 
     Args:
         others: returns the ids of the other queue nodes.
@@ -94,14 +95,18 @@ class Polls:
         self._polls: dict[str, dict[Poll, None]] = {}
         self._count = 0
         self._announced_s: dict[str, float] = {}
-        """For each queue, the loop time at which this node last announced its interest."""
+        """For each queue, the event-loop time at which this node last told its peers that it has
+        long polls waiting.
+        """
         self._interests: dict[str, dict[str, float]] = {}
-        """queue -> interested node -> the loop time at which the interest expires."""
+        """For each queue, the other nodes that have long polls waiting for it, each with the
+        event-loop time at which that subscription expires.
+        """
         self._timer: asyncio.TimerHandle | None = None
         self._hint_listener: Callable[[str, str], None] | None = None
 
     def on_hint(self, listener: Callable[[str, str], None]) -> None:
-        """Set the function that is called with (queue, node) when a node sends a hint."""
+        """Set the function that is called with (queue, node) when a peer reports new messages."""
         self._hint_listener = listener
 
     @property
@@ -114,7 +119,10 @@ class Polls:
         return queue in self._polls or queue in self._interests
 
     def announced_s(self, queue: str) -> float | None:
-        """Return when this node last announced its interest in `queue`, or None if it has ended."""
+        """Return when this node last asked its peers to report new messages in `queue`.
+
+        Return None if that subscription has ended.
+        """
         return self._announced_s.get(queue)
 
     def start(self) -> None:
@@ -132,7 +140,9 @@ class Polls:
     # --- polls of this node -------------------------------------------------------------
 
     def begin(self, queue: str, disconnected: Callable[[], bool]) -> Poll:
-        """Register a long poll, and announce the interest to the other nodes if that is due.
+        """Register a long poll, and ask the other nodes to report new messages in `queue`.
+
+        The request is sent at most once per INTEREST_REFRESH_S.
 
         Raises:
             Overloaded: LONG_POLLS_MAX polls are already waiting.
@@ -198,7 +208,10 @@ class Polls:
     # --- hints and interests ------------------------------------------------------------
 
     def ready(self, queue: str, count: int) -> None:
-        """Wake local polls for `count` available messages, and send hints for any surplus."""
+        """Wake local long polls for `count` available messages.
+
+        If messages are left over, notify the other nodes that have long polls waiting for `queue`.
+        """
         left = count - self._wake(queue, count, None)
         if left <= 0:
             return
@@ -218,8 +231,8 @@ class Polls:
     def interested(self, node: str, queue: str) -> None:
         """Record that `node` has long polls waiting for `queue`.
 
-        Beyond LONG_POLLS_MAX queues the interest is ignored, and that node's polls rely on their
-        periodic recheck.
+        At most LONG_POLLS_MAX queues are tracked. For any further queue, `node` is not notified of
+        new messages, and its polls find them by their periodic recheck.
         """
         nodes = self._interests.get(queue)
         if nodes is None:

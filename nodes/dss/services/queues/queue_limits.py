@@ -20,7 +20,9 @@ from dss.services.queues.partitions import Partitions
 
 
 def check_limits(partitions: Partitions, entry: QueueEntry, messages: Sequence[AnyMessage]) -> None:
-    """Refuse a batch that would take the queue beyond a limit. Duplicates do not count.
+    """Refuse a batch that would take the queue beyond its `max_length` or `max_bytes`.
+
+    Messages that will be dropped as duplicates do not count.
 
     Raises:
         RemoteError: 429 `queue_full`.

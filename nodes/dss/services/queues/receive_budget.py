@@ -1,8 +1,9 @@
 """Backpressure for consumers: responses get smaller as a node's free memory shrinks.
 
-A response exists several times while it is encoded, and it stays in a socket buffer until its
-client has read it. The resident size shows those buffers, but it is sampled only now and then, so
-the bytes handed out since the last sample are added to it. A receive always gets one message.
+A response is copied several times while it is encoded, and it stays in a socket buffer until its
+client has read it. The process's resident memory includes those buffers, but is sampled only
+periodically, so the bytes returned since the last sample are added to it. However little memory is
+free, a receive may take at least one message.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from dss.observe.resources import Resources
 from dss.services.queues.capacity import request_budget
 
 COPIES: Final = 4
-"""A byte of a response takes up to this many bytes of memory."""
+"""Each byte of a response takes up to this many bytes of memory, because encoding copies it."""
 SHARE_DIVISOR: Final = 32
 """One receive may use at most the free memory divided by this number."""
 RECEIVE_BYTES_MIN: Final = 64 * KIB

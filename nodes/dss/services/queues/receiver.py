@@ -39,23 +39,25 @@ log = logging.getLogger("dss.queues")
 RECEIVE: Final = "queue.receive"
 CALL_TIMEOUT_MS: Final = 5_000
 EMPTY_PENALTY_S: Final = 1.0
-"""How long a node that had no messages is tried last, unless it sends a hint. This equals
-polls.RECHECK_INTERVAL_S, the longest that a lost hint can delay a long poll.
+"""After a node returned no messages, how long receives try it last, unless it reports new messages.
+This equals polls.RECHECK_INTERVAL_S, the longest that a lost report can delay a long poll.
 """
 TRUST_HINTS_S: Final = 0.5
-"""How long a long poll skips a node that was empty, relying on its hints instead. This is less than
-polls.RECHECK_INTERVAL_S, so the periodic recheck queries every node.
+"""After a node returned no messages, how long a long poll skips it and relies on it to report new
+ones. This is less than polls.RECHECK_INTERVAL_S, so the periodic recheck queries every node.
 """
 PREFERRED_PEER_TIMEOUT_S: Final = 0.5
-"""How long a receive waits for a preferred peer, which may have just failed, before it tries the
-local partitions.
+"""When a receive tries another node first, how long it waits for that node before it tries the
+local partitions. The other node may have just failed.
 """
 REPLY_DEADLINE_S: Final = CALL_TIMEOUT_MS / 1_000 - 1.0
 """The deadline for responding to a peer's receive. The peer gives up after CALL_TIMEOUT_MS, so
 messages leased later than this are released instead.
 """
 RELEASE_BACKOFF_S: Final = (0.0, 0.5, 1.0, 2.0, 4.0, 8.0)
-"""The delay before each attempt to release undelivered messages. The total outlasts an election."""
+"""The delay before each attempt to release leased messages that never reached their client. The
+delays add up to more than a leader election takes.
+"""
 
 Kind = TypeVar("Kind")
 
@@ -63,10 +65,10 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class ReceiveRequest(msgspec.Struct, frozen=True, array_like=True):
-    """The parameters of a receive, and the body of the `queue.receive` call between nodes.
+    """The parameters of a receive, and the body of the `queue.receive` RPC between nodes.
 
-    The called node leases from the partitions that it leads. If `interested` is set, it also sends
-    a hint when more messages become visible.
+    The called node leases from the partitions that it leads. If `interested` is set, it also
+    notifies the caller when more messages become visible.
     """
 
     queue: str
@@ -78,7 +80,7 @@ class ReceiveRequest(msgspec.Struct, frozen=True, array_like=True):
 
 
 class RegistryView(Protocol):
-    """The part of the metadata view that a long poll needs to detect a deleted queue."""
+    """The cluster's queue definitions, which a long poll checks to detect a deleted queue."""
 
     queues: dict[str, QueueEntry]
 
@@ -116,13 +118,17 @@ class Receiver:
         self._polls = polls
         self._me = node_id
         self._reserved: dict[tuple[int, str], int] = {}
-        """The number of messages reserved by receives in progress, by (partition, queue)."""
+        """For each (partition, queue), how many messages the receives in progress have requested.
+        Further receives do not count on those messages.
+        """
         self._in_flight: dict[tuple[int, str], InFlightSends] = {}
         """The sends that are proposed but not yet applied, by (partition, queue)."""
         self._balancer = ReceiveBalancer(partitions)
         self._rotation = 0
         self._empty_s: dict[str, dict[str, float]] = {}
-        """queue -> node -> the time of the last request that found no messages there."""
+        """For each queue and peer, the time of the last receive that found no messages on that
+        peer.
+        """
         self._release_tasks: dict[asyncio.Task[None], None] = {}
         polls.on_hint(self._on_hint)
 
@@ -140,9 +146,10 @@ class Receiver:
         registry: RegistryView,
         disconnected: Callable[[], bool],
     ) -> list[Leased]:
-        """Lease messages as described in `QueueService.receive`.
+        """Lease messages from this or other nodes, waiting up to `wait_ms` for the first one.
 
-        A long poll uses `registry` to detect that its queue was deleted.
+        A long poll checks `registry` to detect that its queue was deleted. See also
+        `QueueService.receive`.
         """
         leased = await self._receive_preferred(request) or await self._receive_local(request)
         if not leased:
@@ -187,8 +194,8 @@ class Receiver:
     ) -> list[tuple[int, asyncio.Future[Result]]]:
         """Propose receives for up to `request.max` messages in the partitions that this node leads.
 
-        Each partition's share is limited to the messages that other receives have not reserved.
-        This avoids wasted log entries, and keeps the total within `request.max`.
+        Each partition is asked only for messages that other receives in progress have not already
+        requested. This avoids wasted log entries, and keeps the total within `request.max`.
         """
         wanted = request.max
         shares: list[tuple[int, int]] = []
@@ -232,7 +239,11 @@ class Receiver:
         return future
 
     def _available(self, partition: int, queue: str) -> int:
-        """Return the number of visible or in-flight messages that no receive has reserved."""
+        """Return how many messages a new receive can expect from the partition.
+
+        This is the visible messages plus those in uncommitted sends, minus those that other
+        receives in progress have requested.
+        """
         ready = self._partitions.machines[partition].ready(queue)
         in_flight = self._in_flight.get((partition, queue))
         if in_flight is not None:
@@ -245,7 +256,7 @@ class Receiver:
         """Call `send`, which proposes `count` messages to a partition that this node leads.
 
         Long polls are woken first, so that they propose their receives in the next event-loop
-        iteration, before the engine cycle that `send` schedules. One log write then holds both the
+        iteration, before the send is written to the Raft log. One log write then holds both the
         messages and their leases. If the send fails, the receives find nothing and keep waiting.
         """
         key, clock = (partition, queue), asyncio.get_running_loop().time
@@ -300,7 +311,10 @@ class Receiver:
             self.release_undelivered(queue, extract(future.result()))
 
     def release_undelivered(self, queue: str, leased: Iterable[Leased]) -> None:
-        """Release undelivered messages in the background, without counting an attempt."""
+        """Make leased messages that never reached their client visible again, in the background.
+
+        The delivery does not count as an attempt.
+        """
         by_partition: dict[int, list[tuple[int, int]]] = {}
         for one in expand_batches(leased):
             delivery = (one.delivered.sequence, one.delivered.deliveries)
@@ -322,12 +336,18 @@ class Receiver:
                 return
 
     def became_ready(self, queue: str, partition: int) -> None:
-        """Wake the long polls of `queue` for unreserved messages in a partition led here."""
+        """Wake long polls of `queue` if `partition` has messages that no receive has requested.
+
+        This node must lead `partition`.
+        """
         if self._polls.has_waiters(queue) and (count := self._available(partition, queue)) > 0:
             self._polls.ready(queue, count)
 
     def _wake_remaining(self, queue: str) -> None:
-        """Wake the long polls of `queue` for unreserved messages in any partition led here."""
+        """Wake long polls of `queue` for any messages that no receive has requested yet.
+
+        Only the partitions that this node leads are checked.
+        """
         if not self._polls.has_waiters(queue):
             return
         count = sum(max(0, self._available(p, queue)) for p in self._partitions.led)
@@ -337,8 +357,9 @@ class Receiver:
     async def _receive_remote(self, request: ReceiveRequest, hinted: str | None) -> list[Leased]:
         """Try the other partition leaders one at a time, until one returns messages.
 
-        A long poll skips nodes that will send a hint, so that local messages do not wait for those
-        round trips.
+        `hinted` is a node that has just reported messages; it is tried first. A long poll skips
+        nodes that were recently empty and will report new messages, so that local messages do not
+        wait for those round trips.
 
         Raises:
             Unavailable: this node leads no partition, and no other node responded.
@@ -363,7 +384,10 @@ class Receiver:
         return []
 
     async def _receive_preferred(self, request: ReceiveRequest) -> list[Leased]:
-        """Lease from the peer that receive balancing prefers, if there is one, with a timeout."""
+        """Lease from another node first, if it has higher-priority or many more messages.
+
+        `ReceiveBalancer` chooses the node. Return an empty list if it chooses none, or on timeout.
+        """
         queue, balancer = request.queue, self._balancer
         node = balancer.preferred_peer(queue) or balancer.fullest_peer(queue, request.max)
         if node is None:
@@ -391,7 +415,10 @@ class Receiver:
         return leased
 
     def _peer_order(self, queue: str, hinted: str | None) -> list[str]:
-        """Order the peers to try: `hinted` first, then round-robin, recently empty ones last."""
+        """Order the peers to receive from: round-robin, with recently empty ones last.
+
+        `hinted`, a node that has just reported messages, goes first.
+        """
         nodes = list(self._partitions.leaders())
         if not nodes:
             return nodes
@@ -407,12 +434,15 @@ class Receiver:
         return nodes
 
     def _all_will_hint(self, queue: str) -> bool:
-        """Return True if every peer will send a hint, so that none needs to be queried."""
+        """Return True if every peer was recently empty and will report new messages of `queue`.
+
+        A long poll then does not need to query any of them.
+        """
         others = self._polls.others()
         return bool(others) and all(self._will_hint(queue, node) for node in others)
 
     def _will_hint(self, queue: str, node: str) -> bool:
-        """Return True if `node` was recently empty and knows that this node has long polls."""
+        """Return True if `node` was recently empty and will report new messages of `queue`."""
         requested_s = self._empty_s.get(queue, {}).get(node)
         announced_s = self._polls.announced_s(queue)
         if requested_s is None or announced_s is None or requested_s < announced_s:
@@ -430,7 +460,7 @@ class Receiver:
         empty_s[node] = requested_s
 
     def _on_hint(self, queue: str, node: str) -> None:
-        """Forget that `node` was empty, because it has sent a hint."""
+        """Forget that `node` had no messages of `queue`, because it has just reported some."""
         empty_s = self._empty_s.get(queue)
         if empty_s is not None:
             empty_s.pop(node, None)

@@ -1,4 +1,4 @@
-"""The commands that reconcile a partition's queues with the queue registry."""
+"""The commands that make a partition's queues match the queue definitions in the metadata."""
 
 from __future__ import annotations
 
@@ -12,10 +12,11 @@ from dss.core.queueing.machine import QueueMachine
 def reconcile_commands(
     queues: dict[str, QueueEntry], version: int, machine: QueueMachine
 ) -> Iterator[Configure | Drop]:
-    """Yield the commands that make a partition match `queues`, the registry at `version`.
+    """Yield the commands that make a partition's queues match the definitions in `queues`.
 
-    A queue that is missing from `queues` is dropped only if `version` is at least the queue's own
-    version. An older copy of the registry may simply predate the queue.
+    `version` is the version of the cluster metadata that `queues` comes from. A queue that is
+    missing from `queues` is dropped only if `version` is at least the queue's own version, because
+    older metadata may simply predate the queue.
     """
     here = machine.queues()
     for name, entry in queues.items():
@@ -27,5 +28,5 @@ def reconcile_commands(
 
 
 def configure(entry: QueueEntry) -> Configure:
-    """Return the command that applies a registry entry to a partition."""
+    """Return the command that creates or updates a queue in a partition, from its definition."""
     return Configure(entry.name, entry.incarnation, entry.version, entry.settings)

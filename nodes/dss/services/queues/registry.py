@@ -1,7 +1,7 @@
-"""The queue registry: creating, changing, deleting and looking up queues.
+"""The queue registry: creating, changing, deleting and looking up queue definitions.
 
-The metadata group on the lock nodes commits each change first. It is then applied to all
-partitions.
+The metadata Raft group on the lock nodes commits each change first. The change is then applied to
+all partitions.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ change, and an application that declares its queue at startup must not resume a 
 
 
 class Registry:
-    """Reads and changes the queue registry, and applies the changes to the partitions."""
+    """Reads and changes the queue definitions in the metadata, and applies them to partitions."""
 
     def __init__(self, view: MetadataView, partitions: Partitions, node_id: str) -> None:
         self._view = view
@@ -41,13 +41,15 @@ class Registry:
     async def put(
         self, name: str, settings: QueueSettings, named: tuple[str, ...] = PRESERVED_SETTINGS
     ) -> tuple[QueueEntry, bool]:
-        """Create a queue or replace its settings. Return (entry, created).
+        """Create a queue or replace its settings. Return (the queue's definition, created).
 
-        On return, the change is committed in the registry and applied in every partition that has a
-        quorum. The other partitions are reconciled later.
+        On return, the change is committed in the cluster metadata and applied in every partition
+        that has a quorum. The other partitions are updated later.
 
         Args:
-            named: the PRESERVED_SETTINGS to replace as well. Other names in it are ignored.
+            named: the settings that the caller set explicitly. An existing queue keeps its
+                `ordered` and `paused` values unless they are listed here. All other settings are
+                always replaced.
         """
         preserved = [field for field in PRESERVED_SETTINGS if field not in named]
         replaced = [field for field in QueueSettings.__struct_fields__ if field not in preserved]
@@ -107,7 +109,7 @@ class Registry:
         await self._delete(DeleteQueue(name))
 
     async def expire(self, entry: QueueEntry) -> None:
-        """Delete an unused queue. Raises RemoteError 409 if `entry` is out of date."""
+        """Delete an unused queue. Raises RemoteError 409 if it changed after `entry` was read."""
         await self._delete(ExpireQueue(entry.name, entry.version))
 
     async def _delete(self, command: DeleteQueue | ExpireQueue) -> None:
@@ -117,10 +119,10 @@ class Registry:
         await asyncio.gather(*(self._partitions.submit(each, drop) for each in partitions))
 
     async def get(self, name: str) -> QueueEntry:
-        """Return a queue's entry. On a miss, refresh this node's metadata and check again.
+        """Return a queue's definition. On a miss, refresh this node's metadata and check again.
 
         Raises:
-            NotFound: `unknown_queue`.
+            NotFound: the queue does not exist (`unknown_queue`).
             Unavailable: the refresh failed, so this node cannot determine whether the queue exists.
         """
         entry = self._view.queues.get(name)
@@ -134,7 +136,7 @@ class Registry:
         return entry
 
     async def get_fresh(self, name: str) -> QueueEntry:
-        """Refresh this node's metadata, and then return the queue's entry like `get`."""
+        """Refresh this node's metadata, and then return the queue's definition like `get`."""
         if not await self._view.refresh():
             raise self._stale_error(name)
         return await self.get(name)

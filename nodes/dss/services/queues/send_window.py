@@ -1,8 +1,8 @@
-"""Backpressure for producers: a limit on the bytes that a node replicates at one time.
+"""Backpressure for producers: a limit, the send window, on the bytes a node replicates at once.
 
-A message in flight exists several times, as the request, the log entry, the WAL record and a frame
-for each follower. Sends beyond the window wait in FIFO order. The window narrows as the nodes fill
-up, so that sends in flight cannot overshoot the capacity.
+A message in flight is in memory several times: as the request, the log entry, the WAL record and a
+frame for each follower. Sends beyond the window wait in FIFO order. The window narrows as the nodes
+fill up, so that sends in flight cannot overshoot the capacity.
 
 Each queue may always have one small send in flight. A stalled partition that fills the window
 therefore does not block the other queues.
@@ -21,14 +21,18 @@ from dss.services.queues.capacity import Capacity, request_budget
 
 WINDOW_DIVISOR: Final = 16
 WAITING_DIVISOR: Final = 2
-"""The window is 1/WINDOW_DIVISOR of the request budget, and waiting sends may use
-1/WAITING_DIVISOR of it. More may wait on a node that has much capacity left."""
+"""Sends that wait for their turn may use 1/WAITING_DIVISOR of the node's memory for requests, or
+more if the node has much free capacity. Sends that are being replicated may use 1/WINDOW_DIVISOR.
+"""
 SMALL_SEND_BYTES: Final = 64 * KIB
 RETRY_AFTER_MS: Final = 100
 
 
 class SendWindow:
-    """A weighted FIFO semaphore. A send that is larger than the window passes alone."""
+    """A FIFO semaphore that limits the total bytes of the sends that are being replicated.
+
+    A send that is larger than the limit is admitted once no other send is in flight.
+    """
 
     def __init__(self, capacity: Capacity, node_count: Callable[[], int]) -> None:
         self._capacity = capacity
@@ -40,7 +44,7 @@ class SendWindow:
         """The number of sends that are waiting or in flight, by queue."""
 
     async def acquire(self, queue: str, size: int) -> None:
-        """Wait until `size` bytes fit into the window. The caller must `release` them.
+        """Wait until `size` more bytes of sends may be in flight. The caller must `release` them.
 
         Raises:
             Overloaded: too many sends are waiting already.

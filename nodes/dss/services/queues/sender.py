@@ -42,10 +42,14 @@ from dss.services.queues.registry import Registry
 from dss.services.queues.send_window import SendWindow
 
 STICKY_MESSAGES: Final = 100
-"""The number of unkeyed messages sent to the sticky partition before another one is chosen."""
+"""Messages without a key all go to one "sticky" partition. After this many, the sender may switch
+to another partition.
+"""
 DRAINED_MESSAGES: Final = 2 * BATCH_ITEMS_MAX
 DRAINED_BYTES: Final = BODY_BYTES_MAX
-"""The sticky partition is kept while it holds less than both DRAINED_MESSAGES and DRAINED_BYTES."""
+"""Messages without a key keep going to the same partition while it holds fewer than
+DRAINED_MESSAGES messages and DRAINED_BYTES bytes, because its consumers are keeping up.
+"""
 SEND_ATTEMPTS: Final = 3
 """The maximum attempts of a send whose partition is not configured yet, has no leader, or is full.
 """
@@ -146,8 +150,9 @@ class Sender:
         attempted: Iterable[tuple[Group, AnySend, Result]],
         outcomes: list[Outcome],
     ) -> list[Group]:
-        """Store the partitions' results in `outcomes`, and return the groups that are worth a
-        retry.
+        """Store each partition's send result in `outcomes`, and return what should be retried.
+
+        Each returned item is (partition, positions of the messages in the batch).
         """
         retry: list[Group] = []
         for (partition, positions), command, (status, body) in attempted:
@@ -224,10 +229,10 @@ class Sender:
         self._sticky_left = STICKY_MESSAGES
 
     def _is_drained(self) -> bool:
-        """Return True if consumers keep up with the sticky partition.
+        """Return True if the partition that currently gets messages without a key is nearly empty.
 
-        There is then no load to spread, and each additional active group would cost its own writes
-        and heartbeats.
+        Its consumers are keeping up, so there is no load to spread. Switching to another partition
+        would only add that Raft group's writes and heartbeats.
         """
         if self._sticky not in self._partitions.led:
             return False

@@ -118,7 +118,10 @@ class QueueService(Settlements, Management):
     async def put(
         self, name: str, settings: QueueSettings, named: tuple[str, ...] = PRESERVED_SETTINGS
     ) -> tuple[QueueEntry, bool]:
-        """Create a queue or replace its settings. Return (entry, created). See `Registry.put`."""
+        """Create a queue or replace its settings. Return (the queue's definition, created).
+
+        See `Registry.put`.
+        """
         entry, created = await self._registry.put(name, settings, named)
         self._maintenance.used(entry)
         return entry, created
@@ -136,7 +139,7 @@ class QueueService(Settlements, Management):
         await self._registry.delete(name)
 
     async def get(self, name: str) -> QueueEntry:
-        """Return the queue's registry entry. Raises like `Registry.get`."""
+        """Return the queue's definition. Raises the same errors as `Registry.get`."""
         return await self._registry.get(name)
 
     async def list_queues(self) -> list[QueueEntry]:
@@ -165,8 +168,8 @@ class QueueService(Settlements, Management):
     ) -> list[Leased]:
         """Lease up to `max_messages`, waiting up to `wait_ms` for the first one.
 
-        An item of the result may be a record batch; `expand_batches` splits those. If the call is
-        cancelled, any messages that it leased are released without counting an attempt.
+        One item of the result may hold a batch of messages; `expand_batches` splits those. If the
+        call is cancelled, any messages that it leased are released without counting an attempt.
 
         Args:
             disconnected: returns True once the client can no longer get the response. The receive

@@ -18,9 +18,13 @@ from dss.services.queues.partitions import gather_results
 from dss.services.queues.receiver import as_kind
 
 Deliveries = tuple[tuple[int, int], ...]
-"""(sequence, delivery count) pairs of one partition or, for `AckRanges`, (first, count) ranges."""
+"""The messages to settle in one partition, as (sequence number, delivery count) pairs. For
+`AckRanges`, the pairs are (first sequence number, message count) instead.
+"""
 _Share = tuple[Sequence[tuple[int, int]], Sequence[int]]
-"""One partition's deliveries, and the position of each receipt in the request."""
+"""The receipts of a request that belong to one partition: their (sequence number, delivery count)
+pairs, and their positions in the request.
+"""
 
 _STALE: Final = Outcome(
     409,
@@ -33,7 +37,7 @@ _STALE: Final = Outcome(
 
 
 class Settlements(QueueBase):
-    """The `QueueService` operations that settle or extend leases."""
+    """The `QueueService` operations on leased messages: ack, nack, reject, release and extend."""
 
     async def ack(
         self, queue: str, receipts: Sequence[str], immediate: bool = True
@@ -144,9 +148,10 @@ class Settlements(QueueBase):
     def _split_by_partition(
         self, receipts: Sequence[str], parsed: tuple[int, Deliveries] | None
     ) -> tuple[list[Outcome], dict[int, _Share]]:
-        """Group receipts by partition, and return the groups with the initial outcomes.
+        """Group receipts by partition. Return (one provisional outcome per receipt, the groups).
 
-        `parsed` is the result of a fast-path parser if all receipts belong to one partition.
+        A malformed receipt's outcome is an error; all others start as successes. If all receipts
+        belong to one partition, the caller may pass them already parsed in `parsed`.
         """
         if parsed is not None and parsed[0] < self.partitions.count:
             return [DONE] * len(receipts), {parsed[0]: (parsed[1], range(len(receipts)))}
