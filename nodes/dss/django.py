@@ -54,19 +54,23 @@ _OPTIONS: Final = {
 """Maps the OPTIONS of a CACHES entry to the arguments of `connect`."""
 _DJANGO_OPTIONS: Final = ("MAX_ENTRIES", "CULL_FREQUENCY")
 _FAIL_FAST_OPTIONS: Final = ("cache_wait", "cache_on_error")
-"""The arguments of `connect` that make a call give up during a failover."""
+"""The arguments of `connect` that make a cache call give up, instead of waiting, while a failed
+cache node's keys move to another node.
+"""
 _TTL_S_MIN: Final = CACHE_TTL_MS_MIN / 1_000
 _SALT: Final = "dss.django.DssCache"
 _SIGNATURE_BYTES: Final = 32
 _COUNTER: Final = re.compile(r"-?[0-9]{1,19}")
 """Matches the text form in which a node returns a counter."""
 PREFIX_BYTES_MAX: Final = 128
-"""The longest key prefix, in bytes. Shortening a long key never changes this many leading bytes."""
+"""The longest key prefix, in bytes. A key that is too long has its end replaced by a hash, and this
+limit keeps the prefix intact, so that `clear` still finds the key.
+"""
 _NOTHING: Final = object()
 _log = logging.getLogger("dss.django")
 _clients: Final[dict[str, Client]] = {}
-"""One client for each set of connection options, because Django creates a backend per thread. A
-client reconnects by itself after a fork.
+"""The shared DSS clients, one for each set of connection options. They are global because Django
+creates a cache backend per thread. A client reconnects by itself after a fork.
 """
 
 
@@ -91,7 +95,9 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
         self._connect |= {_OPTIONS[name]: value for name, value in given.items()}
         self._errors_are_misses = given.get("on_error") == "miss"
         self._prefix = f"django:{quote(str(self.key_prefix), safe='')}:"
-        """The prefix of all keys of this cache, and of no other, whatever KEY_FUNCTION returns."""
+        """The prefix of all keys of this Django cache. It is added outside KEY_FUNCTION, so caches
+        with different KEY_PREFIX settings never share a key.
+        """
         if len(self._prefix) > PREFIX_BYTES_MAX:
             raise ImproperlyConfigured(
                 f"CACHES: KEY_PREFIX is too long for DssCache: percent-encoded, it may have "
@@ -116,7 +122,10 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
         return client
 
     def _strict(self) -> DssCache:
-        """Return the same cache without `wait` and `on_error`: it reports no outage as a miss."""
+        """Return a copy of this backend without the `wait` and `on_error` options.
+
+        The copy waits for a failover, and never reports an outage as a cache miss.
+        """
         strict = copy.copy(self)
         # Sentry and the debug toolbar replace an instance's methods with wrappers that call the
         # original instance, which would bring its options back.
@@ -172,7 +181,10 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
         return value
 
     def _delete_unreadable(self, key: str) -> bool:
-        """Delete a value that `get` treats as missing. Return False if the key has another one."""
+        """Delete the key's value if it cannot be decoded, as when its signature is wrong.
+
+        Returns True if the key is now empty, and False if it has a readable or newly written value.
+        """
         entry = self._cache.entry(key)
         if entry is None:
             return True
@@ -230,7 +242,10 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
         return self._cache.touch(self._key(key, version), self._ttl(timeout))
 
     def incr(self, key: Any, delta: int = 1, version: int | None = None) -> Any:
-        """Add to a value atomically and keep its expiry. ValueError never means an outage."""
+        """Add to a value atomically and keep its expiry.
+
+        ValueError means that the key is missing. An outage raises a different error.
+        """
         total = self._incr(self._key(key, version), delta)
         if total is None:
             raise ValueError(f"Key {key!r} not found")
@@ -308,11 +323,11 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
 
 
 class SessionStore(cache_sessions.SessionStore):  # type: ignore[misc] # Django has no types
-    """Sessions in a `DssCache`, for `SESSION_ENGINE = "dss.django"`.
+    """Django sessions in a `DssCache`, for `SESSION_ENGINE = "dss.django"`.
 
-    Django's cache engine takes any error for a missing session and deletes the visitor's cookie.
-    This engine waits for a failover, and fails the request if the outage lasts longer. Both store
-    sessions under the same keys.
+    Django's own cache session engine treats any cache error as a missing session, and deletes the
+    visitor's cookie. This engine instead waits for a cache node's failover, and fails the request
+    if the outage lasts longer. Both engines store sessions under the same keys.
     """
 
     def __init__(self, session_key: str | None = None) -> None:
@@ -337,7 +352,7 @@ class SessionStore(cache_sessions.SessionStore):  # type: ignore[misc] # Django 
 
 
 def _warn_of_logouts() -> None:
-    """Log a warning if a short failover would end sessions."""
+    """Log a warning if the settings would log visitors out during a cache node's failover."""
     cache = settings.CACHES.get(settings.SESSION_CACHE_ALIAS, {})
     if cache_sessions.__name__ == settings.SESSION_ENGINE and "wait" in cache.get("OPTIONS", {}):
         _log.warning(
@@ -362,7 +377,10 @@ def _stored(key: str, value: Any) -> int | bytes:
 
 
 def _loaded(key: str, raw: Any) -> Any:
-    """Decode a stored value. Return _NOTHING if its signature is wrong or its class is gone."""
+    """Decode a cached value, or return _NOTHING if it must be treated as a miss.
+
+    That is the case if its signature is wrong, or if the pickled class cannot be imported.
+    """
     if raw is _NOTHING:
         return _NOTHING
     if isinstance(raw, str) and _COUNTER.fullmatch(raw):

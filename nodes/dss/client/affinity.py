@@ -41,14 +41,15 @@ def caller() -> str:
 
 
 class Affinity:
-    """Records where a client may be used. Create it on the client's event loop.
+    """Records the event loop, thread and process in which a client may be used.
 
-    Every lock handle and queue refers to this object, so it is garbage-collected only when nothing
-    can use the client any more. It then warns if the client was never closed.
+    Create it on the client's event loop. Every lock handle and queue refers to this object, so it
+    is garbage-collected only when nothing can use the client any more. It then warns if the client
+    was never closed.
 
     Args:
         name: the client's name, for error messages.
-        made_at: the source line that connected the client.
+        made_at: the `file:line` of the call that connected the client.
 
     Attributes:
         open: True while the client is connected.
@@ -77,7 +78,7 @@ class Affinity:
 
     @property
     def ended(self) -> bool:
-        """True if the client's event loop is closed, and its connections with it."""
+        """True if the client's event loop is closed, which also ended its connections."""
         return self._loop.is_closed() and self._pid == os.getpid()
 
     def _where(self) -> str:

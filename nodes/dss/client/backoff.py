@@ -8,7 +8,9 @@ from typing import Final, NamedTuple
 from dss.base.errors import DssError
 
 _EXPONENT_MAX: Final = 100
-"""Keeps the power from overflowing. Every backoff reaches its maximum long before."""
+"""Caps the exponent, so that `factor ** retries` cannot overflow a float. Every backoff reaches its
+maximum delay long before this many retries.
+"""
 
 
 class Backoff(NamedTuple):

@@ -25,7 +25,10 @@ _TTL_S_MAX: Final = SESSION_TTL_MS_MAX / 1_000
 
 
 def check_name(name: str) -> None:
-    """Raise Invalid unless the name has 1 to 256 UTF-8 bytes and no empty, `.` or `..` segment."""
+    """Raise Invalid unless a lock name has 1 to 256 UTF-8 bytes and valid path segments.
+
+    A segment between slashes must not be empty, `.` or `..`.
+    """
     if not isinstance(name, str):
         raise Invalid(f"a lock's name is a str, not {type(name).__name__}: {name!r:.60}")
     try:
@@ -96,7 +99,7 @@ def check_permits(permits: int, limit: int) -> tuple[int, int]:
 
 
 def check_owner(owner: str) -> str:
-    """Validate an owner name of up to 128 characters. An empty name lets the client choose."""
+    """Validate a lock owner's name of up to 128 characters. If empty, the SDK generates one."""
     if not isinstance(owner, str):
         raise Invalid(f"owner is a str, not {type(owner).__name__}: {owner!r:.60}")
     if len(owner) > LABEL_CHARS_MAX:

@@ -102,10 +102,11 @@ class Client:
             wait: seconds to wait for a busy lock. 0 tries once, and None waits without limit.
             shared: hold the lock together with other shared holders.
             priority: 0 to 9. In the wait queue, each level counts as arriving one second earlier.
-            confirm: seconds within which the client must confirm the grant, or the nodes revoke it.
+            confirm: seconds within which the client must confirm that it received the lock, or the
+                nodes revoke it. The client sends the confirmation itself.
             session: hold the lock with this session instead of the shared one for `ttl`.
-            owner: a name for the holder. One owner of a session may acquire a lock repeatedly, and
-                deadlocks between owners are detected. By default the client chooses the owner.
+            owner: a name for the holder within its session. The lock is reentrant for one owner,
+                and deadlocks between owners are detected. By default the client chooses the owner.
         """
         args: dict[str, Any] = {"name": name}
         if shared:
@@ -126,9 +127,9 @@ class Client:
         session: Session | None = None,
         owner: str = "",
     ) -> LockHandle:
-        """Return a handle that acquires all of these locks atomically, in any order, or none.
+        """Return a handle that acquires all of these locks atomically, or none of them.
 
-        `held.tokens` maps each name to its fencing token.
+        The order of the names does not matter. `held.tokens` maps each name to its fencing token.
         """
         args = {"locks": list(check_names(names))}
         request = _request("acquire_many", tuple(names), args, ttl, wait, priority, session)
@@ -184,7 +185,10 @@ class Client:
 
     @asynccontextmanager
     async def session(self, ttl: float = DEFAULT_TTL_S) -> AsyncIterator[Session]:
-        """Open a dedicated session, keep it alive inside the block, and end it afterwards."""
+        """Open a dedicated lock session for the block, keep it alive, and end it afterwards.
+
+        Pass it as `session=` to `lock`. Ending the session releases all of its locks.
+        """
         session = await self._locks.open_session(check_ttl(ttl))
         try:
             yield session

@@ -1,4 +1,7 @@
-"""The client's clock. It keeps running while this machine is suspended, as the nodes' leases do."""
+"""The client's monotonic clock, which keeps counting while this machine is suspended.
+
+It has to, because leases on the nodes keep expiring during that time.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
 """Helpful errors for `with` on the asyncio client, and for `async with` on the blocking one.
 
-The methods are hidden from type checkers, so that they still report the mistake.
+The methods that raise these errors are hidden from type checkers, so that a type checker still
+reports the wrong kind of `with`.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ from typing import TYPE_CHECKING
 
 
 class AsyncOnly:
-    """A base for classes that are entered with `async with`."""
+    """A base for classes that need `async with`. Plain `with` raises a helpful TypeError."""
 
     if not TYPE_CHECKING:
 
@@ -23,7 +24,7 @@ class AsyncOnly:
 
 
 class BlockingOnly:
-    """A base for classes that are entered with `with`."""
+    """A base for classes that need plain `with`. `async with` raises a helpful TypeError."""
 
     if not TYPE_CHECKING:
 

@@ -46,10 +46,12 @@ _ADVICE: Final = {
     error_text.RAISE_ACK_ADVICE: ": retry when fewer requests are in flight",
     error_text.CREATE_QUEUE_ADVICE: ": create it with client.queue(name).create(), or with PUT ",
 }
-"""Maps a node's advice, which addresses HTTP clients, to advice for users of the SDK."""
+"""Replacements for the advice in a node's error messages. The node's text is written for HTTP
+clients, and the replacement for users of the SDK.
+"""
 _PROBLEM_MEMBERS: Final = ("type", "title", "status", "detail", "code", "message", "retry_after_ms")
 _DNS_ERROR: Final = getattr(aiohttp, "ClientConnectorDNSError", socket.gaierror)
-"""aiohttp has this class since 3.10.10."""
+"""The exception for a failed DNS lookup. aiohttp has its own class for it only since 3.10.10."""
 
 
 class Closed(DssError):
@@ -73,8 +75,9 @@ class Closed(DssError):
 
 
 class LockTimeout(Conflict):
-    """The lock stayed busy for the whole `wait`. The message names the holder and the queue
-    position.
+    """The lock stayed busy for the whole `wait`.
+
+    The error message names the lock's holder, and the caller's position in the wait queue.
 
     Example:
         holder = client.lock("busy")
@@ -90,8 +93,8 @@ class LockTimeout(Conflict):
 class DeadlockError(Conflict):
     """Waiting for the lock would deadlock. `cycle` lists the owners involved, the caller first.
 
-    The caller keeps the locks that it holds. Release them and start over. Entering the same handle
-    again keeps its earlier position in the wait queue.
+    The caller keeps the locks that it holds. Release them and start over. If you retry with the
+    same lock handle, the request keeps its earlier position in the wait queue.
 
     Example:
         async with client.lock("a"):

@@ -1,5 +1,7 @@
-"""Resets the SDK's state in a forked process: the parent's threads are gone there, and the sockets
-still belong to the parent."""
+"""Resets the SDK's state in a forked child process.
+
+The parent's threads do not exist there, and the sockets still belong to the parent.
+"""
 
 from __future__ import annotations
 
@@ -11,15 +13,19 @@ from weakref import WeakMethod
 
 _methods: Final[set[WeakMethod[Callable[[], None]]]] = set()
 _pid = os.getpid()
-"""The process for which `_methods` have been called."""
+"""The id of the process whose SDK state is current. If `os.getpid()` differs, the process was
+forked and the reset callbacks in `_methods` have yet to run.
+"""
 _mutexes: Final[dict[int, threading.Lock]] = {}
-"""One per process, because another thread of the parent may have held the parent's at the fork."""
+"""By process id, the mutex that guards the reset after a fork. A child needs its own, because
+another thread may have held the parent's mutex at the moment of the fork.
+"""
 
 
 def in_child(method: Callable[[], None]) -> None:
-    """Call `method` in each process that this one forks, as long as its object lives.
+    """Register `method` to be called in the child after each fork, while its object is alive.
 
-    No event loop of the parent runs there, so `method` must not wait for anything.
+    The parent's event loops do not run in the child, so `method` must not wait for anything.
     """
     detect_fork()  # an object that was created in the child must not be reset later
     _methods.add(WeakMethod(method, _methods.discard))

@@ -14,7 +14,7 @@ _BYTES: Final = (bytes, bytearray, memoryview)
 
 
 class _Unencodable(Exception):
-    """A nested value cannot be encoded. `path` leads to it, with the innermost step first."""
+    """A nested value has no JSON form. `path` lists its keys and indexes, innermost first."""
 
     def __init__(self, kind: type[Exception], problem: str) -> None:
         self.kind = kind

@@ -24,10 +24,10 @@ for i = 2, #KEYS do command[#command + 1] = KEYS[i] end
 for i = 4, #ARGV do command[#command + 1] = ARGV[i] end
 return {1, redis.call(unpack(command))}
 """
-"""The Lua script that checks the token, updates the lock's fence key and runs the command.
+"""The Lua script that checks a fencing token, records it, and runs the command.
 
-The fence key holds the largest token seen. If that token came from a reader, the value is `<largest
-token>:<largest exclusive token>`.
+Each lock has one Redis key, which holds the largest token seen. If that token came from a reader,
+the value is `<largest token>:<largest exclusive token>`.
 """
 PREFIX: Final = "dss:fence:"
 

@@ -17,9 +17,8 @@ _IGNORE_DUPLICATE: Final = {
     Database.POSTGRES: " ON CONFLICT DO NOTHING",
     Database.MYSQL: " ON DUPLICATE KEY UPDATE uses = uses",
 }
-"""The clause that makes an INSERT skip an existing row, since two holders may race to add it.
-
-SQLite needs none, because it allows only one writer at a time.
+"""By database, the clause that makes an INSERT skip an existing row, since two lock holders may
+race to add the lock's row. SQLite needs none, because it allows only one writer at a time.
 """
 _NO_TRANSACTION: Final = (
     "no transaction is open: the connection commits each statement by itself, so an older holder "

@@ -36,8 +36,8 @@ from dss.client.transport.channel import Channel
 P = ParamSpec("P")
 T = TypeVar("T")
 SINGLE_READS_MAX: Final = STREAM_OUTBOX_BYTES_MAX // VALUE_BYTES_MAX // 2
-"""How many values `get_many` reads singly at once. A node disconnects a client whose unread
-responses exceed a limit.
+"""The most single-key reads that `get_many` has in flight when it reads keys individually. It is
+small because a node disconnects a client whose unread responses exceed a size limit.
 """
 _NOTHING: Final = object()
 _TTL_FROM: Final = ("now", "created")
@@ -61,10 +61,11 @@ class Cache:
     ) -> None:
         self._requests = CacheRequests(channel, limits, near)
         self.near = near
-        """The near cache, if the client has one."""
+        """The near cache (an in-process cache of values that were read), or None if it is off."""
         self._copies = None if near is None else near.copies
         self.loads = Loads(self._requests)
-        """The single-flight state. The blocking client uses it to run loads in the caller's thread.
+        """Coordinates this client's single-flight loads for `get_or_load`. It is exposed so that
+        the blocking client can call the load function in the caller's thread.
         """
 
     # --- one value ------------------------------------------------------------------------
@@ -95,7 +96,8 @@ class Cache:
     async def entry(self, key: str, *, type: Any = None) -> Entry | None:
         """Return the value with its version and remaining TTL, or None on a miss.
 
-        This raises on errors even with `cache_on_error="miss"`, because callers act on the version.
+        A failed read raises even with `cache_on_error="miss"`, because callers base conditional
+        writes on the result.
         """
         status, body = await self._requests.read(key)
         if status != 404:
@@ -191,7 +193,7 @@ class Cache:
         return int((await self._requests.call("incr", args))[1]["value"])
 
     async def _incr_existing(self, key: str, by: int) -> int | None:
-        """Add to a counter and keep its TTL; return None if it is missing. For `dss.django`."""
+        """Increment a counter and keep its TTL, or return None if it is missing. Used by Django."""
         status, body = await self._requests.call(
             "incr", {"key": key, "delta": by, "create": False}, (404,)
         )
@@ -255,8 +257,9 @@ class Cache:
         Args:
             key: a template over the function's arguments, such as "item/{item_id}" or
                 "u/{user.id}".
-            tags: templates for tags, such as ["shop/{shop}"]. Calls that differ only in a tag's
-                argument never share a result, but they replace each other's under the one key.
+            tags: templates for tags, such as ["shop/{shop}"]. If an argument appears in a tag but
+                not in `key`, calls that differ in it use the same cache key. They never get each
+                other's result, but each overwrites the other's.
             type: the type to decode results to, instead of the function's return annotation.
             ignore: the arguments, possibly including `self`, that do not affect the result.
         """
@@ -272,11 +275,11 @@ class Cache:
         stale: float = 0,
         tags: Iterable[str] = (),
     ) -> Entry:
-        """Return the cached value, or a load lease for the key. `get_or_load` is built on this.
+        """Return the cached value or, on a miss, a load lease: the exclusive right to load it.
 
-        If the entry has a `claim`, load the value and `set` it with that claim, or release the
-        lease with `give_back`. If it has neither `claim` nor `version`, another caller held the
-        lease for the whole `wait`.
+        `get_or_load` is built on this. If the returned entry has a `claim`, that is the lease: load
+        the value and `set` it with that claim, or release the lease with `give_back`. If the entry
+        has neither `claim` nor `version`, another caller held the lease for the whole `wait`.
 
         Args:
             wait: seconds to wait for another caller's load. None waits without limit.
@@ -290,7 +293,10 @@ class Cache:
         return Entry(None, "", None, body["claim"])
 
     async def give_back(self, key: str, claim: str) -> None:
-        """Release a load lease without storing a value, so that another caller can load at once."""
+        """Release the load lease from `claim` without storing a value.
+
+        Another caller can then load the missing value at once.
+        """
         if not claim:
             return
         await self._requests.call("claim_back", {"key": key, "claim": claim}, (404, 412))
@@ -377,7 +383,10 @@ class Cache:
                 yield key
 
     async def delete_prefix(self, prefix: str) -> int:
-        """Delete the keys with this prefix, cancel their load leases, and return their number."""
+        """Delete the keys with this prefix, and return their number.
+
+        Values that are being loaded for such keys at that moment are not stored.
+        """
         return sum([int(page["deleted"]) async for page in self._pages("delete_prefix", prefix)])
 
     async def _pages(self, op: str, prefix: str) -> AsyncIterator[dict[str, Any]]:

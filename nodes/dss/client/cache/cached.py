@@ -37,7 +37,9 @@ R = TypeVar("R", covariant=True)
 
 _ENCODED: Final = re.compile(r"[^\w.-]")
 _SEPARATOR: Final = re.compile(r"[^\w.%!-]")
-"""Matches a character that never occurs in an encoded argument."""
+"""Matches a character that can separate two fields of a key template, because it never occurs in a
+percent-encoded argument.
+"""
 _KINDS: Final = "str, int, float, bool, None, Decimal, UUID, date, time or Enum"
 _FIELD: Final = re.compile(r"[^\W\d]\w*(\.[^\W\d]\w*)*")
 _RECEIVERS: Final = ("self", "cls")
@@ -45,7 +47,9 @@ _log = logging.getLogger("dss.client")
 
 
 def key_text(name: str, value: Any) -> str:
-    """Encode an argument as part of a key. 7 and "7" give the same text; None and "None" do not.
+    """Encode a function's argument as text for a cache key.
+
+    7 and "7" give the same text, but None and "None" do not.
 
     Raises:
         Invalid: the argument's type has no stable text form.
@@ -96,15 +100,19 @@ class Template(NamedTuple):
         return Template(text, tuple(parts))
 
     def fields(self) -> set[str]:
-        """Return its fields, such as `user.id`."""
+        """Return the template's fields, such as `user.id`."""
         return {field for _, field in self.parts if field}
 
     def names(self) -> set[str]:
-        """Return the names of the arguments that it needs."""
+        """Return the names of the arguments that the template uses, such as `user`."""
         return {field.partition(".")[0] for field in self.fields()}
 
     def fill(self, arguments: Mapping[str, Any], show: Callable[[str, Any], str]) -> str:
-        """Return the text with the fields formatted by `show`. A missing one is a TypeError."""
+        """Return the template's text with each field replaced by `show(field, value)`.
+
+        Raises:
+            TypeError: a field's argument is missing from `arguments`.
+        """
         text = ""
         for before, field in self.parts:
             text += before
@@ -141,7 +149,10 @@ class CacheSpec(NamedTuple):
         return CacheSpec(Template.of(key), tuple(map(Template.of, tags)), frozenset(ignore), more)
 
     def tag_only_fields(self) -> Template:
-        """Return a template of the fields that can change the result but are not in the key."""
+        """Return a template of the fields that appear in a tag, but not in the key or `ignore`.
+
+        These fields can change the function's result without changing its cache key.
+        """
         fields = {field for tag in self.tags for field in tag.fields()} - self.key.fields()
         kept = sorted(field for field in fields if field.partition(".")[0] not in self.ignore)
         return Template.of("/".join(f"{{{field}}}" for field in kept))
@@ -216,7 +227,7 @@ class Cached(Generic[P, R]):
         return method
 
     def __reduce__(self) -> str | tuple[Any, ...]:
-        """Pickle it by name, like a function or a bound method."""
+        """Pickle the cached function by name, like a plain function or a bound method."""
         if self._receiver:
             return getattr, (*self._receiver, self._name.rpartition(".")[2])
         return self._name
@@ -244,9 +255,10 @@ class Cached(Generic[P, R]):
         return fitting_key(self._spec.key.fill(arguments, key_text))
 
     def _tags(self, arguments: Mapping[str, Any]) -> list[str]:
-        """Return each tag as an f-string spells it and, if that differs, as a key spells it.
+        """Return a call's tags, with the arguments both as plain text and percent-encoded.
 
-        Programs pass either spelling to `forget`, and the wrong one would silently forget nothing.
+        A program may pass either spelling of a tag to `Cache.forget`. If the value were stored with
+        only the other spelling, that call would silently invalidate nothing.
         """
         tags = [tag.fill(arguments, lambda _, value: f"{value}") for tag in self._spec.tags]
         for template in self._spec.tags:
@@ -263,7 +275,7 @@ class Cached(Generic[P, R]):
         return tags
 
     def _tag_text(self, field: str, value: Any) -> str:
-        """Format a tag's field as in a key; an object that a key refuses, by its text."""
+        """Encode an argument for a tag with `key_text`, using `f"{value}"` for other types."""
         try:
             return key_text(field, value)
         except Invalid:
@@ -321,10 +333,10 @@ def _check_arguments(name: str, signature: inspect.Signature, spec: CacheSpec) -
 
 
 class _ResultType:
-    """The type that results are decoded to: the given one, or else the return annotation.
+    """The type that cached results are decoded to: `type=`, or else the return annotation.
 
-    An annotation may name a class that does not exist yet, such as the method's own. It is then
-    resolved at the first call.
+    An annotation may name a class that does not exist yet, such as the class that defines the
+    method. It is then resolved at the first call.
     """
 
     def __init__(self, name: str, function: Callable[..., Any], given: Any) -> None:
@@ -337,10 +349,14 @@ class _ResultType:
                 self._resolve({})
 
     def get(self, receiver: tuple[Any, ...]) -> Any:
-        """Return the type; None: results stay as they were stored. Raises Invalid.
+        """Return the type to decode results to, or None to return them as they were stored.
 
         Args:
-            receiver: the call's first argument, if any. Its classes may be local to a function.
+            receiver: the call's first argument (`self` or `cls`), if any. The annotation may name
+                its class, which cannot be found among the globals if a function defines it.
+
+        Raises:
+            Invalid: the return annotation cannot be resolved, or JSON cannot be decoded to it.
         """
         if not self._resolved:
             owners = [each if inspect.isclass(each) else type(each) for each in receiver]

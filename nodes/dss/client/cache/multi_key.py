@@ -1,7 +1,7 @@
-"""Writes or deletes many cache keys in batches, with the outcome that each key would have alone.
+"""Writes or deletes many cache keys in batches, and reports a separate outcome for each key.
 
-A key is sent again on its own if it failed temporarily, if its batch was rejected because of one
-item, or if the node is too old for batches.
+A key is retried in a single-key request if it failed temporarily, if its batch was rejected because
+of one item, or if the node's release does not support batches.
 """
 
 from __future__ import annotations
@@ -31,15 +31,17 @@ Outcomes = Mapping[str, T | BaseException]
 
 
 class Request(NamedTuple, Generic[T]):
-    """Describes a batch operation and its single-key equivalent.
+    """Describes a batch cache operation and its single-key equivalent.
 
     Args:
         op: the name of the batch operation.
         field: the request field that holds the items.
-        item: returns a key's item and its size. An exception becomes that key's outcome.
-        parse_result: returns the value for an item's result, or None to send that key alone.
+        item: builds the batch item for a key, and returns it with its size. If it raises, only
+            that key fails.
+        parse_result: converts one item's result to the value for the caller. It returns None if
+            the item failed, and the key may then be retried with `alone`.
         alone: performs the operation for one key.
-        idempotent: an item with an unknown outcome may be sent again.
+        idempotent: True if an item with an unknown outcome may be sent again.
     """
 
     op: str
@@ -51,7 +53,10 @@ class Request(NamedTuple, Generic[T]):
 
 
 async def many(requests: CacheRequests, request: Request[T], keys: Sequence[str]) -> dict[str, T]:
-    """Perform the operation for all keys and return the results by key, or raise as `checked`."""
+    """Perform the operation for all keys, and return the results by key.
+
+    If any key fails, raise the first error, with all failed keys in its `extra["failed"]`.
+    """
     keys = list(dict.fromkeys(keys))
     # the timeout applies per key, so a slow key must not fail others
     if requests.limits.wait_s is not None:
@@ -67,7 +72,10 @@ async def many(requests: CacheRequests, request: Request[T], keys: Sequence[str]
 def _batches(
     request: Request[T], keys: Sequence[str], outcomes: dict[str, T | BaseException]
 ) -> Iterator[dict[str, Any]]:
-    """Yield batches of items by key. Record a key whose item cannot be built in `outcomes`."""
+    """Yield batches, each a dict from key to request item, that fit the request limits.
+
+    If building a key's item raises, the key is skipped and the error is stored in `outcomes`.
+    """
     batch: dict[str, Any] = {}
     capacity = BATCH_BYTES
     for key in keys:

@@ -1,8 +1,11 @@
-"""The near cache's protocol: reads that may be kept, lease renewals and invalidations.
+"""The network side of the near cache, the client's in-process cache of values that it has read.
 
-Copies belong to one stream connection, and all are dropped when it breaks. A node without
-near-cache support gets plain reads. The lease is renewed while copies are being read, and is
-allowed to expire after a period without reads. near_copies.py decides which copies are valid.
+This module sends reads and lease renewals, and receives invalidations. The local copies are valid
+only under a lease from the cache node, and near_copies.py decides which are valid. The lease is
+renewed while copies are being read, and is allowed to expire after a period without reads.
+
+All copies are dropped when the WebSocket connection breaks. A node without near-cache support gets
+plain reads.
 """
 
 from __future__ import annotations
@@ -23,9 +26,11 @@ from dss.client.transport.base import LateResponseHandler, Response
 from dss.client.transport.channel import Channel
 
 IDLE_S: Final = 5.0
-"""How long the lease is still renewed after the last read of a copy."""
+"""How long the near cache keeps renewing its lease after the last read of a locally cached
+value.
+"""
 RENEWAL_BACKOFF: Final = Backoff(0.02, 5.0)
-"""The delay before a refused lease is requested again."""
+"""The delay before the near cache requests its lease again after the node has refused it."""
 CLOSE_S: Final = 0.2
 SIZE_MIN: Final = 10_000
 _SIZE: Final = re.compile(r"\s*(\d{1,15}(?:\.\d{1,6})?)\s*(|[kKMG]i?)B?\s*")
@@ -53,11 +58,13 @@ def size_of(near_cache: str | int | None) -> int:
 
 
 class NearCache:
-    """A client's near cache. It installs itself as the interceptor of the cache channel.
+    """A client's near cache: an in-process cache of values, which the cache node invalidates.
+
+    It installs itself as the channel's interceptor, so that it sees each cache request first.
 
     Args:
         channel: the channel to the cache nodes.
-        capacity_bytes: the limit on the total size of the copies.
+        capacity_bytes: the limit on the total size of the locally cached values.
     """
 
     def __init__(self, channel: Channel, capacity_bytes: int) -> None:
@@ -81,12 +88,12 @@ class NearCache:
     def request(
         self, op: str, args: dict[str, Any], on_late_response: LateResponseHandler | None = None
     ) -> Awaitable[Response]:
-        """Send a `get` as `near_get` if its value may be kept. Pass on any other request."""
+        """Send a request, and turn a `get` into a `near_get` if its value can be cached locally."""
         future = self._near_get(args["key"]) if op == "get" else None
         return future or self._channel.stream.request(op, args, on_late_response)
 
     def _near_get(self, key: str) -> asyncio.Future[Response] | None:
-        """Send a read whose value may be kept. Return None if a plain `get` must be used."""
+        """Send a read whose value may be cached locally, or return None to use a plain `get`."""
         copies = self.copies
         if not copies.lease_is_valid:
             self._renew()
@@ -140,7 +147,7 @@ class NearCache:
         self._timer = asyncio.get_running_loop().call_later(delay_s, self._renew_if_used, delay_s)
 
     def _renew_if_used(self, delay_s: float) -> None:
-        """Renew the lease, unless there are no copies or none was read recently."""
+        """Renew the near cache's lease, unless the cache is empty or was not read recently."""
         self._timer = None
         copies = self.copies
         self._unread_s = 0.0 if copies.used else self._unread_s + delay_s
@@ -152,21 +159,25 @@ class NearCache:
     # --- stream events --------------------------------------------------------------------
 
     def pushed(self, body: Any) -> None:
-        """Apply an invalidation and confirm it. A write at the node waits for the confirmation."""
+        """Drop the local copy that the node has invalidated, and send the node a confirmation.
+
+        The write that caused the invalidation waits at the node for this confirmation.
+        """
         if isinstance(body, dict) and body.get("event") == "near_drop":
             self.copies.drop(body["key"])
             self._channel.stream.notify("near_gone", {"number": body["number"]})
 
     def broken(self) -> None:
-        """Drop all copies when the stream breaks, because invalidations can no longer arrive."""
+        """Empty the near cache when the WebSocket breaks, because invalidations cannot arrive."""
         self.copies.clear()
         self._is_supported = False
         self._not_before_s = 0.0
         self._refusals = 0
 
     async def close(self) -> None:
-        """Tell the node that all copies are dropped, so that no write waits for the lease to
-        expire.
+        """Empty the near cache and notify the node.
+
+        Otherwise a write to a locally cached key would wait until this client's lease expires.
         """
         if self._timer is not None:
             self._timer.cancel()

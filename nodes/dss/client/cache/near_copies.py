@@ -25,9 +25,11 @@ from dss.client.cache.values import value_of
 from dss.client.clock import now_s
 
 MUTABLE: Final = object()
-"""Marks a mutable value, which is decoded again for each reader."""
+"""Stands in for a locally cached value that is mutable, such as a list. Readers cannot share such a
+value, so it is decoded again for each.
+"""
 OVERHEAD_BYTES: Final = 500
-"""The estimated memory that a copy uses besides its key and value."""
+"""The estimated memory that one near-cache entry uses besides its key and value."""
 DRIFT: Final = 0.001
 """The assumed bound on the relative drift between the client's and the node's clock."""
 FOREVER_S: Final = float("inf")
@@ -37,7 +39,7 @@ _IMMUTABLE: Final = frozenset((bytes, str, int, float, bool, type(None)))
 
 
 class Copy:
-    """One cached value. `expires_s` is when its TTL ends, on the client's clock."""
+    """One value in the near cache. `expires_s` is when its TTL ends, on the client's clock."""
 
     __slots__ = ("content_type", "data", "expires_s", "size", "value", "version")
 
@@ -53,13 +55,13 @@ class Copy:
         self.size = len(key) + len(data) + decoded + OVERHEAD_BYTES
 
     def read(self, type: Any) -> Any:
-        """Return the decoded value, as `values.value_of` does."""
+        """Return the value, decoded to `type` unless that is None."""
         if type is None and self.value is not MUTABLE:
             return self.value
         return value_of(self.data, self.content_type, type)
 
     def body(self) -> dict[str, Any]:
-        """Return the copy in the form of a node's response to `get`."""
+        """Return this locally cached value in the form of a node's response to `get`."""
         body = {"value": self.data, "version": self.version, "content_type": self.content_type}
         if self.expires_s < FOREVER_S:
             body["ttl_ms"] = max(1, round(1_000 * (self.expires_s - now_s())))
@@ -75,44 +77,56 @@ class Renewal(NamedTuple):
 
 
 class NearCopies:
-    """The copies and their lease. Any thread may call `find`; the rest needs the client's loop.
+    """The values in the near cache, and the lease from the node under which they may be read.
 
-    To save a call on the hottest path, `Cache.get` reads `shared` directly, while the time is
-    before `until_s` or `refresh_deadline` returns True.
+    Any thread may call `find`. The other methods must run on the client's event loop.
+
+    To save a method call, `Cache.get` reads the `shared` dict directly. It may do so before the
+    time `until_s`, or after `refresh_deadline` has returned True.
 
     Args:
-        capacity_bytes: the size above which the oldest copy is evicted.
+        capacity_bytes: the total size above which the oldest value is evicted.
         clock: returns seconds, including time during which the machine was suspended.
     """
 
     def __init__(self, capacity_bytes: int, clock: Callable[[], float] = now_s) -> None:
         self.shared: dict[str, Any] = {}
-        """The values that are immutable and have no TTL, which all readers can share."""
+        """By key, the decoded values that are immutable and have no TTL. Every reader can be given
+        the same object.
+        """
         self.until_s = 0.0
         self.used = False
-        """True if a copy was read since the last renewal check."""
+        """True if a locally cached value was read since the renewal timer last fired. The lease of
+        a near cache that is not read is allowed to expire.
+        """
         self._clock = clock
         self._capacity_bytes = capacity_bytes
         self._bytes = 0
         self._copies: OrderedDict[str, Copy] = OrderedDict()
         self._lease_expires_s = 0.0
-        """When the lease expires."""
+        """When the near cache's lease expires. After that, no local copy may be read."""
         self._fresh = True
-        """True until the node has learned that this client holds no copies."""
+        """True from when the near cache is emptied until a lease renewal has reported that to the
+        node. The node can then forget which keys this client had cached.
+        """
         self._number = 0
         self._pending_reads: dict[str, int] = {}
-        """By key, the number of the pending read whose value may be kept."""
+        """By key, the id of the in-flight read whose value may be cached locally. An invalidation
+        removes the entry, so that the outdated response is not cached.
+        """
         self._renewing = 0
         self._evicted: dict[str, None] = {}
-        """The evicted keys that the node still lists for this client."""
+        """The keys that were evicted locally, but for which the node still sends this client
+        invalidations. The next lease renewal reports them.
+        """
 
     def __len__(self) -> int:
         return len(self._copies)
 
     def find(self, key: str) -> Copy | None:
-        """Return the key's copy if it is valid now.
+        """Return the key's locally cached value, or None if it or the lease has expired.
 
-        The clock is read first, because another thread may invalidate the copy during this call.
+        The clock is read first, because another thread may invalidate the value during this call.
         """
         now_s = self._clock()
         if now_s >= self._lease_expires_s:
@@ -124,7 +138,10 @@ class NearCopies:
         return copy
 
     def refresh_deadline(self) -> bool:
-        """Move `until_s` to the lease's expiry, and return True, if the lease is still valid."""
+        """Return True if the near cache's lease is valid, and then set `until_s` to its expiry.
+
+        Until that time, `Cache.get` reads locally cached values without calling this method again.
+        """
         if not self.lease_is_valid:
             return False
         self.used = True
@@ -168,7 +185,7 @@ class NearCopies:
         return self.lease_is_valid
 
     def clear(self) -> None:
-        """Drop all copies and end the lease."""
+        """Drop all locally cached values, and treat the near cache's lease as expired."""
         self.until_s = self._lease_expires_s = 0.0
         self.shared.clear()
         self._copies.clear()
@@ -181,11 +198,11 @@ class NearCopies:
     # --- copies ---------------------------------------------------------------------------
 
     def is_reading(self, key: str) -> bool:
-        """Return True if a read of the key is pending. A second read's value is not kept."""
+        """Return True if a read of the key is in flight. Only one at a time may fill the cache."""
         return key in self._pending_reads
 
     def start_read(self, key: str) -> int:
-        """Record a read that is sent now, and return its number for `finish_read`."""
+        """Record that a read of the key is being sent, and return an id for `finish_read`."""
         self._number += 1
         self._pending_reads[key] = self._number
         return self._number
@@ -193,7 +210,7 @@ class NearCopies:
     def finish_read(
         self, key: str, number: int, sent_s: float, body: dict[str, Any] | None
     ) -> None:
-        """Keep a read's value, if the node allows that and the read was not invalidated.
+        """Cache a read's value locally, if the node allows that and no invalidation came first.
 
         `body` is None if the response was lost.
         """
@@ -222,7 +239,10 @@ class NearCopies:
             self._mark_evicted(oldest)
 
     def drop(self, key: str | None) -> None:
-        """Invalidate the copy and the pending read of a key, or of all keys for None."""
+        """Drop a key's local copy, and keep its in-flight read from being cached.
+
+        With `key=None`, do so for all keys.
+        """
         if key is None:
             self.clear()
             return
@@ -237,7 +257,7 @@ class NearCopies:
             self.shared.pop(key, None)
 
     def _take_evicted(self) -> list[str]:
-        """Return evicted keys to report to the node, except those that are cached again."""
+        """Return evicted keys for a lease renewal to report, except those cached again."""
         gone = []
         for key in list(islice(self._evicted, CACHE_NEAR_KEYS_MAX)):
             if key in self._pending_reads:  # the pending read may cache it again
@@ -248,7 +268,7 @@ class NearCopies:
         return gone
 
     def _mark_evicted(self, key: str) -> None:
-        """Report the key as evicted in the next renewal."""
+        """Queue an evicted key for the next lease renewal, so that the node stops tracking it."""
         if not self._fresh:
             self._evicted[key] = None
 

@@ -24,12 +24,15 @@ CIRCUIT_OPEN_S: Final = 10.0
 OUTAGE_ERRORS: Final = (Indeterminate, *RETRYABLE)
 """The errors that mean that a cache node is unavailable or overloaded."""
 REQUESTS_PER_MESSAGE: Final = 32
-"""The number of requests in one stream message. A cache node responds to most requests as it reads
-them, so small messages let the client and the node work at the same time."""
+"""The most cache requests in one WebSocket message. A cache node responds to most requests as it
+reads them, so small messages let the client and the node work at the same time.
+"""
 _MISS: Final = (404,)
 _READS: Final = frozenset(("get", "get_many", "claim"))
 _SCANS: Final = frozenset(("keys", "delete_prefix"))
-"""Operations that scan the backing store. `cache_wait` does not apply to them."""
+"""Operations that scan all keys in the cache's backing store. The `cache_wait` timeout does not
+apply to them.
+"""
 
 
 class CacheLimits(NamedTuple):
@@ -87,7 +90,7 @@ class CacheRequests:
         accept: Container[int] = (),
         on_late_response: LateResponseHandler | None = None,
     ) -> Awaitable[Response]:
-        """Send a request with `Channel.call`, within the cache's limits."""
+        """Send a cache request, subject to the `cache_wait` timeout and the circuit breaker."""
         wait_s = self.limits.wait_s
         if wait_s is not None and op not in _SCANS:
             return self._call_with_timeout(wait_s, op, args, accept, on_late_response)

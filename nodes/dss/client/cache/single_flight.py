@@ -1,14 +1,15 @@
 """Single-flight loading: one caller in the whole cluster loads a missing value.
 
 The first caller to miss gets the key's load lease (`claim` in the API), loads the value and stores
-it. The others wait: one per client at the key's home, and the rest here, behind that one. A write
-or delete of the key ends the lease, so that a value loaded before it is not stored.
+it. The others wait. In each client, one caller waits at the cache node that owns the key, and the
+rest wait locally for that caller. A write or delete of the key ends the lease, so that a value
+loaded before it is not stored.
 
-If the loader is cancelled, killed, late or invalidated, one waiter takes over. If the load itself
-produces nothing to store (an exception, None), the waiters load concurrently instead: the next load
-would probably end the same way, and they must not queue up for one failure each.
+If the loader is cancelled, dies, runs out of time or has its lease ended, one waiter takes over. If
+the load produces nothing to store (it raises, or returns None), all waiters load concurrently
+instead. The next load would probably end the same way, and they must not fail one after another.
 
-The load itself runs in its caller's task or thread (cache.py, sync/cache.py).
+The load function runs in its caller's task or thread (cache.py, sync/cache.py).
 """
 
 from __future__ import annotations
@@ -32,42 +33,53 @@ from dss.client.transport.older_nodes import OlderNode
 LOAD_S_MIN: Final = 0.1
 LOAD_S_MAX: Final = 600.0
 LOAD_TIMES_WAITED: Final = 2
-"""A caller waits this many times `load_time`: for a loader that has died, and for its successor."""
+"""A caller waits for other callers' loads for at most this many times `load_time`: once for a
+loader that has died, and once for its successor.
+"""
 LOADS_AWAITED_MAX: Final = 3
-"""Completed loads that a caller waits for. A key that is invalidated faster than it can be loaded
-would otherwise serve its callers one by one."""
+"""The most completed loads of other callers that a caller waits for before it loads the value
+itself. Without a limit, a key that is invalidated faster than it can be loaded would serve its
+callers one by one.
+"""
 _VARIANT: Final = "; dss-variant="
-"""The content type parameter that carries `Variant.digest`."""
+"""The content type parameter that stores `Variant.digest` with a cached value. The digest
+identifies the function arguments that affect the value but are not in its key.
+"""
 _NOT_STORED: Final = ("claim_ended", "feature_level")
-"""The error codes for a key that changed during the load, and for a node that is too old."""
+"""The error codes after which a loaded value is returned without being cached: the key changed
+during the load, or the node's release does not support load leases.
+"""
 _log = logging.getLogger("dss.client")
 _running: Final[ContextVar[tuple[set[str], ...]]] = ContextVar("dss_loads", default=())
-"""The keys of the loads that enclose the running code. Each is in a set that is emptied when its
-load ends, because a task that the load has started keeps a copy of the context."""
+"""The cache keys whose load functions the current code runs inside, so that a nested call for the
+same key does not wait for itself. A task started by a load function keeps a copy of the context, so
+each key is in a mutable set that is emptied when its load ends.
+"""
 
 
 class Variant(NamedTuple):
-    """Passed as `type` for a result that depends on more than its key.
+    """Identifies a cached function result that depends on arguments which are not in its key.
 
-    The digest is stored with the value, and a value with another digest counts as missing. The key
-    does not change, so deleting it invalidates every variant.
+    It is passed as the `type` of `get_or_load`. A digest of those arguments is stored with the
+    value, and a value with another digest counts as a miss. All variants use the same key, so
+    deleting the key invalidates whichever one is stored.
     """
 
     type: Any
     digest: str
     on_conflict: Callable[[], None]
-    """Called when the key holds another variant."""
+    """Called when the key holds a result that was computed for different arguments."""
 
 
 class _Outcome(Enum):
-    """What the waiters in this client learn from the caller that they waited for."""
+    """How one caller's load of a key ended, as reported to the local callers that wait for it."""
 
     COMPLETED = auto()
-    """A value was stored, or invalidated before it could be."""
+    """The load finished: its value was stored, or the key was invalidated during the load."""
     ABANDONED = auto()
-    """The caller was cancelled or is late."""
+    """The loading caller was cancelled or exceeded `load_time`, so a waiter takes over."""
     FAILED = auto()
-    """There is no value to wait for."""
+    """The load raised or produced nothing to store, so the waiters stop waiting."""
 
 
 class LoadOptions(NamedTuple):
@@ -75,11 +87,11 @@ class LoadOptions(NamedTuple):
 
     key: str
     ttl_ms: int | None
-    """How long the value is fresh."""
+    """How long the loaded value is fresh, which means that it is served without a reload."""
     stale_ms: int
-    """How much longer the old value is served while one caller reloads it."""
+    """How long after `ttl_ms` the old value is still served while one caller reloads it."""
     load_ms: int
-    """The duration of the load lease."""
+    """How long a caller has the exclusive right to load the value, before another may."""
     tags: list[str]
     type: Any
     """The type to decode the value to. None returns it as it was stored."""
@@ -109,7 +121,11 @@ class LoadOptions(NamedTuple):
         return LoadOptions(key, ttl_ms, stale_ms, load_ms, checked_tags(tags), decoded_as, variant)
 
     def entry_of(self, body: dict[str, Any]) -> Entry:
-        """Decode a response with a value. Raises Misfit for another type or variant."""
+        """Decode a response that contains a cached value.
+
+        Raises:
+            TypeMismatch: the value does not match `type`, or was computed for other arguments.
+        """
         if self.variant is not None:
             digest = body["content_type"].partition(_VARIANT)[2]
             if digest != self.variant.digest:
@@ -120,7 +136,10 @@ class LoadOptions(NamedTuple):
 
     @contextmanager
     def loading(self) -> Iterator[None]:
-        """Enclose the load, so that a nested call for the same key does not wait for it."""
+        """Mark the key as being loaded inside the block.
+
+        If the load function calls `get_or_load` for the same key, it then does not wait for itself.
+        """
         keys = {self.key}
         token = _running.set((*filter(None, _running.get()), keys))
         try:
@@ -131,7 +150,7 @@ class LoadOptions(NamedTuple):
                 _running.reset(token)
 
     def is_stale(self, entry: Entry) -> bool:
-        """Return True if the value is in its stale period and should be reloaded."""
+        """Return True if the value's remaining TTL is within `stale_ms`, so it needs a reload."""
         return entry.ttl is not None and 1_000 * entry.ttl <= self.stale_ms
 
 
@@ -143,23 +162,29 @@ def checked_tags(tags: Iterable[str]) -> list[str]:
 
 
 class Loads:
-    """Coordinates the loads of one client, so that only one caller per key contacts the node.
+    """Coordinates one client's loads of missing values: one caller per key contacts the node.
 
-    A caller that gets a load lease from `find` must end it with `fill` or `give_up`. An empty lease
-    means that the caller loads the value without storing it.
+    A caller that gets a load lease (the exclusive right to load a key) from `find` must end it with
+    `fill` or `give_up`. If the lease is the empty string, the caller loads the value without
+    storing it.
     """
 
     def __init__(self, requests: CacheRequests) -> None:
         self._requests = requests
         self._in_flight: dict[str, asyncio.Future[_Outcome]] = {}
-        """By key, the future of the caller that is loading or waiting at the node. Others wait on
-        it.
+        """By key, the future of the one local caller that is loading the value or waiting at the
+        node for it. This client's other callers for the key wait on that future.
         """
         self._leases: dict[tuple[str, str], asyncio.TimerHandle] = {}
-        """By key and lease, a timer that lets the next caller take over when the lease expires."""
+        """By key and load lease, a timer that wakes the local waiters when the lease expires, so
+        that one of them can load the value instead.
+        """
 
     async def find(self, options: LoadOptions) -> tuple[Entry | None, str]:
-        """Return `(entry, "")` on a hit, or `(None, lease)` if the caller must load the value."""
+        """Look up a key, waiting for another caller's load if there is one.
+
+        Returns `(entry, "")` on a hit, or `(None, load_lease)` if the caller must load the value.
+        """
         if any(options.key in keys for keys in _running.get()):
             # Skip even a stale value, or the enclosing load would build on its own earlier result.
             return None, ""
@@ -209,7 +234,11 @@ class Loads:
         return None
 
     async def _acquire_lease(self, options: LoadOptions, wait_s: float) -> tuple[Entry | None, str]:
-        """Request the load lease, and wait for other processes, for this client's callers."""
+        """Request the key's load lease from the node, on behalf of all callers in this client.
+
+        If another client holds the lease, wait up to `wait_s` for its value. Returns `(entry, "")`
+        if there is a value, or `(None, load_lease)` if the caller must load it.
+        """
         loop, key = asyncio.get_running_loop(), options.key
         self._in_flight[key] = loop.create_future()
         try:
@@ -232,7 +261,7 @@ class Loads:
             return None, ""
 
     def _end(self, key: str, claim: str, outcome: _Outcome) -> None:
-        """End a load, unless its time has run out already."""
+        """Wake the local callers that wait for a load, unless its lease's timer already has."""
         late = self._leases.pop((key, claim), None)
         if late is not None:
             late.cancel()
@@ -306,7 +335,11 @@ class Loads:
     async def _store(
         self, options: LoadOptions, claim: str, data: bytes, content_type: str
     ) -> bool:
-        """Write the value. Return True if the lease has ended, by this write or an earlier one."""
+        """Write a loaded value to the cache under its load lease, `claim`.
+
+        Returns True if the lease has ended: the value was stored, or another write of the key came
+        first. After False, the caller must release the lease.
+        """
         if options.variant is not None:
             content_type += _VARIANT + options.variant.digest
         args: dict[str, Any] = {
@@ -348,5 +381,8 @@ class Loads:
 
 
 def _outcome_of(error: BaseException | None) -> _Outcome:
-    """Classify why a load ended. A cancellation or exit does not show that the source fails."""
+    """Classify a load that stored nothing as FAILED or ABANDONED.
+
+    A cancellation or exit is ABANDONED, because it does not show that the next load would fail.
+    """
     return _Outcome.FAILED if isinstance(error, Exception | None) else _Outcome.ABANDONED

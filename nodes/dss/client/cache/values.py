@@ -33,7 +33,9 @@ class Entry(NamedTuple):
     ttl: float | None = None
     """Seconds until the value expires, or None if it has no TTL."""
     claim: str = ""
-    """A load lease, if `Cache.claim` granted one. The caller then loads and stores the value."""
+    """A load lease (the exclusive right to load the missing value), if `Cache.claim` granted one.
+    The caller then loads the value and passes this string to `set`.
+    """
 
 
 class TypeMismatch(Exception):
@@ -41,7 +43,10 @@ class TypeMismatch(Exception):
 
 
 def stored(value: Any) -> tuple[bytes, str]:
-    """Return a value's bytes and content type. Raise as `json_text` does."""
+    """Encode a value for the cache, and return its bytes and content type.
+
+    A value that JSON cannot represent raises ValueError or TypeError.
+    """
     if isinstance(value, bytes | bytearray | memoryview):
         return bytes(value), BYTES_TYPE
     if isinstance(value, str):

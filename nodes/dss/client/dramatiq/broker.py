@@ -1,11 +1,13 @@
-"""Dramatiq's broker. Import it from `dss.dramatiq`.
+"""The Dramatiq broker for DSS queues. Import it from `dss.dramatiq`.
 
-The nodes implement delays, so there are no delay queues. A received message stays leased until it
-is acknowledged, so the messages of a dead worker are redelivered within seconds.
+The queue nodes implement delays, so Dramatiq's delay queues are not needed. A received message
+stays leased until it is acknowledged, so the messages of a dead worker are redelivered within
+seconds.
 
-Dramatiq's middleware sends retries, pipeline steps and callbacks after the actor has returned.
-Dramatiq only logs an error from such a send, and then acknowledges the message. The broker
-therefore records the failure on the message, and the consumer redelivers or rejects it instead.
+Dramatiq's middleware sends retries, pipeline steps and callbacks after the actor has returned. If
+such a send fails, Dramatiq only logs the error and acknowledges the original message, which would
+lose the work. The broker therefore records the failure on the original message, and the consumer
+nacks or rejects it instead.
 """
 
 from __future__ import annotations
@@ -39,10 +41,14 @@ from dss.client.worker.deferrals import check_unknown_retries
 UNFINISHED_STATES: Final = ("ready", "leased", "delayed", "behind")
 """The message states in a queue's statistics that count as unfinished work."""
 FULL_S: Final = 30.0
-"""How long a worker thread waits for capacity in a full queue, and how long retries use a nack
-after one was refused. The wait is bounded because only these threads may be able to drain it."""
+"""How long a worker thread waits to send to a full queue. The wait is bounded because the worker
+threads may be the only ones that can drain the queue.
+
+After a full queue has refused a retry message, this is also how long failed messages are retried by
+a nack instead of a new message.
+"""
 TRACEBACK_CHARS: Final = 2_000
-"""How much of its traceback a retry keeps if the message would otherwise be too large."""
+"""How many characters of the traceback a retry message keeps if it would otherwise be too large."""
 
 T = TypeVar("T")
 
@@ -71,24 +77,31 @@ class DssBroker(Broker):
         self._unknown_retries = check_unknown_retries(unknown_retries)
         self._in_flight = InFlight()
         self._thread = threading.local()
-        """`finishing` is the message whose `after_process_message` hooks run in this thread."""
+        """Thread-local state. Its `finishing` attribute is the message whose
+        `after_process_message` hooks are running in this thread.
+        """
         super().__init__(middleware=middleware)
         self.client = client or sync.connect(name="dramatiq")
         self.queues: set[str] = set()
         self._own_client = client is None
         self._subscriptions: dict[str, Subscription] = {}
         self._full_until_s: dict[str, float] = {}
-        """By queue: a circuit breaker, because the client retries each refused send for seconds."""
+        """By queue name, until when the queue is assumed to be full and no retry messages are sent
+        to it. This is a circuit breaker: each refused send would block for seconds.
+        """
 
     def emit_before(self, signal: str, *args: Any, **kwargs: Any) -> None:
-        """Run the middleware's hooks, and note which messages have started."""
+        """Run the middleware's `before_*` hooks, and record when an actor starts on a message."""
         if signal == "process_message" and args and isinstance(args[0], Received):
             with self._in_flight.changed:
                 self._in_flight.running.add(args[0].delivery)
         super().emit_before(signal, *args, **kwargs)
 
     def emit_after(self, signal: str, *args: Any, **kwargs: Any) -> None:
-        """Run the middleware's hooks, and tell `enqueue` on which message's behalf they send."""
+        """Run the middleware's `after_*` hooks, and record which message they are running for.
+
+        If a hook sends a retry or a callback, `enqueue` then knows which message caused it.
+        """
         outer = getattr(self._thread, "finishing", None)
         if signal in ("process_message", "skip_message") and args and isinstance(args[0], Received):
             self._thread.finishing = args[0]
@@ -98,7 +111,7 @@ class DssBroker(Broker):
             self._thread.finishing = outer
 
     def close(self) -> None:
-        """Release the messages that no actor runs, and close the client if the broker made it."""
+        """Requeue the messages that no actor has started, and close the broker's own client."""
         with self._in_flight.changed:
             running = list(self._in_flight.running)
 
@@ -147,7 +160,7 @@ class DssBroker(Broker):
         return message
 
     def _retry(self, failed: Received, retry: Message[Any], delay_s: float) -> None:
-        """Send a retry. If the queue is full, redeliver the failed message in its place."""
+        """Send `retry` as a new message. If the queue is full, redeliver `failed` instead."""
         cause = "" if failed._exception is None else f"; {reason_of(failed._exception)}"
         # Set beforehand, because Dramatiq's time limit can interrupt this thread anywhere.
         failed.redelivery = Redelivery(
@@ -171,7 +184,10 @@ class DssBroker(Broker):
             failed.redelivery, failed.retried = None, True
 
     def _follow_up(self, finishing: Received, message: Message[Any], delay_s: float) -> None:
-        """Send a pipeline's next step or a callback. If that fails, `finishing` is not done."""
+        """Send the next pipeline step or a callback of the processed message `finishing`.
+
+        If the send fails, `finishing` is redelivered or dead-lettered instead of acknowledged.
+        """
         try:
             self._send(message, delay_s, FULL_S)
         except BaseException as error:
@@ -180,7 +196,10 @@ class DssBroker(Broker):
             raise
 
     def _not_sent(self, finishing: Received, subject: str, error: BaseException) -> None:
-        """Redeliver the message if the error can pass, and otherwise make it a dead letter."""
+        """Handle a failure to send the retry, next pipeline step or callback of `finishing`.
+
+        Mark `finishing` for redelivery if the error is temporary, and as a dead letter otherwise.
+        """
         reason = f"{subject} could not be sent ({reason_of(error):.400})"
         if isinstance(error, ConnectionClosed) or not isinstance(error, Exception):
             finishing.redelivery = Redelivery(FULL_S, reason)
@@ -189,7 +208,11 @@ class DssBroker(Broker):
             finishing.fail()
 
     def _send(self, message: Message[Any], delay_s: float, full_s: float) -> None:
-        """In a worker thread, wait out an outage, and wait up to `full_s` for capacity."""
+        """Send a message to its queue.
+
+        In a Dramatiq worker thread, keep retrying while the nodes are unavailable, and for up to
+        `full_s` seconds while the queue is full.
+        """
         body, headers = message.encode(), {"actor": message.actor_name}
         dedup_id = uuid4().hex  # makes it safe to retry after a lost response
         in_worker = isinstance(threading.current_thread(), WorkerThread)
@@ -258,7 +281,7 @@ class DssBroker(Broker):
                 time.sleep(interval / 1_000)
 
     def ask(self, queue_name: str, work: Callable[[Queue], Coroutine[Any, Any, T]]) -> T:
-        """Run `work(queue)` in the I/O thread, and create the queue first if it does not exist."""
+        """Run `work(queue)` in the client's I/O thread, and create the queue if it is missing."""
 
         async def made(client: Client) -> T:
             queue = client.queue(queue_name)

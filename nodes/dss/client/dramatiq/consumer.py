@@ -1,4 +1,4 @@
-"""The consumer of `DssBroker`: hands messages to Dramatiq's worker, and settles them."""
+"""The consumer of `DssBroker`: passes messages to Dramatiq's worker, then acks or nacks them."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ Run = Callable[[Callable[[Any], Coroutine[Any, Any, Any]]], Any]
 
 
 class Delivery(NamedTuple):
-    """Identifies one delivery among all queues."""
+    """Identifies one delivery of a message, uniquely across all queues."""
 
     queue_name: str
     receipt: str
@@ -50,14 +50,16 @@ class Received(MessageProxy):
         self.received = received
         self.delivery = Delivery(queue_name, received.receipt)
         self.retried = False
-        """A retry was sent as a new message, so this one may be acknowledged."""
+        """True if a retry was sent as a new message, so this one may be acknowledged."""
         self.redelivery: Redelivery | None = None
         self.rejection = ""
-        """The dead letter's reason, if the actor's exception does not explain it."""
+        """The reason to record when this message is dead-lettered, if the cause is not the actor's
+        exception.
+        """
 
 
 class Subscription(NamedTuple):
-    """The state of one queue, which outlives the consumers that Dramatiq restarts."""
+    """The broker's state for consuming one queue. It survives when Dramatiq restarts a consumer."""
 
     leases: Leases
     detector: poison.PoisonDetector
@@ -65,7 +67,10 @@ class Subscription(NamedTuple):
 
 
 class InFlight:
-    """The messages of all queues that Dramatiq has. Lets a possible poison message run alone."""
+    """Tracks the messages, from all queues, that Dramatiq's worker has been given and not finished.
+
+    It lets a message that may have crashed a worker run alone, with no other message in progress.
+    """
 
     def __init__(self) -> None:
         self.changed = threading.Condition()
@@ -78,11 +83,17 @@ class InFlight:
 
     @property
     def alone(self) -> Delivery | None:
-        """While this message waits for the others or runs, no other one is admitted."""
+        """The suspected poison message that must run alone now, or None.
+
+        No other message is given to Dramatiq while this one runs, or waits for others to finish.
+        """
         return self._alone if clock_s() < self._alone_until_s else None
 
     def admit(self, delivery: Delivery, *, alone: bool, timeout_s: float) -> bool:
-        """Return True if Dramatiq may have the message now."""
+        """Return True if the message may be given to Dramatiq's worker now, and record it if so.
+
+        With `alone`, first wait up to `timeout_s` for the messages in progress to finish.
+        """
         with self.changed:
             if alone and self.alone is None:
                 self._alone, self._alone_until_s = delivery, math.inf
@@ -100,7 +111,7 @@ class InFlight:
         return not self._admitted or clock_s() >= self._drained_by_s
 
     def remove(self, deliveries: set[Delivery]) -> None:
-        """Forget messages that were settled or released."""
+        """Stop tracking messages that were acknowledged, nacked, rejected or requeued."""
         with self.changed:
             self._admitted -= deliveries
             self.running -= deliveries
@@ -110,7 +121,7 @@ class InFlight:
 
 
 class DssConsumer(Consumer):
-    """A Dramatiq consumer. One thread fetches its messages, and other threads settle them."""
+    """A Dramatiq consumer. One thread fetches its messages, and other threads ack or nack them."""
 
     def __init__(
         self,
@@ -133,7 +144,9 @@ class DssConsumer(Consumer):
         self._unknown_retries = unknown_retries
         self._waiting: deque[Received] = deque()
         self._alone = False
-        """The one waiting message must run alone."""
+        """True if the one fetched message may have crashed a worker, and so must run with no other
+        message in progress.
+        """
         self._unsettled: set[Delivery] = set()
 
     def __next__(self) -> MessageProxy | None:
@@ -171,7 +184,11 @@ class DssConsumer(Consumer):
             self._waiting.append(message)
 
     async def _receive(self, count: int) -> tuple[list[dss_messages.Message], bool, bool]:
-        """Return messages, whether they must run alone, and whether a crash may have sent them."""
+        """Receive up to `count` messages, and return `(messages, alone, crashed)`.
+
+        `alone` is True if the one message returned may have crashed a worker, and so must run by
+        itself. `crashed` is True if redeliveries may be due to a crash rather than a nack.
+        """
         batch = await self._leases.receive(count, self._timeout_s)
         if all(one.tries == 1 for one in batch):
             return batch, False, False
@@ -182,7 +199,7 @@ class DssConsumer(Consumer):
         return [suspect], True, True
 
     def _decode(self, received: dss_messages.Message) -> Received | None:
-        """Return the message, or reject it if Dramatiq could not process it."""
+        """Decode a received message. If it is not a Dramatiq message, reject it and return None."""
         try:
             message = Received(self._queue.name, received)
             hash(message.actor_name)
@@ -194,10 +211,11 @@ class DssConsumer(Consumer):
         return message
 
     def _delay_until_eta(self, message: Received) -> bool:
-        """Return True if the message has a future `eta`, and now waits in the queue.
+        """If the message's `eta` option is in the future, requeue it with a delay and return True.
 
-        Other brokers set this option. Dramatiq would keep such a message in memory, where it takes
-        a prefetch slot, and would never settle it if sending it again failed.
+        Other Dramatiq brokers set this option. Dramatiq would keep such a message in memory, where
+        it counts against the prefetch limit, and would never acknowledge it if re-enqueueing
+        failed.
         """
         eta = message.options.get("eta")
         delay_ms = eta - current_millis() if isinstance(eta, int | float) else 0
@@ -214,7 +232,10 @@ class DssConsumer(Consumer):
         return True
 
     def _defer_unknown(self, message: Received) -> bool:
-        """Return True if the actor is unknown here and the message is left for another worker."""
+        """If this worker lacks the message's actor, requeue it for other workers and return True.
+
+        Returns False once the message has been requeued `unknown_retries` times.
+        """
         if message.actor_name in self._broker.actors:
             return False
         reason = f"ActorNotFound: {message.actor_name}"
@@ -231,7 +252,10 @@ class DssConsumer(Consumer):
         return False
 
     def ack(self, message: MessageProxy) -> None:
-        """Acknowledge the message, unless it must be redelivered. Ignore one that has no lease."""
+        """Acknowledge the message, or nack it if it was marked for redelivery.
+
+        A message that was not received from a DSS queue is ignored.
+        """
         if not hasattr(message, "received"):
             return
         if message.redelivery is None:
@@ -241,7 +265,7 @@ class DssConsumer(Consumer):
             self._settle(message, partial(self._queue.nack, delay=delay_s, reason=reason))
 
     def nack(self, message: MessageProxy) -> None:
-        """Make the message a dead letter. Ignore one that has no lease."""
+        """Make the message a dead letter. Ignore one that was not received from a DSS queue."""
         if not hasattr(message, "received"):
             return
         error = message._exception
@@ -256,7 +280,7 @@ class DssConsumer(Consumer):
             self._forget([message])
 
     def requeue(self, messages: Iterable[Any]) -> None:
-        """Release messages that no actor has started."""
+        """Requeue messages that no actor has started, without counting a delivery attempt."""
         leased = [message for message in messages if hasattr(message, "received")]
         try:
             self._run(lambda _: self._leases.release(*[one.received for one in leased]))
@@ -270,6 +294,6 @@ class DssConsumer(Consumer):
             self._in_flight.remove(deliveries)
 
     def close(self) -> None:
-        """Release the messages that Dramatiq has not seen yet."""
+        """Requeue the prefetched messages that were not yet given to Dramatiq's worker."""
         waiting, self._waiting = self._waiting, deque()
         self.requeue(waiting)

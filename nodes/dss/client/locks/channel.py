@@ -1,4 +1,4 @@
-"""The channel to the lock nodes. Its callers set their own retry deadlines."""
+"""Sends requests to the lock nodes, with retry deadlines that the callers choose."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ def _never(*_: object) -> bool:
 
 
 class LockChannel(Channel):
-    """A channel whose methods return the response's body, and raise for any error status."""
+    """Sends requests to lock nodes. Its methods return the response's body, or raise its error."""
 
     @property
     def connection(self) -> object | None:
-        """An object that identifies the stream's current connection, or None while it has none."""
+        """An object that identifies the current WebSocket connection, or None if there is none."""
         return self.stream.mark()[1]
 
     async def call_once(self, op: str, args: dict[str, Any]) -> Any:

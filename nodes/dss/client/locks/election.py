@@ -17,9 +17,11 @@ from dss.client.locks.manager import Locks
 from dss.client.locks.wait import LockRequest
 
 POLL_INTERVAL_S: Final = 5.0
-"""How often `observe` polls in addition to the events, whose node may be partitioned."""
+"""How often `observe` polls for the leader even while it receives lock events, because the node
+that sends the events may be cut off by a network partition.
+"""
 READ_RETRY_S: Final = 5.0
-"""How long reading the leader is retried while no node can respond."""
+"""How long `Election.leader` retries its request while no lock node can respond."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,7 +101,10 @@ class Election(AsyncOnly):
 
 
 class _LastSeen:
-    """The last known leader. Tokens increase, so outdated polls and events can be ignored."""
+    """The last known leader of an election.
+
+    Each new leader has a larger fencing token, so outdated polls and events can be ignored.
+    """
 
     def __init__(self) -> None:
         self.leader: Leader | None = None

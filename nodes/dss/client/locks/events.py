@@ -20,10 +20,14 @@ from dss.client.backoff import Backoff
 from dss.client.transport.discovery import Nodes
 
 CONNECT_S: Final = 3.0
-"""The timeout for the response's first event. A buffering proxy never delivers it."""
+"""The timeout for the first server-sent event on a new connection. It detects a proxy that buffers
+the response, and so would never deliver an event.
+"""
 RECONNECT_BACKOFF: Final = Backoff(0.2, 2.0)
 KEPT_MAX: Final = 1_000
-"""The most unread events. If more arrive, they are replaced by GAP."""
+"""The most unread lock events. On overflow, all are replaced by one GAP event, which tells the
+reader that it has missed some.
+"""
 
 GAP: Final[dict[str, Any]] = {"event": "gap"}
 """Signals that events may have been missed, so the reader must fetch the lock's state."""
@@ -45,7 +49,10 @@ class LockEvents:
         self.connected = False
 
     async def next(self, timeout_s: float) -> dict[str, Any] | None:
-        """Return the next event, or None after the timeout. The first event is GAP."""
+        """Return the next lock event, or None after the timeout.
+
+        The first event is always GAP, which tells the reader to fetch the lock's current state.
+        """
         try:
             async with asyncio.timeout(timeout_s):
                 return await self._found.get()

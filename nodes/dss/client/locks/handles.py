@@ -42,13 +42,13 @@ class LockHandle(AsyncOnly):
         self._request = request
         self._given_owner = owner
         self._mutex = asyncio.Lock() if owner else None
-        """Serializes the entries if the user named the owner, because the nodes cannot distinguish
-        them.
+        """Makes the tasks that share this handle take turns if the user passed `owner=`. They all
+        have that owner, so the nodes would treat them as one reentrant holder.
         """
         self._owner = ""
         self._holds: list[tuple[object, Held | None]] = []
-        """Each hold with the task or thread that entered it. None marks a hold released inside its
-        block.
+        """The current acquisitions through this handle, as (task or thread that entered, Held). The
+        Held is None if `release` was called before the `with` block ended.
         """
         self._waiting = 0
 
@@ -83,8 +83,9 @@ class LockHandle(AsyncOnly):
         return await self.acquire_as(None)
 
     async def acquire_as(self, doer: object) -> Held:
-        """Acquire the lock for `doer`, the task or thread that enters a block. For the SDK's own
-        use.
+        """Acquire the lock on behalf of `doer`. For the SDK's own use.
+
+        `doer` is the task or thread that enters a `with` block, or None for a plain `acquire`.
         """
         self._locks.affinity.check()
         owner = self._given_owner or self._locks.owners.pick(doer, self._request, self._owner)
@@ -147,10 +148,10 @@ class LockHandle(AsyncOnly):
         await self._release(index, early=caller is not None)
 
     async def release_as(self, doer: object) -> None:
-        """Release the latest hold of `doer`, the task or thread that leaves a block.
+        """Release the latest acquisition by `doer`, the task or thread that leaves a `with` block.
 
-        If `doer` has none, another task entered the block, and the oldest hold is released. For the
-        SDK's own use.
+        If `doer` has none, another task entered the block, and the handle's oldest acquisition is
+        released. For the SDK's own use.
         """
         self._locks.affinity.check()
         if not self._holds:
@@ -159,7 +160,7 @@ class LockHandle(AsyncOnly):
         await self._release(max(own_holds, default=0), early=False)
 
     async def _discard(self, held: Held) -> None:
-        """Release a hold that an interrupted caller of the blocking client never received."""
+        """Release a lock whose blocking caller was interrupted before it got the result."""
         for index, (_, each) in enumerate(self._holds):
             if each is held:
                 await self._release(index, early=False)
@@ -173,7 +174,11 @@ class LockHandle(AsyncOnly):
         )
 
     async def _release(self, index: int, *, early: bool) -> None:
-        """Release the hold at `index`. With `early`, keep a placeholder for its block's exit."""
+        """Release the acquisition `_holds[index]`.
+
+        `early` means that its `with` block has not ended yet. A placeholder then stays in the list,
+        so that leaving the block does not release another task's acquisition.
+        """
         caller, held = self._holds[index]
         if early:
             self._holds[index] = caller, None

@@ -81,14 +81,12 @@ class Held:
             self.session.holders[key] = self
 
     def unwatch(self) -> None:
-        """Stop the session from reporting this hold as lost, before a release. For the SDK's own
-        use.
-        """
+        """Unregister this lock from its session's loss notifications. For the SDK's own use."""
         for key in self.tokens.items():
             self.session.holders.pop(key, None)
 
     def lose(self, reason: str) -> None:
-        """Mark the hold as lost, and wake the callers of `until_lost`."""
+        """Mark the lock as lost, and wake the callers of `until_lost`."""
         self._reason = self._reason or reason
         self._is_lost = True
         if self._lost is not None:
@@ -110,16 +108,22 @@ class Held:
             raise self.loss()
 
     def loss(self) -> LockLost:
-        """Return the LockLost error that explains why the hold is not safe."""
+        """Return the LockLost error that explains why the lock may no longer be held."""
         return LockLost(self.name, self._reason or "no lock node has confirmed its session in time")
 
     def give_back(self) -> None:
-        """Mark the hold as released, which triggers its guards. This sends no request."""
+        """Mark the lock as released locally, which cancels any block that `guard` protects.
+
+        This sends no request to the nodes.
+        """
         if not self._is_lost:
             self.lose(RELEASED)
 
     def lost_before(self, refusal: Conflict) -> LockLost:
-        """Return the LockLost error for a refused release, with the refusal's code."""
+        """Return the LockLost error for a lock that turned out to be lost when it was released.
+
+        `refusal` is the node's error for the release, and the result has the same error code.
+        """
         if self._reason == RELEASED:
             self._reason = (
                 "its session has ended"

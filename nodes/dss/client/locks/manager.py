@@ -1,4 +1,4 @@
-"""Acquires, releases, upgrades and downgrades locks for the handles, exactly once.
+"""Sends the commands that acquire, release, upgrade and downgrade locks, each exactly once.
 
 Commands carry sequence numbers, so they can be retried after a lost response. If a caller is
 cancelled or times out, a background task cleans up: it cancels the wait, releases a grant that
@@ -151,7 +151,7 @@ class Locks(SessionPool):
     async def _release_surplus(
         self, session: Session, owner: str, tokens: Mapping[str, int]
     ) -> None:
-        """Release a grant that no caller has received."""
+        """Release locks that were granted but that no caller will use, as after a cancellation."""
         release = _Release(session, owner, tokens)
         try:
             await release.attempt()
@@ -161,12 +161,12 @@ class Locks(SessionPool):
                 raise
 
     async def release(self, held: Held) -> None:
-        """Release all locks of a hold.
+        """Release every lock that `held` covers.
 
         Raises:
-            LockLost: the hold had already been lost.
+            LockLost: the locks had already been lost.
             Indeterminate, NoQuorum, Unavailable, Overloaded: no node confirmed the release in time.
-            It is retried in the background, as it is after a cancellation.
+                The release is then retried in the background, as it is if the caller is cancelled.
         """
         loss = None if held.is_safe else held.loss()
         held.unwatch()
@@ -199,7 +199,7 @@ class Locks(SessionPool):
         self.owners.free(held.owner, held.tokens)
 
     async def change(self, held: Held, op: str, wait_s: float) -> int:
-        """Upgrade or downgrade a hold, and return its fencing token afterwards."""
+        """Upgrade or downgrade a held lock, and return its fencing token afterwards."""
         self.affinity.check()
         mode = "exclusive" if op == "upgrade" else "shared"
 

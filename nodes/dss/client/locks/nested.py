@@ -1,10 +1,12 @@
-"""Deadlock detection for a task that enters a read lock or a semaphore which it already holds.
+"""Deadlock detection for a task that acquires a read lock or semaphore which it already holds.
 
-The nested entry has an owner of its own (owners.py), so the nodes do not know that the outer hold
-stays until the nested wait ends. The client finds these deadlocks instead. A nested owner's name
-ends in the token of the outer hold, so the lock's state shows which holders are also waiting, in
-whichever process. A nested wait polls that state. It is deadlocked if those holders keep out the
-first waiter, because the wait queue is served strictly in order.
+The inner acquire uses a different owner name than the outer one (owners.py). The nodes therefore do
+not know that the outer hold cannot be released until the inner wait ends, and miss such deadlocks.
+
+The client finds them instead. The inner owner's name ends in the fencing token of the outer hold,
+so the lock's state shows which holders are also waiting, even those in other processes. The inner
+wait polls that state. The wait queue is served strictly in order, so there is a deadlock if those
+waiting holders block the first waiter.
 """
 
 from __future__ import annotations
@@ -25,23 +27,28 @@ if TYPE_CHECKING:
     from dss.client.locks.wait import LockRequest
 
 POLL_BACKOFF: Final = Backoff(0.025, 1.0)
-"""The polling interval, which starts short because most deadlocks exist from the start."""
+"""How often a nested acquire polls the lock's state for a deadlock. The interval starts short,
+because most deadlocks exist as soon as the wait begins.
+"""
 _NESTED: Final = re.compile(r"~\d+@(\d+)")
 
 
 class _Deadlock(NamedTuple):
     error: DeadlockError
     is_victim: bool
-    """This wait has to end. Otherwise a later one in the same cycle ends."""
+    """True if this wait must fail to break the deadlock. If False, a later waiter in the same
+    deadlock fails instead.
+    """
 
 
 async def acquire_nested(
     locks: Locks, request: LockRequest, owner: str, outer: Held, *, fail_early: bool
 ) -> Held:
-    """Acquire a lock that the caller already holds as `outer`.
+    """Acquire a read lock or semaphore again while the caller already holds it as `outer`.
 
     Args:
-        fail_early: raise DeadlockError when it is found, rather than when `wait` is over.
+        fail_early: raise DeadlockError as soon as a deadlock is found, rather than when the
+            request's wait times out.
     """
     owner = f"{owner}@{outer.token}"
     found: _Deadlock | None = None
@@ -80,7 +87,10 @@ async def acquire_nested(
 def _find_deadlock(
     state: dict[str, Any], request: LockRequest, owner: str, outer: Held
 ) -> _Deadlock | None:
-    """Return the deadlock that the nested wait of `owner` is in, according to the lock's state."""
+    """Return the deadlock, if any, of an `owner` that waits for a lock it holds as `outer`.
+
+    `state` lists the lock's holders and waiters, as a node reported them.
+    """
     waiters = state["waiters"]
     own_waits = [each for each in waiters if (each["owner"], _root(each)) == (owner, outer.token)]
     is_truncated = state["waiting"] > len(waiters)
@@ -109,7 +119,10 @@ def _find_deadlock(
 
 
 def _root(entry: dict[str, Any]) -> int:
-    """Return the token of the outer hold of a nested holder or waiter, and 0 for any other."""
+    """Return the outer hold's fencing token if this holder or waiter is a nested acquire, or 0.
+
+    A nested acquire is one by a task that already holds the lock.
+    """
     nested = _NESTED.fullmatch(entry["owner"])
     return int(nested[1]) if nested else 0
 

@@ -27,22 +27,27 @@ if TYPE_CHECKING:
 
 
 class Owners:
-    """The owners of one client. A caller is a task, or a thread in `dss.client.sync`."""
+    """Assigns owner names, by which the nodes tell lock holders in one session apart.
+
+    Each caller gets its own name. A caller is a task, or a thread in `dss.client.sync`.
+    """
 
     def __init__(self) -> None:
         self._names = (f"~{number}" for number in itertools.count(1))
-        """Generates owner names. The prefix keeps them distinct from the names that users pass."""
+        """Generates owner names. The `~` prefix sets them apart from names that users pass."""
         self._of_caller: WeakKeyDictionary[object, str] = WeakKeyDictionary()
         self._taken: dict[tuple[str, str], Held | None] = {}
-        """By (owner, lock name), the hold, or None while it is being acquired or released."""
+        """By (owner, lock name), the held lock, or None while it is being acquired or released."""
 
     def pick(self, caller: object, request: LockRequest, previous: str) -> str:
-        """Return the owner for a request: the caller's, or a new one if that has the lock in use.
+        """Return the owner name under which to send a lock request.
+
+        This is the caller's own name, or a new one if the caller already holds or awaits the lock.
 
         Args:
-            caller: the task or thread that enters a block, or None for `acquire`.
-            previous: without a caller, the owner whose request was refused as a deadlock. Reusing
-                it keeps the position in the wait queue.
+            caller: the task or thread that enters a `with` block, or None for `acquire`.
+            previous: if `caller` is None, the owner of an earlier request that failed with a
+                deadlock. Reusing it keeps that request's position in the wait queue.
 
         Raises:
             DeadlockError: the caller would wait for itself, and `fails_early` is true.
@@ -57,7 +62,10 @@ class Owners:
         return owner
 
     def outer_hold(self, caller: object, request: LockRequest) -> Held | None:
-        """Return the read lock or semaphore that `caller` holds and would wait for again."""
+        """Return the caller's existing hold on the requested read lock or semaphore, if any.
+
+        Returns None if the request is exclusive or does not wait.
+        """
         if caller is None or request.mode == "exclusive" or not request.wait_s:
             return None
         return self._taken.get((self._of(caller), request.names[0]))
@@ -69,21 +77,22 @@ class Owners:
         return owner
 
     def holds(self, held: Held) -> None:
-        """Record a granted hold."""
+        """Record that the locks in `held` were granted to their owner."""
         for name in held.tokens:
             if (held.owner, name) in self._taken:
                 self._taken[held.owner, name] = held
 
     def leaves(self, held: Held) -> None:
-        """Record that a hold is being released. Its caller may now wait for the lock again."""
+        """Record that a lock is being released, so that waiting for it again is not a deadlock."""
         for name in held.tokens:
             if (held.owner, name) in self._taken:
                 self._taken[held.owner, name] = None
 
     def detach(self, owner: str) -> None:
-        """Detach the owner from its caller, because a release continues in the background.
+        """Stop using this owner name for its task or thread, while a release is still retried.
 
-        The caller gets a new owner, so the nodes do not count the old hold in its deadlock checks.
+        The task or thread gets a new name, so that the nodes' deadlock detection does not count the
+        lock that is being released as one that it holds.
         """
         for caller, its in list(self._of_caller.items()):
             if its == owner:
@@ -109,9 +118,10 @@ class Owners:
 
 
 def fails_early(caller: object, request: LockRequest) -> bool:
-    """Return True if a wait for the caller's own hold raises DeadlockError before `wait` is over.
+    """Return True if a caller that waits for a lock it holds gets DeadlockError immediately.
 
-    A thread with a limited wait keeps waiting, because another thread may leave what it entered.
+    That applies to tasks, and to threads that wait without a timeout. A thread with a timeout keeps
+    waiting, because another thread may exit the `with` block that holds the lock.
     """
     return isinstance(caller, asyncio.Task) or (caller is not None and math.isinf(request.wait_s))
 

@@ -1,8 +1,9 @@
 """A client's lock sessions, and the choice of a session for each acquire.
 
 Locks with the same TTL share a session, so that one keepalive covers them and the nodes can detect
-deadlocks between tasks. A session has a limited number of wait slots (wait_slots.py). A request
-that finds none uses another session, unless its owner already holds or awaits a lock in this one.
+deadlocks between tasks. Only a limited number of requests may wait for locks in one session
+(wait_slots.py). A request over that limit uses another session, unless its owner already holds or
+awaits a lock in the first one.
 """
 
 from __future__ import annotations
@@ -30,19 +31,23 @@ class SessionPool:
 
     def __init__(self, channel: LockChannel, affinity: Affinity, name: str) -> None:
         self.affinity = affinity
-        """Every entry point calls `affinity.check` first."""
+        """The event loop and thread that may use this client. Every entry point calls
+        `affinity.check` first.
+        """
         self.channel = channel
         self._name = name
         self._closed = False
         self._client_slots = ClientSlots()
         self._live: dict[str, Session] = {}
         self._shared: dict[int, list[Session]] = {}
-        """The shared sessions by TTL. The first is used for as long as it has free wait slots."""
+        """By TTL, the sessions that this client's locks share. The first in each list is used until
+        it reaches its limit of waiting requests.
+        """
         self._opening: dict[int, asyncio.Task[Session]] = {}
         self._retired: set[Session] = set()
         """Sessions that take no new locks, and end when their last lock is released."""
         self._uses: dict[Session, dict[str, int]] = {}
-        """By session and owner, the number of holds and waits."""
+        """By session and owner name, the number of locks that are held or awaited."""
         self._background_tasks: set[asyncio.Task[None]] = set()
         in_child(self._forked)
 
@@ -75,7 +80,10 @@ class SessionPool:
                 holder.lose(reason)
 
     def disconnected(self) -> None:
-        """Send early keepalives after the stream broke, to subscribe to losses again."""
+        """Send each session's keepalive early, because the WebSocket has broken.
+
+        A node pushes lost-lock notifications on a new connection only after a keepalive on it.
+        """
         for session in self._live.values():
             session.hurry()
 
@@ -129,7 +137,10 @@ class SessionPool:
     # --- shared sessions ------------------------------------------------------------------
 
     def _known_session(self, ttl_ms: int, owner: str) -> Session | None:
-        """Return an open shared session for this TTL, preferring one that the owner uses."""
+        """Return an open session with this TTL, preferably one in which `owner` has locks.
+
+        Only the sessions that this client's locks share are considered.
+        """
         sessions = self._shared.get(ttl_ms)
         if not sessions:
             return None
@@ -143,10 +154,11 @@ class SessionPool:
         return sessions[0]
 
     async def _shared_session(self, ttl_ms: int, *, with_slot: bool = False) -> Session:
-        """Return a shared session for this TTL, and open one if necessary.
+        """Return a session with this TTL for the client's locks to share. Open one if necessary.
 
         Args:
-            with_slot: require a free wait slot, unless the whole client has none left.
+            with_slot: require a session that is below its limit of waiting requests. This is
+                ignored if the client as a whole has reached its limit.
         """
         while True:
             any_will_do = not with_slot or self._client_slots.is_full
@@ -168,7 +180,7 @@ class SessionPool:
         return session
 
     def _forget(self, session: Session) -> None:
-        """Remove a session from the shared ones, so that no new lock uses it."""
+        """Remove a session from the pool of shared sessions, so that no new lock uses it."""
         sessions = self._shared.get(session.ttl_ms, [])
         if session in sessions:
             sessions.remove(session)
@@ -177,10 +189,10 @@ class SessionPool:
             self._retired.discard(session)
 
     def _retire(self, session: Session) -> None:
-        """Retire a session that may hold an unknown lock. It ends when its known locks are
-        released.
+        """Stop using a session that may hold a lock which the client does not know about.
 
-        A session that the user opened is left alone: the user gets the error, and decides.
+        The session ends once its known locks are released, which also frees the unknown one. A
+        session that the user opened is left alone: the user gets the error, and decides.
         """
         if session in self._shared.get(session.ttl_ms, ()):
             self._forget(session)
@@ -189,13 +201,19 @@ class SessionPool:
     # --- reference counting ---------------------------------------------------------------
 
     def _add_use(self, session: Session, owner: str) -> bool:
-        """Count one hold or wait of the owner, and return True if it is the owner's only one."""
+        """Count one more lock that `owner` holds or awaits in the session.
+
+        Returns True if it is the owner's only one.
+        """
         owners = self._uses.setdefault(session, {})
         uses = owners[owner] = owners.get(owner, 0) + 1
         return uses == 1
 
     def _remove_use(self, session: Session, owner: str) -> None:
-        """Undo one `_add_use`, and end retired or spare sessions that are no longer used."""
+        """Count one less lock that `owner` holds or awaits in the session.
+
+        Then end the unused sessions that were retired, or were opened only for extra waiters.
+        """
         owners = self._uses[session]
         owners[owner] -= 1
         if owners[owner]:

@@ -17,24 +17,30 @@ from dss.client.locks.wait_slots import ClientSlots, SessionSlots
 from dss.client.locks.window import Window
 
 KEEPALIVES_PER_TTL: Final = 3
-"""Two lost keepalives in a row still leave the session alive."""
+"""How many keepalives a session sends per TTL, so that a lost one does not end the session."""
 SILENT_S_MIN: Final = 0.5
-"""The least time to wait for any message after a keepalive. A live node responds within it, even if
-only to say that there is no leader.
+"""The lower bound on how long a connection may stay silent after a keepalive before it is dropped.
+A live node responds within this time, even if only to say that there is no leader.
 """
 SILENT_S_MAX: Final = 2.0
 RECONNECT_JITTER_S: Final = 0.3
 """After a lost connection, each session sends a keepalive within this random delay."""
 VERIFY_BATCH_MAX: Final = 1_000
-"""The most holds that are verified at once. Over HTTP, one such page is verified per keepalive."""
+"""The most held locks that a session checks with the nodes at once, to learn whether they were
+revoked. Over HTTP, one such batch is checked per keepalive.
+"""
 DRIFT: Final = 0.001
-"""The assumed clock drift of 1,000 ppm. A holder stops trusting its lock that much early."""
+"""The assumed maximum clock drift, 1,000 ppm. A holder stops trusting its lock this fraction of the
+TTL before the session would expire.
+"""
 RESOLVE_S: Final = 5.0
 """How long a command with an unknown outcome is retried: enough for several leader elections."""
 END_S: Final = 5.0
 """How long the client tries to end a session. After that, the session expires by its TTL."""
 RELEASE_OPS: Final = ("release", "downgrade")
-"""The commands that let other callers proceed, and so get sequence numbers first."""
+"""The commands that can unblock other callers. They go first when commands have to queue for the
+session's limited sequence numbers.
+"""
 
 
 class Holder(Protocol):
@@ -54,7 +60,7 @@ class Session:
         ttl_ms: the session expires after this long without a keepalive.
         safe_until_s: the time on `clock_s()` before which the session cannot have expired.
         lost: True if the session has ended, and its locks with it.
-        slots: limits the session's concurrent waits.
+        slots: limits how many of the session's requests may wait for locks at once.
 
     Example:
         async with client.session(ttl=30) as session:
@@ -75,13 +81,15 @@ class Session:
         self.safe_until_s = sent_s + ttl_ms / 1_000 * (1 - DRIFT)
         self.lost = False
         self.holders: dict[tuple[str, int], Holder] = {}
-        """By lock name and token, the holders to notify of a loss."""
+        """By lock name and fencing token, the objects to notify if that lock is lost."""
         self.slots = SessionSlots(client_slots or ClientSlots())
         self._channel = channel
         self._window = Window()
         self._connection = channel.connection
         self._unverified: list[tuple[str, int]] = []
-        """The holds that have not been verified since the connection changed."""
+        """The held locks, as (name, token), to check with the nodes, because a notification of
+        their loss may have been missed when the connection changed.
+        """
         self._keepalive_due = asyncio.Event()
         self._task = asyncio.create_task(self._keep_alive(), name=f"dss-keepalive-{ttl_ms}")
 
@@ -103,15 +111,19 @@ class Session:
     ) -> Any:
         """Execute a command exactly once, and return the response's body. For the SDK's own use.
 
+        The command gets a sequence number, by which the nodes deduplicate its retries.
+
         Args:
             until_s: the time on `clock_s()` until which to retry. Time spent waiting for a sequence
                 number extends it.
-            ask_again: for a command that may wait, the `renumber` callback of `Window.take`.
+            ask_again: for a command that may wait for a lock, a callback that resends it under a
+                new sequence number. It is called if the old number holds up later commands.
 
         Raises:
-            Indeterminate: the outcome is still unknown RESOLVE_S after `until_s`.
+            Indeterminate: the outcome is still unknown 5 s after `until_s`.
             NoQuorum, Unavailable, Overloaded: the last attempt had no effect. After any of these
-            errors the sequence number stays open: call `do` again with the same `args`, or `skip`.
+            errors the sequence number stays in use: call `do` again with the same `args`, or
+            `skip`.
         """
         window = self._window
         if "seq" not in args:
@@ -139,7 +151,7 @@ class Session:
         return body
 
     def follow(self, args: dict[str, Any], ask_again: Callable[[], None]) -> None:
-        """Give a waiting command a new sequence number. For the SDK's own use."""
+        """Give a command that waits for a lock a new sequence number. For the SDK's own use."""
         args["seq"] = self._window.follow(ask_again)
         args["session"], args["ack"] = self.id, self._window.floor
 
@@ -160,7 +172,7 @@ class Session:
             holder.lose(reason)
 
     def hurry(self) -> None:
-        """Send a keepalive soon, which subscribes a new connection to the session's losses."""
+        """Send the next keepalive early, so that a new connection gets lost-lock notifications."""
         self._keepalive_due.set()
 
     async def end(self) -> None:
@@ -197,7 +209,10 @@ class Session:
             wait_s = max(0.0, sent_s + interval_s - clock_s())
 
     async def _sleep(self, wait_s: float) -> None:
-        """Sleep until the next keepalive, or until `hurry` plus jitter to spread reconnects."""
+        """Sleep until the next keepalive is due, or until `hurry` requests an early one.
+
+        An early keepalive gets a random delay, so that clients do not all reconnect at once.
+        """
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(wait_s):
                 await self._keepalive_due.wait()
@@ -206,10 +221,11 @@ class Session:
                 await asyncio.sleep(RECONNECT_JITTER_S * random.random())  # noqa: S311
 
     async def _verify_holds(self) -> None:
-        """Verify the holds whose loss the client may not have been notified of.
+        """Ask the nodes whether the session's locks are still held, and mark those that are not.
 
-        A node pushes losses only over the stream, and only after the session's first keepalive on
-        that connection. So holds are verified after each reconnect, and continuously over HTTP.
+        A node pushes lost-lock notifications only over the WebSocket, and only after the session's
+        first keepalive on that connection. So the locks are checked after each reconnect, and
+        continuously while the client uses HTTP.
         """
         before, self._connection = self._connection, self._channel.connection
         gets_pushes = self._connection is not None

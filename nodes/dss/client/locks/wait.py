@@ -25,9 +25,13 @@ from dss.client.locks.sessions import Session
 from dss.client.locks.wait_slots import size_of
 
 RENEW_AFTER_S: Final = 20.0
-"""When a long wait is renewed. The rest of WAIT_MS_MAX allows for a period without a leader."""
+"""The age at which a long lock wait is renewed with a new request. A node holds a request for at
+most WAIT_MS_MAX, and the difference leaves time for a leader election.
+"""
 LATE_S: Final = 0.05
-"""A wait with less than this left counts as over, because the clocks do not agree exactly."""
+"""A lock wait with less time left than this counts as timed out, because the client's and the
+node's clocks do not agree exactly.
+"""
 CANCEL_INTERVAL_S: Final = 1.0
 """The interval between attempts to cancel an abandoned wait."""
 
@@ -55,18 +59,19 @@ def tokens_of(request: LockRequest, body: Any) -> dict[str, int]:
 
 
 class NoSlot(Exception):
-    """The lock is busy and the session has no free wait slot, so another session must wait."""
+    """The lock is busy and the session has too many waiting requests: use another session."""
 
 
 class LockWait:
-    """The state of one `acquire`, `acquire_many` or `upgrade`.
+    """The state of one `acquire`, `acquire_many` or `upgrade`, until it is granted or fails.
 
     Args:
         args: the arguments of `op`, with `owner` but without `wait_ms`.
         names: the lock names. The first is enough to cancel the wait.
         until_s: the deadline, on `clock_s()`.
         on_surplus_grant: called with the body of a grant that no caller will receive.
-        movable: raise NoSlot if the session has no free slot, because another session would do.
+        movable: True if the request may use another session. It then raises NoSlot if this
+            session is at its limit of waiting requests.
     """
 
     __slots__ = (
@@ -112,17 +117,19 @@ class LockWait:
         self._interrupted_args: dict[str, Any] | None = None
         """The arguments of a request that was interrupted, and whose outcome is unknown."""
         self._abandoned = False
-        """The caller has given up."""
+        """True once the caller has stopped waiting, because of a cancellation or an error."""
         self._size = 0
-        """The number of wait slots that this wait occupies (wait_slots.py)."""
+        """How much of the session's limit on waiting requests this wait uses, in slots
+        (wait_slots.py).
+        """
 
     async def result(self) -> Any:
-        """Wait for the grant and return its body.
+        """Wait until the lock is granted, and return the response's body.
 
         Raises:
             Conflict: the request was refused, or not granted in time.
-            Indeterminate, NoQuorum, Unavailable, Overloaded: the caller must call `undo`, as it
-            must after a cancellation.
+            Indeterminate, NoQuorum, Unavailable, Overloaded: the request may still be waiting or
+                granted, so the caller must call `undo`. The same applies after a cancellation.
         """
         left_s = self._until_s - clock_s()
         try:
@@ -151,8 +158,9 @@ class LockWait:
     def _not_granted(
         self, args: dict[str, Any], error: asyncio.CancelledError | DssError
     ) -> DssError:
-        """Return the error if it is a definite refusal. Otherwise note what `undo` needs, and
-        raise.
+        """Return `error` if the node definitely refused the lock request, and raise it otherwise.
+
+        Before raising, save a request that may still take effect, so that `undo` can cancel it.
         """
         if isinstance(error, DssError) and not isinstance(error, (Indeterminate, *RETRYABLE)):
             return error
@@ -184,7 +192,10 @@ class LockWait:
                 refusal = None
 
     async def _next_completed(self) -> set[asyncio.Task[Any]]:
-        """Wait for requests to complete and return them. If a renewal is due first, send it."""
+        """Wait for in-flight lock requests to complete, and return those that did.
+
+        If the wait is due for renewal first, send the renewal and return an empty set.
+        """
         # Two open requests mean that no node is responding, and a third would not help.
         renew_at_s = self._renew_at_s if len(self._open) == 1 else math.inf
         delay_s = None if math.isinf(renew_at_s) else max(0.0, renew_at_s - clock_s())
@@ -200,7 +211,10 @@ class LockWait:
         self._start_request(self._next_arguments(), self._until_s)
 
     def _renumber(self) -> None:
-        """Renew the wait under a new sequence number, so that the session's window can advance."""
+        """Resend the waiting lock request under a new sequence number.
+
+        The old number then completes, so the session's window of sequence numbers can advance.
+        """
         if self._abandoned or self._granted is not None:
             return
         args = self._next_arguments()
@@ -241,7 +255,10 @@ class LockWait:
         return self._session.do(self._op, args, until_s, renumber)
 
     def _result_of(self, task: asyncio.Task[Any]) -> Any:
-        """Return a finished request's body, or raise. Keep it open if its outcome is unknown."""
+        """Return a finished request's response body, or raise its error.
+
+        A request whose outcome is unknown stays in `_open`, so that `undo` can resolve it.
+        """
         args = self._open[task]
         try:
             body = task.result()
@@ -274,7 +291,7 @@ class LockWait:
         self._send_request()
 
     async def undo(self) -> None:
-        """Cancel the wait, and pass any grant, earlier or late, to `on_surplus_grant`."""
+        """Cancel the lock wait. If the lock was or still gets granted, call `on_surplus_grant`."""
         cancel = {
             "session": self._session.id, "name": self._names[0], "owner": self._args["owner"],
         }  # fmt: skip
@@ -312,7 +329,10 @@ class LockWait:
 
 
 def _may_be_queued(args: dict[str, Any]) -> bool:
-    """Return True if a request that failed may still be queued, as after a node's shutdown."""
+    """Return True if a failed lock request may still be in the lock's wait queue.
+
+    That happens, for example, when the node that held the request shuts down.
+    """
     return "wait_ms" in args and "seq" in args
 
 

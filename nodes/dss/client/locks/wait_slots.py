@@ -1,8 +1,9 @@
-"""Limits how many of a client's requests wait in the nodes' wait queues at once.
+"""Limits how many of a client's lock requests wait in the nodes' wait queues at once.
 
-Each waiting request occupies one of its session's sequence numbers and one of the stream's
-in-flight requests. Without a limit, waits would starve releases and keepalives. A request that gets
-no slot is queued in the client, and periodically tries to acquire its lock without waiting.
+Each waiting request occupies one of its session's sequence numbers, and counts against the
+WebSocket's limit on in-flight requests. Without a limit, waits would starve releases and
+keepalives. A request must therefore take a "wait slot" before it waits at a node. A request that
+gets no slot is queued in the client, and periodically tries to acquire its lock without waiting.
 """
 
 from __future__ import annotations
@@ -21,27 +22,35 @@ from dss.base.limits import (
 )
 
 SESSION_WAITS: Final = SEQUENCE_WINDOW // 2
-"""The wait slots of one session. Waits are renumbered as the other half of the window is used
-(window.py), so at this limit they cost at most twice as much as all other commands.
+"""The most lock requests of one session that may wait at the nodes: half of its window of sequence
+numbers.
+
+Waiting requests are resent under new numbers whenever other commands have used up the rest of the
+window (window.py). At this limit, the resends cost at most twice as much as those commands.
 """
 MOVABLE_WAITS: Final = SESSION_WAITS * 3 // 4
-"""The number of used slots from which a wait moves to another session if it can."""
+"""Once a session has this many waiting lock requests, a new request uses another session if it
+can.
+"""
 CLIENT_WAITS: Final = STREAM_IN_FLIGHT_MAX * 3 // 4
-"""The wait slots of all sessions of a client together."""
+"""The most lock requests that may wait at the nodes, over all sessions of a client."""
 POLL_INTERVAL_S: Final = 1.0
-"""The least interval between the attempts of a request that has no slot. It grows so that a client
-makes at most TRIES_PER_S such attempts per second.
+"""The shortest interval at which a lock request polls for its lock when too many requests already
+wait at the nodes. The interval grows so that a client polls at most TRIES_PER_S times per second.
 """
 TRIES_PER_S: Final = 50
 
 
 def size_of(names: Sequence[str]) -> int:
-    """Return the slots that a wait for these locks takes. Larger results take more slots."""
+    """Return how many slots of the limit on waiting requests a wait for these locks uses.
+
+    A wait for many locks uses more than one, because its response is larger.
+    """
     return 1 + len(names) * (RESULT_ITEM_BYTES + NAME_BYTES_MAX) // KIB
 
 
 class ClientSlots:
-    """Counts the used wait slots, and the requests without one, over all sessions of a client."""
+    """Counts a client's lock requests that wait at the nodes, and those held back by the limit."""
 
     def __init__(self) -> None:
         self.size = 0
@@ -53,7 +62,10 @@ class ClientSlots:
 
 
 class SessionSlots:
-    """The wait slots of one session, with a FIFO queue of the requests that need one."""
+    """A semaphore that limits how many lock requests of one session wait at the nodes.
+
+    Its permits are called slots. Requests that get none are queued in FIFO order.
+    """
 
     def __init__(self, client_slots: ClientSlots) -> None:
         self._client_slots = client_slots
@@ -62,7 +74,7 @@ class SessionSlots:
 
     @property
     def has_capacity(self) -> bool:
-        """True if the session should take a wait that another session could take as well."""
+        """True if the session has room for a lock wait that could also use another session."""
         return self._taken < MOVABLE_WAITS and not self._client_slots.is_full
 
     @property
@@ -70,7 +82,7 @@ class SessionSlots:
         return self._taken < MOVABLE_WAITS // 2
 
     def take(self, size: int, *, movable: bool = False) -> bool:
-        """Take slots and return True, unless none are free or other requests are queued."""
+        """Take `size` wait slots and return True, unless none are free or others queue for them."""
         most = MOVABLE_WAITS if movable else SESSION_WAITS
         if self._queue or self._taken >= most or self._client_slots.size >= CLIENT_WAITS:
             return False
@@ -83,7 +95,7 @@ class SessionSlots:
         return self._taken < SESSION_WAITS and not self._client_slots.is_full
 
     def leave(self, size: int) -> None:
-        """Free slots, and grant them to the queued requests in order."""
+        """Free `size` wait slots, and give them to the queued lock requests in order."""
         self._taken -= size
         self._client_slots.size -= size
         while self._queue and self._has_any:
@@ -93,7 +105,10 @@ class SessionSlots:
             future.set_result(None)
 
     async def wait_for_slots(self, size: int, within_s: float) -> bool:
-        """Queue for slots. Return True once granted, or False when the next attempt is due."""
+        """Queue for `size` wait slots, which a lock request needs in order to wait at a node.
+
+        Returns True once it has them, or False when it is time to poll for the lock instead.
+        """
         entry = asyncio.get_running_loop().create_future(), size
         self._queue.append(entry)
         self._client_slots.without_slot += 1

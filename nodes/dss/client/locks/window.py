@@ -1,10 +1,13 @@
-"""Flow control for a session's sequence numbers, as a sliding window.
+"""Flow control for the sequence numbers of a lock session's commands, as a sliding window.
 
-To deduplicate retries, the nodes store the results of the SEQUENCE_WINDOW commands above `floor`,
-and reject numbers beyond that. A command that waits for a lock would hold the floor down, and so
-block every other command. It is therefore sent again under a new number before the window fills.
-The node keeps the wait's position, and completes the old number. Commands that find the window full
-are queued here, releases first.
+The window starts at `floor`, the number up to which the client has all results. To deduplicate
+retries, the nodes store the results of the next SEQUENCE_WINDOW commands, and reject numbers beyond
+that.
+
+A command that waits for a lock would keep the window from advancing, and so block every other
+command. It is therefore sent again under a new number before the window fills. The node keeps the
+wait's position, and completes the old number. Commands that find the window full are queued here,
+releases first.
 """
 
 from __future__ import annotations
@@ -19,13 +22,21 @@ from dss.base.limits import SEQUENCE_WINDOW
 from dss.client.clock import clock_s
 
 COMMANDS_MAX: Final = SEQUENCE_WINDOW * 3 // 4
-"""How many numbers above the floor any command may use."""
+"""How much of a session's window of sequence numbers ordinary commands may use. The rest is
+reserved for releases and for resending lock waits.
+"""
 RELEASES_MAX: Final = COMMANDS_MAX + SEQUENCE_WINDOW // 16
-"""How many numbers releases may use. The rest of the window is reserved for renumbered waits."""
+"""How much of a session's window of sequence numbers lock releases may use. The rest is reserved
+for resending lock waits under new numbers.
+"""
 RENUMBER_AT: Final = SEQUENCE_WINDOW // 2
-"""When the window is full, waits that are this many numbers old are renumbered."""
+"""When the window of sequence numbers is full, a waiting lock request that is this many numbers
+behind the newest is resent under a new number, so that the window can advance.
+"""
 STALLED_S: Final = 5.0
-"""If the floor has not moved for this long, no node is reachable or there is no leader."""
+"""If the window of sequence numbers has not advanced for this long, the client assumes that no node
+is reachable or that there is no leader.
+"""
 
 _QueuedCommand = tuple["asyncio.Future[int]", Callable[[], None] | None]
 
@@ -43,29 +54,32 @@ class Window:
         self.newest = 0
         self._completed: set[int] = set()
         self._latest = 0
-        """The highest completed number. An older number that is still open must be waiting for a
-        lock.
+        """The highest sequence number whose command has completed. An unfinished command with a
+        lower number is taken to be waiting for a lock.
         """
         self._waits: dict[int, Callable[[], None]] = {}
-        """The open numbers of waits, oldest first, each with the callback that renumbers it."""
+        """The sequence numbers of unfinished lock waits, oldest first, each with the callback that
+        resends the wait under a new number.
+        """
         self._releases: deque[_QueuedCommand] = deque()
         self._others: deque[_QueuedCommand] = deque()
         self._closed = False
 
     def take(self, is_release: bool, renumber: Callable[[], None] | None) -> int:
-        """Return the next number, or 0 if the caller must queue for one with `wait_for_number`.
+        """Return the next sequence number, or 0 if the caller must queue with `wait_for_number`.
 
         Args:
-            is_release: the command frees a lock.
-            renumber: for a wait, a callback that is called at most once while its number is open.
-                It takes a new number with `follow`, unless the wait has ended.
+            is_release: True if the command frees a lock.
+            renumber: for a command that waits for a lock, a callback that resends it under a new
+                number from `follow`. It is called at most once, if the old number keeps the window
+                from advancing.
         """
         if self.newest - self.floor >= COMMANDS_MAX or self._releases or self._others:
             return 0
         return self.follow(renumber)
 
     def follow(self, renumber: Callable[[], None] | None) -> int:
-        """Return the next number, even if the window is full for other commands."""
+        """Return the next sequence number, even if the window is full for ordinary commands."""
         self.newest += 1
         if renumber is not None:
             self._waits[self.newest] = renumber
@@ -74,10 +88,10 @@ class Window:
     async def wait_for_number(
         self, is_release: bool, renumber: Callable[[], None] | None, until_s: float
     ) -> int:
-        """Wait until the window has advanced, and return the next number.
+        """Wait until the window has room, and return the next sequence number.
 
         Raises:
-            Unavailable: `until_s` has passed, and no command has completed recently.
+            Unavailable: `until_s` has passed, and the window has not advanced recently.
         """
         future: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         (self._releases if is_release else self._others).append((future, renumber))
@@ -98,7 +112,7 @@ class Window:
         return future.result()
 
     def done(self, seq: int) -> None:
-        """Mark a number as completed or abandoned, and advance the floor if possible."""
+        """Mark a sequence number as completed or abandoned, and advance the window if possible."""
         if seq <= self.floor:
             return
         self._waits.pop(seq, None)
@@ -120,7 +134,10 @@ class Window:
         self._serve()
 
     def _serve(self) -> None:
-        """Assign numbers to queued commands, after renumbering waits that hold the floor down."""
+        """Assign sequence numbers to queued commands while the window has room.
+
+        If old lock waits keep the window from advancing, first resend them under new numbers.
+        """
         while self._releases or self._others:
             used = 0 if self._closed else self.newest - self.floor
             oldest = next(iter(self._waits), self.newest)

@@ -1,1 +1,1 @@
-"""Queues: sending, receiving and settling messages, and consumers that keep them leased."""
+"""Queues: sending, receiving and acknowledging messages, and consumers that extend their leases."""

@@ -45,7 +45,7 @@ class Result(msgspec.Struct, frozen=True):
     id: str | None = None
     """The message's id, after a successful send."""
     duplicate: bool = False
-    """True if the `dedup_id` was already known. `id` is then that of the original message."""
+    """True if the queue had already seen this `dedup_id`. `id` is then the original message's."""
 
     @property
     def ok(self) -> bool:
@@ -61,12 +61,13 @@ async def in_order(
     batches: Iterable[Sequence[Any]],
     **more: Any,
 ) -> list[Result]:
-    """Send the batches in order, each in the request field `field`, until one is rejected.
+    """Send the batches one after another, and return a result for each of `items`.
 
-    The items of later batches then fail without being sent.
+    Each batch goes in the request field named `field`. If the node rejects a batch, the items of
+    later batches fail without being sent.
 
     Raises:
-        OlderNode: the node does not support the request, and no item was sent.
+        OlderNode: the node's release does not support the request, and no item was sent.
     """
     results: list[Result] = []
     waiting = deque(batches)
@@ -120,7 +121,7 @@ async def one_batch(
 
 
 def _all_done(items: Sequence[Any], body: dict[str, Any]) -> list[Result]:
-    """Return the results for a compact response, which says that every item succeeded."""
+    """Return a result for each item, from a response that only says that all succeeded."""
     if "first" not in body:
         return list(map(Result, items))
     return list(map(Result, items, repeat(None), sent_ids(body, len(items))))
@@ -139,7 +140,9 @@ async def _retry_failed(
     results = [Result(item) for item in items]
     left = list(range(len(items)))
     unknown: dict[int, Indeterminate] = {}
-    """By index, the items whose outcome is unknown. A later rejection does not make it known."""
+    """By index, the items that an earlier attempt may have executed. Their outcome stays unknown
+    even if a retry is rejected.
+    """
     end_s = clock_s() + RETRY_S
     retries = 0
     while True:
@@ -180,7 +183,10 @@ def _is_retryable(op: str, error: DssError | None, args: Any) -> bool:
 
 
 def _adjust_retried(op: str, found: dict[str, Any]) -> dict[str, Any]:
-    """Correct one item's result for an earlier attempt that may have been executed."""
+    """Correct a retried item's result, given that the first attempt may have been executed.
+
+    For example, `stale_receipt` on a retried ack counts as success.
+    """
     adjust = QUEUE[op].adjust_retried
     return adjust({"results": [found]})["results"][0] if adjust else found
 

@@ -26,9 +26,10 @@ if TYPE_CHECKING:
     from dss.client.queues.queue import Queue
 
 END_S: Final = 5.0
-"""How long a consumer that is ending waits for unavailable nodes."""
+"""How long a consumer that is stopping waits for its last acks and nacks if no node responds."""
 ACK_LINGER_S: Final = 0.001
-"""Acks are batched for at most this much processing time before the consumer yields to send them.
+"""How long the consumer keeps processing prefetched messages before it yields to the event loop, so
+that the collected acks are sent as one batch.
 """
 ONE_LOOP: Final = "one loop per consumer: call queue.consume() in each"
 _TRIES: Final = attrgetter("tries")
@@ -54,8 +55,8 @@ class Consumer:
     an attempt. A message that you settle yourself (`ack`, `nack`, `reject`) is left alone. A
     consumer serves one loop at a time.
 
-    Put `async with` around the loop to wait for these settlements when it ends, and to record the
-    exception's text as the reason of the failed attempt.
+    Put `async with` around the loop to wait for these acks, nacks and releases when it ends, and to
+    record the exception's text as the reason of the failed attempt.
 
     Example:
         async with client.queue("mails").consume(idle=0) as mails:
@@ -90,7 +91,11 @@ class Consumer:
         return message
 
     def _loop_left(self) -> None:
-        """Settle the loop's messages, unless `__aexit__` will, and prepare for another loop."""
+        """Clean up after an `async for` has ended, so that the consumer can be iterated again.
+
+        The loop's unfinished messages are nacked or requeued. Inside `async with`, this does
+        nothing, because `__aexit__` cleans up.
+        """
         if not self._entered:
             self._state.abandon()
             self._state = self._state.successor()
@@ -128,7 +133,7 @@ class _Iterator:
 
 
 class _ConsumerState:
-    """A consumer's state. It has no reference to the Consumer, so that one can be collected."""
+    """A consumer's state. It does not refer to the Consumer, so that can be garbage-collected."""
 
     def __init__(
         self, queue: Queue, prefetch: int, idle: float | None, run_in_background: RunInBackground
@@ -141,11 +146,12 @@ class _ConsumerState:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._waiting: deque[Message] = deque()
         self._consuming_task: asyncio.Task[Any] | None = None
-        """The task that requested the current message. It is processing it for as long as it runs.
+        """The task that requested the current message. The message counts as being processed until
+        that task requests another or ends.
         """
         self._current: Message | None = None
         self._unprocessed: Message | None = None
-        """The message that was being processed when the loop was left."""
+        """The message that was being processed when the `async for` was left. It will be nacked."""
         self._done: list[Message] = []
         """Processed messages for the next ack request."""
         self._settling: set[asyncio.Task[None]] = set()
@@ -154,17 +160,19 @@ class _ConsumerState:
         self._yielded_s = 0.0
         """When the consumer last yielded to the event loop between two messages."""
         self._alone_from = 0
-        """The attempt from which a message is received alone; 0 until the queue's settings are
-        read.
+        """The delivery attempt from which messages are received one at a time, in case one of them
+        crashes the consumer. It is 0 until the queue's settings are read.
         """
         self._batch_size = prefetch
         """How many messages the next `receive` requests."""
         self._previous: _ConsumerState | None = None
-        """The previous loop's state, until its messages are settled."""
+        """The state of the consumer's previous `async for`, until its messages are acked, nacked or
+        requeued.
+        """
         self._ending: asyncio.Task[None] | None = None
 
     def successor(self) -> _ConsumerState:
-        """Return the state for the consumer's next loop."""
+        """Return the state for the next `async for` over the same consumer."""
         if self._loop is None:
             return self
         state = _ConsumerState(self._queue, self._prefetch, self._idle, self._run_in_background)
@@ -213,7 +221,7 @@ class _ConsumerState:
                 return message
 
     def _start_ack(self) -> None:
-        """Start one ack request for all messages that are processed by the next loop iteration.
+        """Schedule one ack request for all messages processed before the event loop next runs.
 
         The consumer continues without waiting for the response.
         """
@@ -229,7 +237,7 @@ class _ConsumerState:
         self._start_settlement(acknowledge())
 
     def _start_settlement(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """Run a settlement in a background task that `end` waits for."""
+        """Run an ack or release request in a background task that `end` waits for."""
         assert self._loop is not None
         task = self._loop.create_task(work)
         self._settling.add(task)
@@ -243,7 +251,7 @@ class _ConsumerState:
         self._yielded_s = clock_s()
 
     async def _receive(self) -> None:
-        """Receive the next batch. The request shares a stream message with the latest acks."""
+        """Receive the next batch, in the same WebSocket message as any pending acks."""
         if not self._alone_from:
             await self._prepare()
         if self._done:
@@ -278,13 +286,13 @@ class _ConsumerState:
         self._batch_size = 1 if self._alone_from == 1 else self._prefetch
 
     async def put_back(self, message: Message) -> None:
-        """Deliver `message` next: its caller was interrupted before receiving it."""
+        """Deliver `message` next, because its caller was interrupted before receiving it."""
         if self._current is message:
             self._current = None
             self._waiting.appendleft(message)
 
     def interrupt(self) -> None:
-        """Mark the current message as unprocessed, because its loop has ended."""
+        """Mark the current message as unprocessed, because the `async for` has ended."""
         self._unprocessed, self._current = self._current or self._unprocessed, None
         self._consuming_task = None
 
@@ -296,7 +304,10 @@ class _ConsumerState:
         await self._leases.settle(self._queue.nack, failed, reason=reason)
 
     async def end(self, reason: str) -> None:
-        """Settle all messages. If the caller is cancelled, this continues in the background."""
+        """Stop consuming: ack processed messages, nack the current one, and requeue the rest.
+
+        If the caller is cancelled, this continues in the background.
+        """
         if self._ending is None:
             self.interrupt()
             self._waiting.clear()
@@ -316,7 +327,7 @@ class _ConsumerState:
         await self._leases.end()
 
     def abandon(self) -> None:
-        """Schedule `end` for a loop that was left. This is safe in any thread."""
+        """Schedule `end`, because the `async for` was left. Any thread may call this."""
         if self._loop is None or self._ending is not None or self._loop.is_closed():
             return
         if self._loop is asyncio._get_running_loop():

@@ -26,22 +26,26 @@ if TYPE_CHECKING:
     from dss.client.queues.queue import Queue
 
 LEASE_S: Final = 15.0
-"""The default lease, which is how soon a dead process's messages are redelivered. An event loop
-that is blocked for more than two thirds of it may lose its leases.
+"""The default length of a message's lease (its visibility timeout), which is how soon a dead
+process's messages are redelivered. An event loop that is blocked for more than two thirds of this
+time may lose its leases.
 """
 LEASE_S_MIN: Final = 1.0
-"""A shorter lease would expire during an ordinary network delay."""
+"""The shortest message lease. A shorter one could expire during an ordinary network delay."""
 ROUNDS: Final = 3
-"""How often a lease is extended within its duration, so that one extension may be lost. A lease
-counts as expired one interval early, because it started before the message arrived.
+"""How many times a message's lease is extended per lease duration, so that one extension may be
+lost. The client treats a lease as expired one such interval early, because the lease started at the
+node before the message arrived.
 """
 OUTAGE_S: Final = 1.0
 """The delay between attempts while no queue node is available."""
 POSTPONED_MAX: Final = 5_000
-"""The most messages that may wait in `release_later`. Five requests can extend them all."""
+"""The most messages that `release_later` may keep leased until their delayed requeue. Five batch
+requests can extend all their leases.
+"""
 
 _OUTAGE: Final = (Indeterminate, *RETRYABLE)
-"""The errors that are temporary."""
+"""The errors that mean that the queue nodes are temporarily unavailable or overloaded."""
 
 T = TypeVar("T")
 
@@ -99,14 +103,16 @@ class Leases:
         self._settling: dict[str, Callable[[Message], Awaitable[Any]]] = {}
         """By receipt, the ack, nack or reject that the node has not confirmed yet."""
         self._postponed: dict[str, asyncio.TimerHandle] = {}
-        """By receipt, the timers of `release_later`."""
+        """By receipt, the timer that requeues a message which was passed to `release_later`."""
         self._releasing: set[asyncio.Task[None]] = set()
         # A timer drives the extensions, so that no task is left pending if the event loop closes
         # while leases outlast `end`.
         self._timer: asyncio.TimerHandle | None = None
         self._due_s = 0.0
         self._stalls = 0
-        """How often the timer was late by a whole interval."""
+        """How many times the lease extension timer fired a whole interval late, which shows that
+        the process had stalled.
+        """
         self._extending: asyncio.Task[Any] | None = None
         self._ended = False
 
@@ -117,11 +123,11 @@ class Leases:
         self._timer = asyncio.get_running_loop().call_later(interval_s, self._on_timer)
 
     async def end(self, running: Collection[str] = ()) -> None:
-        """Retry unconfirmed settlements once, and release the other messages.
+        """Shut down: retry unconfirmed acks, nacks and rejects once, and requeue other messages.
 
         Args:
             running: receipts of messages whose work could not be stopped. Their leases are extended
-                until they are settled or the client is closed.
+                until they are acked, nacked or rejected, or the client is closed.
         """
         self._ended = True
         if not running:
@@ -140,7 +146,7 @@ class Leases:
         )
 
     async def receive(self, max: int, wait: float | None) -> list[Message]:
-        """Receive messages and track their leases. With `wait=None`, also wait out an outage."""
+        """Receive messages and track their leases. With `wait=None`, retry through any outage."""
         call = partial(self.queue.receive, max, wait=wait, visibility=self.seconds)
         stalls = self._stalls
         messages = await (retry_during_outage(self.queue, call) if wait is None else call())
@@ -174,7 +180,7 @@ class Leases:
         return False
 
     def drop(self, *messages: Message) -> None:
-        """Stop tracking messages that were settled or released."""
+        """Stop extending the leases of messages that were acked, nacked, rejected or requeued."""
         for message in messages:
             self._held.pop(message.receipt, None)
             self._until_s.pop(message.receipt, None)
@@ -195,10 +201,10 @@ class Leases:
             )  # fmt: skip
 
     def release_later(self, message: Message, delay_s: float) -> bool:
-        """Release the message after `delay_s`, or at `end`.
+        """Keep the message leased for `delay_s`, or until `end`, and then requeue it.
 
-        Returns False and does nothing if too many messages are waiting, or if the nodes are so old
-        that a release counts as an attempt.
+        Returns False and does nothing if too many messages are already waiting for that, or if the
+        nodes run an older release that counts a requeue as a delivery attempt.
         """
         if message.token is None or len(self._postponed) >= POSTPONED_MAX:
             return False
@@ -244,7 +250,7 @@ class Leases:
             await _wait_out(self.queue, outage)
 
     def is_settling(self, message: Message) -> bool:
-        """Return True if the message is processed, but its settlement is not confirmed yet."""
+        """Return True if the node has yet to confirm the message's ack, nack or reject."""
         return message.receipt in self._settling
 
     async def _settled(self, message: Message, response: Awaitable[Any]) -> None:
@@ -265,10 +271,11 @@ class Leases:
         self.drop(message)
 
     def _drop_stale(self, messages: Sequence[Message]) -> None:
-        """Stop tracking messages whose receipts are stale, and warn about leases that expired.
+        """Stop tracking messages whose receipts the node no longer accepts.
 
-        A receipt that is stale before its lease could expire means that the program has settled the
-        message itself, which needs no warning.
+        Log a warning for those whose leases may have expired. If a receipt was refused before its
+        lease could expire, the program has acked or nacked the message itself, which needs no
+        warning.
         """
         now_s = clock_s()
         lost = [each for each in messages if self._until_s.get(each.receipt, now_s + 1) <= now_s]
@@ -319,7 +326,7 @@ class Leases:
 
 
 def _refused(results: Iterable[Result]) -> dict[str, DssError]:
-    """Return the errors by receipt, leaving out stale receipts."""
+    """Return the errors of a batch's failed items by receipt, except `stale_receipt` errors."""
     return {
         result.item.receipt: result.error
         for result in results

@@ -25,8 +25,8 @@ class _Content(msgspec.Struct, frozen=True, kw_only=True):
     deliveries: int = 1
     """How often the message has been delivered, starting at 1."""
     tries: int = 1
-    """The number of attempts: deliveries that were not released. After `max_deliveries` attempts,
-    the message becomes a dead letter.
+    """The number of delivery attempts, not counting deliveries that the consumer gave back with
+    `release`. After `max_deliveries` attempts, the message becomes a dead letter.
     """
 
     @property
@@ -47,9 +47,9 @@ class Message(_Content, frozen=True, kw_only=True):
 
     receipt: str
     token: int | None = None
-    """A fencing token that increases with each delivery, also across the messages of one key. Store
-    it with the data that you change, and reject smaller ones. It is None while the cluster has
-    nodes of an older release.
+    """A fencing token that increases with each delivery of this message, and from each message to
+    the next with the same key. Store it with the data that you change, and reject smaller ones. It
+    is None while the cluster has nodes of an older release.
     """
 
 
@@ -62,7 +62,7 @@ class PeekedMessage(_Content, frozen=True, kw_only=True):
     """
 
     state: str
-    """`ready`, `leased`, `delayed`, or `behind` an earlier message of its key."""
+    """`ready`, `leased`, `delayed`, or `behind` (waiting for an earlier message with its key)."""
     age: float
     """Seconds since the message was sent."""
     due: float | None = None
@@ -101,7 +101,9 @@ class _CompactMessage(msgspec.Struct, array_like=True, gc=False):
     tries: int
     token: int
     more: tuple[bytes, ...]
-    """The bodies of following first deliveries, with consecutive sequence numbers and tokens."""
+    """The bodies of further messages that are packed into this entry. Each is a first delivery, and
+    their sequence numbers and fencing tokens count up from this message's.
+    """
 
 
 class _PartitionMessage(msgspec.Struct, array_like=True, gc=False):

@@ -16,7 +16,7 @@ from dss.client.json_text import json_text
 _BYTES: Final = (bytes, bytearray, memoryview)
 _TEXTS: Final = ("key", "dedup_id", "headers")
 _FRAME_BYTES: Final = 128
-"""An upper bound for the encoding overhead of one message, and of the request around them."""
+"""An upper bound on the bytes that encoding adds to each message, and once to the whole request."""
 
 
 class _Body(msgspec.Struct, frozen=True):
@@ -105,9 +105,10 @@ def in_batches(messages: Sequence[dict[str, Any]]) -> Iterator[Sequence[dict[str
 
 
 def compact_bodies(items: Sequence[Any]) -> tuple[str, Sequence[bytes]] | None:
-    """Return `(field, bodies)` for the compact batch request, or None if it cannot be used.
+    """Return `(request field, bodies)` for a batch send that consists only of message bodies.
 
-    The items must be valid bodies without options, all bytes or all JSON, and fit in one request.
+    Returns None unless the items are valid bodies without options, are all bytes or all JSON, and
+    fit in one request.
     """
     if not 0 < len(items) <= BATCH_ITEMS_MAX:
         return None

@@ -1,11 +1,12 @@
 """Detects messages that may have crashed a worker, so that each of them can run alone.
 
-A crash costs every message in the process an attempt. Their leases expire together, so they are
-redelivered together, and the poison message would take the others to the dead letters.
+A crash costs every message in the process a delivery attempt. Their leases expire together, so they
+are redelivered together. One poison message would thus crash the same batch repeatedly, until all
+of them are dead letters.
 
 A message does not record why its last attempt ended. Running every retry alone would serialize the
-worker whenever a dependency is down, so the queue's count of expired leases serves as evidence:
-messages are suspect only for a short time after that count has changed.
+worker whenever a dependency is down, so the queue's count of expired leases serves as evidence of a
+crash: messages are suspect only for a short time after that count has changed.
 """
 
 from __future__ import annotations
@@ -24,20 +25,28 @@ if TYPE_CHECKING:
     from dss.client.queues.queue import Queue
 
 ALONE_FROM_ATTEMPT: Final = 3
-"""A message runs alone from this attempt on. One crash is common and usually not caused by a
-message, so the second attempt runs with others unless it is the last."""
+"""From this delivery attempt on, a message that may have crashed a worker runs with no other task.
+A single crash is usually not caused by a message, so the second attempt runs with others, unless it
+is the message's last.
+"""
 SUSPICION_S: Final = 60.0
-"""How long messages are suspect after this process has noticed an expired lease."""
+"""How long redelivered messages are suspected of crashing a worker, after this process has noticed
+that a lease in the queue expired.
+"""
 SAMPLE_S: Final = 1.0
 """How long a sample of the queue's statistics is reused."""
 DRAIN_S: Final = 60.0
-"""How long a suspect waits for running tasks. One of them may be waiting for another task."""
+"""How long a suspected poison message waits for the running tasks to finish, so that it can run
+alone. The wait is limited because a running task may depend on one that has not started.
+"""
 ALONE_S: Final = 300.0
-"""How long a running suspect keeps other tasks from starting. It may be waiting for one of them."""
+"""How long a suspected poison message that runs alone keeps other tasks from starting. The time is
+limited because its task may be waiting for one of them.
+"""
 
 
 class PoisonDetector:
-    """Selects the messages of one queue that must run alone."""
+    """Selects the messages of a queue that may have crashed a worker, and so must run alone."""
 
     def __init__(self, queue: Queue) -> None:
         self._queue = queue
@@ -45,7 +54,9 @@ class PoisonDetector:
         self._sampled_s = -math.inf
         self._suspicious_until_s = -math.inf
         self._postponed: deque[str] = deque(maxlen=BATCH_ITEMS_MAX)
-        """Ids of suspects that were not selected. They stay suspect until they have run."""
+        """Ids of suspected poison messages that were requeued because another one was chosen to run
+        alone first. They stay suspect until they have run.
+        """
 
     async def crashed_recently(self, *, fresh: bool = False) -> bool:
         """Return True if a consumer of the queue may have crashed recently.
@@ -68,10 +79,12 @@ class PoisonDetector:
     async def select(
         self, messages: Sequence[Message], attempts_of: Callable[[Message], int]
     ) -> Message | None:
-        """Return a message that must run alone, if any. The caller releases the others.
+        """Return a message that may have crashed a worker and so must run alone, or None.
+
+        If one is returned, the caller requeues the other messages.
 
         Args:
-            attempts_of: returns how many attempts a message is allowed.
+            attempts_of: returns how many delivery attempts a message is allowed.
         """
         suspects, last_attempt = [], False
         for message in messages:

@@ -1,4 +1,4 @@
-"""`client.queue(name)`: sends, receives and settles messages, and administers the queue.
+"""`client.queue(name)`: sends, receives and acknowledges messages, and administers the queue.
 
 Durations are seconds in this API, and milliseconds on the wire.
 """
@@ -156,7 +156,7 @@ class Queue:
             await asyncio.sleep(BACKOFF.initial_s)  # a node that is shutting down responds early
 
     def _on_late_messages(self, body: Any) -> None:
-        """Release messages that arrived for a cancelled caller, for prompt redelivery."""
+        """Requeue messages that arrived after their `receive` call was cancelled."""
         receipts = [message.receipt for message in messages_of(body)]
         if receipts:
             self._channel.run_in_background(self._release_late(receipts))
@@ -201,7 +201,7 @@ class Queue:
     async def release(self, *messages: Message | str, check: bool = True) -> list[Result]:
         """Requeue unprocessed messages for immediate redelivery, without using up an attempt.
 
-        While the cluster has nodes of an older release, a release does count as an attempt.
+        While any node runs an older DSS version without this operation, it does use up an attempt.
         """
         try:
             return await self._settle("release", messages, check)
@@ -211,7 +211,7 @@ class Queue:
     async def extend(
         self, *messages: Message | str, visibility: float = LEASE_S, check: bool = True
     ) -> list[Result]:
-        """Make the leases expire `visibility` seconds from now, which may also shorten them."""
+        """Set the messages' visibility timeout to `visibility` seconds from now, even if sooner."""
         visibility_ms = check_seconds("visibility", visibility)
         return await self._settle("extend", messages, check, visibility_ms=visibility_ms)
 
@@ -274,7 +274,10 @@ class Queue:
             await older_nodes.change(self._call, settings)
 
     async def settings(self) -> dict[str, Any]:
-        """Return the settings under the HTTP API's names. `version` increases with each change."""
+        """Return the queue's settings, named as in the HTTP API, such as `visibility_ms`.
+
+        The `version` entry increases with each change of the settings.
+        """
         return dict(await self._call("queue.get", {}))
 
     async def pause(self) -> None:

@@ -191,7 +191,10 @@ class Client(BlockingOnly):
 
     @contextmanager
     def session(self, ttl: float = DEFAULT_TTL_S) -> Iterator[Session]:
-        """Open a dedicated session, keep it alive inside the block, and end it afterwards."""
+        """Open a dedicated lock session for the block, keep it alive, and end it afterwards.
+
+        Pass it as `session=` to `lock`. Ending the session releases all of its locks.
+        """
         opened = self._loop.client.session(ttl)
         session = self._loop.run(_enter(opened), undo=lambda _: _leave(opened))
         try:
@@ -200,9 +203,9 @@ class Client(BlockingOnly):
             self._loop.run(_leave(opened))
 
     def run(self, work: Callable[[aio.Client], Coroutine[Any, Any, T]]) -> T:
-        """Run `work` with the asyncio client in the I/O thread, and return its result.
+        """Run `work` with the underlying asyncio client in its I/O thread, and return the result.
 
-        `work` must not block, because that thread renews the leases.
+        `work` must not block, because that thread also keeps locks and message leases alive.
         """
         return self._loop.run(work(self._loop.client))
 

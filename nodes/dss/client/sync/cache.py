@@ -1,6 +1,7 @@
-"""The cache of the blocking client. Load functions run in the caller's thread.
+"""The cache of the blocking client, which passes each call to the asyncio client's I/O thread.
 
-Iterables are consumed in the caller's thread, too: they may block, as `keys()` or a QuerySet does.
+Load functions run in the caller's thread. Iterable arguments are also consumed there, because
+iterating may block, as it does for a Django QuerySet or for `keys()`.
 """
 
 from __future__ import annotations
@@ -135,13 +136,16 @@ class Cache(Wrapper[caches.Cache]):
         stale: float = 0,
         tags: Iterable[str] = (),
     ) -> Entry:
-        """Return the cached value, or a load lease for the key."""
+        """Return the cached value or, on a miss, a load lease: the exclusive right to load it."""
         cache, tags = self._inner, checked_tags(tags)
         claim = cache.claim(key, wait=wait, load_time=load_time, stale=stale, tags=tags)
         return self._loop.run(claim, undo=lambda entry: cache.give_back(key, entry.claim))
 
     def give_back(self, key: str, claim: str) -> None:
-        """Release a load lease without storing a value, so that another caller can load at once."""
+        """Release the load lease from `claim` without storing a value.
+
+        Another caller can then load the missing value at once.
+        """
         self._loop.run(self._inner.give_back(key, claim))
 
     def get_many(self, keys: Iterable[str]) -> dict[str, Any]:
@@ -179,7 +183,7 @@ class Cache(Wrapper[caches.Cache]):
 
 
 def _listed(keys: Iterable[str]) -> list[str]:
-    """Raise Invalid for a single string, whose characters would be taken as the keys."""
+    """Return the keys as a list. Raise Invalid for a single string, which is also an iterable."""
     if isinstance(keys, str | bytes | bytearray):
         raise Invalid(
             f"keys takes a list of strings, not one {type(keys).__name__}: [{keys!r:.60}]"

@@ -16,7 +16,9 @@ from functools import partial
 from typing import Any, Final
 
 _WAIT_S: Final = 0.2 if sys.platform == "win32" else -1
-"""On Windows, Ctrl-C does not interrupt a wait for a lock, so waits are short. -1: no limit."""
+"""The timeout of each wait on a thread lock; -1 means none. On Windows, Ctrl-C does not interrupt
+such a wait, so it is split into short ones.
+"""
 
 
 def _gevent() -> Any:
@@ -36,8 +38,8 @@ def _native(name: str) -> Any:
 class Wakeup:
     """A one-time signal from any thread to a waiting thread.
 
-    It is a bare lock: an exception from a signal handler can leave the inner lock of a
-    `threading.Event` held, and the I/O thread would then block in `set`.
+    It uses a bare lock instead of a `threading.Event`. An exception from a signal handler can leave
+    an Event's inner lock held, and the client's I/O thread would then block forever in `set`.
     """
 
     def __init__(self) -> None:
@@ -53,7 +55,7 @@ class Wakeup:
 
 
 class _GreenletWakeup(Wakeup):
-    """Lets the other greenlets of the waiting thread run."""
+    """A Wakeup for gevent. While one greenlet waits, the thread's other greenlets keep running."""
 
     def __init__(self, gevent: Any) -> None:
         self._loop = gevent.get_hub().loop
@@ -98,8 +100,8 @@ def start_os_thread(function: Callable[[], None], name: str) -> Callable[[], Non
 class DaemonExecutor(ThreadPoolExecutor):
     """Runs each of asyncio's DNS lookups in a daemon thread of its own.
 
-    Python joins the threads of an ordinary pool at exit. A uWSGI worker would wait there for the
-    threads of its master, which it does not have.
+    Python joins the threads of an ordinary pool at exit. A forked uWSGI worker would hang there,
+    waiting for threads that exist only in the master process.
     """
 
     def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
@@ -116,9 +118,10 @@ class DaemonExecutor(ThreadPoolExecutor):
 
 
 def in_background(callback: Callable[[], None]) -> Callable[[], None]:
-    """Return a function that starts `callback` from the I/O thread without waiting for it.
+    """Return a function that the client's I/O thread can call to start `callback` elsewhere.
 
-    The callback runs in a new thread, or under gevent in a new greenlet of the current thread.
+    The callback runs in a new thread, or under gevent in a new greenlet of the current thread. The
+    I/O thread does not wait for it.
     """
     run = partial(copy_context().run, callback)
     gevent = _gevent()

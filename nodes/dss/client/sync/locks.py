@@ -89,7 +89,10 @@ class Held:
 
     @property
     def session_id(self) -> str:
-        """The id of the holding session. Keep it secret: it is enough to act for the session."""
+        """The id of the session that holds the lock.
+
+        Keep it secret: anyone who has it can act for the session.
+        """
         return self._inner.session.id
 
     def check(self) -> None:
@@ -98,7 +101,7 @@ class Held:
         self._inner.check()
 
     def loss(self) -> LockLost:
-        """Return the LockLost error that explains why the hold is not safe."""
+        """Return the LockLost error that explains why the lock may no longer be held."""
         return self._inner.loss()
 
     @contextmanager
@@ -147,11 +150,11 @@ class Held:
 
 
 class _Caller:
-    """Identifies the caller that enters and leaves locks: one thread within one context.
+    """The identity that holds locks in `with` blocks: one thread within one contextvars context.
 
     Thread pools such as FastAPI's and `asyncio.to_thread` give each call its own context, and a
-    lock entered in one call may be left in another call and thread. If the thread alone were the
-    identity, a reused thread would report deadlocks that do not exist.
+    lock acquired in one call may be released in another call and thread. If the thread alone were
+    the identity, a reused thread would seem to still hold that lock, and report false deadlocks.
     """
 
     def __init__(self) -> None:
@@ -170,10 +173,11 @@ def _current_caller() -> _Caller:
 
 
 class _Holding(Wrapper[T], BlockingOnly):
-    """Acquires and releases so that an interrupted caller leaves no lock held.
+    """A base for blocking lock handles, which ensures that Ctrl-C never leaves a lock held.
 
-    Python runs signal handlers when it enters a function, but not when it returns from one. So no
-    function may be called between `LoopThread.run` and the caller's `with` block.
+    Python runs signal handlers when it enters a function, but not when it returns from one. So once
+    `LoopThread.run` has returned the lock, no function may be called before the caller's `with`
+    block begins.
     """
 
     @property
@@ -181,7 +185,7 @@ class _Holding(Wrapper[T], BlockingOnly):
         raise NotImplementedError
 
     def _caller(self) -> object:
-        """Return the identity that holds the lock inside a `with` block: see locks/owners.py."""
+        """Return the object that identifies the current `with` block's holder (locks/owners.py)."""
         raise NotImplementedError
 
     def _acquire(self, caller: object) -> Held:

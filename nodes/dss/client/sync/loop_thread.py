@@ -1,6 +1,7 @@
-"""Runs the asyncio client in an I/O thread, for code that blocks. A forked child starts its own.
+"""Runs the asyncio client in a background I/O thread, on behalf of the blocking client.
 
-A blocking call is a task in that thread, and a caller that waits for it. Three rules hold:
+Each blocking call runs as an asyncio task in that thread, while the calling thread waits for it. A
+forked child starts its own I/O thread. Three rules hold:
 
 * An exception that interrupts the wait (Ctrl-C, a time limit that raises from a signal handler)
   cancels the task. If the task has succeeded already, its result is undone.
@@ -31,13 +32,15 @@ Undo = Callable[[T], Awaitable[object]]
 CLOSE_S: Final = 5.0
 """How long `close` waits for background work, and then for cancelled calls to clean up."""
 FINISH_S: Final = 0.1
-"""How long calls have after the disconnect to report their own error, such as Indeterminate."""
+"""How long pending calls get after the client disconnects to fail with their own error, such as
+Indeterminate. After that, they are cancelled and raise Closed.
+"""
 _CLOSED_MEANWHILE: Final = "the client was closed while this call was waiting"
 _log = logging.getLogger("dss.client")
 
 
 class _Call(Generic[T]):
-    """One blocking call. Only `outcome` runs in the caller's thread."""
+    """One blocking call. The I/O thread runs it, while the caller waits in `outcome`."""
 
     result: T
 
@@ -66,7 +69,7 @@ class _IoThread:
 
     def __init__(self, connection: Connection) -> None:
         self._calls: set[_Call[Any]] = set()
-        """Calls whose caller has not been woken yet."""
+        """The pending calls, whose calling threads are still blocked."""
         self._background: set[asyncio.Task[None]] = set()
         self._closing = False
         self._error: BaseException | None = None
@@ -103,7 +106,7 @@ class _IoThread:
             del call  # the traceback refers to this frame
 
     def post(self, callback: Callable[..., object], *args: Any) -> bool:
-        """Schedule `callback` in the I/O thread. Return False if that has ended."""
+        """Schedule `callback` in the I/O thread. Return False if its event loop is closed."""
         try:
             self._loop.call_soon_threadsafe(callback, *args)
         except RuntimeError:
@@ -184,7 +187,10 @@ class _IoThread:
             self.spawn(partial(cancel_or_undo, call.task))
 
     def spawn(self, work: Callable[[], Awaitable[object]]) -> None:
-        """Run `work` with no caller waiting for it. If it fails, leases expire by themselves."""
+        """Run cleanup `work` in the background, and ignore any DssError.
+
+        Failure is harmless, because whatever it would have released expires by itself.
+        """
 
         async def quietly() -> None:
             with suppress(DssError):
@@ -208,10 +214,10 @@ class _IoThread:
 
 
 class LoopThread:
-    """The I/O thread of a blocking client, in whichever process uses it.
+    """Runs a blocking client's calls in an I/O thread, and starts a new thread after a fork.
 
     Args:
-        connect: called once in each process that uses it.
+        connect: creates the asyncio client's connection. It is called once in each process.
     """
 
     def __init__(self, connect: Callable[[], Connection]) -> None:
@@ -220,8 +226,9 @@ class LoopThread:
         self._mutex = threading.Lock()
         self._running: _IoThread | None = _IoThread(connect())
         self._parents: list[_IoThread | None] = []
-        """The I/O threads inherited through forks. They are never collected, because closing their
-        sockets would remove them from the epoll instance that the parent still uses.
+        """The I/O thread objects inherited from parent processes. They are kept from being
+        garbage-collected, because closing their sockets would remove them from the epoll instance
+        that the parent still uses.
         """
         in_child(self._forked)
 
@@ -244,13 +251,14 @@ class LoopThread:
 
     @property
     def client(self) -> Client:
-        """This process's asyncio client. It raises Closed after `close`."""
+        """This process's asyncio client. Accessing it after `close` raises Closed."""
         return self._now().client
 
     def run(self, work: Coroutine[Any, Any, T], undo: Undo[T] | None = None) -> T:
-        """Run `work` in the I/O thread and return its result. An interruption cancels it.
+        """Run `work` in the I/O thread and return its result. Ctrl-C in the caller cancels it.
 
-        `work` must not run the caller's code: turn iterables into lists first.
+        `work` must not run user code, which could block that thread: turn iterables into lists
+        first.
 
         Args:
             undo: called in the I/O thread with a result that an interrupted caller did not receive.
@@ -284,7 +292,7 @@ class LoopThread:
                 yield self.run(following())
 
     def close(self) -> None:
-        """Release what this process holds, disconnect, end all calls, and end the thread."""
+        """Release this process's locks, disconnect, fail pending calls, and end the I/O thread."""
         detect_fork()
         if (running := self._running) is not None:
             running.refuse_own_thread()

@@ -68,7 +68,7 @@ class Queue(Wrapper[queues.Queue]):
         return self._loop.run(receive, undo=lambda messages: queue.release(*messages))
 
     def consume(self, prefetch: int = 32, *, idle: float | None = None) -> Consumer:
-        """Return a consumer for `for`. It keeps each message leased, then acknowledges it."""
+        """Return an iterable consumer. It keeps each message leased, then acknowledges it."""
         return Consumer(self._loop, self._inner.consume(prefetch, idle=idle))
 
     def ack(self, *messages: Message | str, check: bool = True) -> list[Result]:
@@ -95,7 +95,7 @@ class Queue(Wrapper[queues.Queue]):
     def extend(
         self, *messages: Message | str, visibility: float = LEASE_S, check: bool = True
     ) -> list[Result]:
-        """Make the leases expire `visibility` seconds from now, which may also shorten them."""
+        """Set the messages' visibility timeout to `visibility` seconds from now, even if sooner."""
         return self._loop.run(self._inner.extend(*messages, visibility=visibility, check=check))
 
     def create(self, **settings: Any) -> None:
@@ -103,7 +103,7 @@ class Queue(Wrapper[queues.Queue]):
         self._loop.run(self._inner.create(**settings))
 
     def settings(self) -> dict[str, Any]:
-        """Return the queue's settings under the HTTP API's names."""
+        """Return the queue's settings, named as in the HTTP API, such as `visibility_ms`."""
         return self._loop.run(self._inner.settings())
 
     def pause(self) -> None:
@@ -146,7 +146,10 @@ class Queue(Wrapper[queues.Queue]):
 
 
 def _listed(letters: Iterable[DeadLetter | str] | None) -> list[DeadLetter | str] | None:
-    """Consume the iterable in the caller's thread: it may be `dead_letters()` of this client."""
+    """Turn the dead letters into a list in the caller's thread.
+
+    The iterable may be this client's `dead_letters()`, which cannot run in the I/O thread.
+    """
     if letters is None:
         return None
     return [letters] if isinstance(letters, DeadLetter | str) else list(letters)

@@ -1,4 +1,4 @@
-"""The interface that the stream, HTTP and the interceptors in front of the stream share."""
+"""The `Transport` interface: implemented over WebSocket and HTTP, and by wrappers around them."""
 
 from __future__ import annotations
 
@@ -9,8 +9,9 @@ Response = tuple[int, Any]
 """A response's HTTP status and decoded body. From 400 on, the body describes the error."""
 
 LateResponseHandler = Callable[[Any], None]
-"""Receives the body of a successful response that arrives after its caller was cancelled, so that
-it can release what the response granted."""
+"""A callback for a successful response that arrives after its caller was cancelled. It gets the
+response's body, and releases what was granted, such as received messages.
+"""
 
 
 class Transport(Protocol):

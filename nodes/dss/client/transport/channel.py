@@ -1,7 +1,8 @@
-"""The one path that requests take to the nodes of a role: transport selection and retries.
+"""Selects the transport for each request to the lock, queue or cache nodes, and retries it.
 
-Requests go over the role's stream. If a server responds but refuses the WebSocket upgrade, as some
-proxies do, the channel falls back to HTTP for a while. Callers get the same responses either way.
+Requests go over a WebSocket (the stream). If a server responds but refuses the WebSocket upgrade,
+as some proxies do, the channel falls back to HTTP for a while. Callers get the same responses
+either way.
 """
 
 from __future__ import annotations
@@ -21,15 +22,15 @@ from dss.client.transport.retries import RETRY_S, Retries, ShouldRetry
 from dss.client.transport.stream import Stream
 
 HTTP_FALLBACK_S: Final = 5.0
-"""How long the channel uses HTTP before it tries to open a stream again."""
+"""How long the channel falls back to HTTP before it tries to open a WebSocket again."""
 
 
 class Channel:
-    """Sends requests to the nodes of one role, and retries them.
+    """Sends requests to the nodes of one role (lock, queue or cache), and retries them.
 
     Attributes:
-        interceptor: the transport for each request's first attempt while the stream is in use. It
-            must pass requests on to `stream`. Retries go to the stream directly.
+        interceptor: a wrapper around the WebSocket `stream`, such as the send batcher, that gets
+            each request's first attempt. Retries and the HTTP fallback bypass it.
     """
 
     def __init__(self, role: str, stream: Stream, http: Transport, affinity: Affinity) -> None:
@@ -74,7 +75,7 @@ class Channel:
         accept: Container[int] = (),
         on_late_response: LateResponseHandler | None = None,
     ) -> Response:
-        """Do what `call` does, for a caller that is known to run on the client's event loop."""
+        """Send a request like `call`, without checking that this is the client's event loop."""
         started_s = now_s()
         transport = self._http if self._http_until_s and self._uses_http() else self.interceptor
         retries = None
@@ -101,12 +102,12 @@ class Channel:
             transport = self._http if self._uses_http() else self.stream
 
     def submit_to_stream(self, op: str, args: dict[str, Any]) -> asyncio.Future[Response] | None:
-        """Send a request that has no HTTP route, once. Return None during the HTTP fallback."""
+        """Send a WebSocket-only request without retries. Return None if HTTP is in use instead."""
         self._affinity.check()
         return None if self._uses_http() else self.stream.submit(op, args)
 
     def _uses_http(self) -> bool:
-        """Return True during the HTTP fallback. The usual case reads no clock."""
+        """Return True while requests use HTTP because a WebSocket upgrade was recently refused."""
         if self._http_until_s and (clock_s() >= self._http_until_s or self.stream.closed):
             self._http_until_s = 0.0
         return self._http_until_s > 0.0
@@ -120,7 +121,7 @@ class Channel:
         return True
 
     def run_in_background(self, work: Coroutine[Any, Any, None]) -> None:
-        """Start a task that only `close` waits for."""
+        """Run `work` in a background task, which `close` waits for before it disconnects."""
         task = asyncio.get_running_loop().create_task(work)
         self._background_tasks.add(task)
         task.add_done_callback(self._background_tasks.discard)

@@ -1,8 +1,8 @@
-"""Node discovery: finds the cluster's nodes, and orders them by preference for each role.
+"""Node discovery: finds the lock, queue and cache nodes, and orders each kind by preference.
 
 Endpoints that the user gave are preferred to advertised addresses, because nodes in Compose or
 Kubernetes advertise names that do not resolve outside. An endpoint may also be an ingress that
-serves all roles.
+serves all three kinds.
 """
 
 from __future__ import annotations
@@ -40,14 +40,16 @@ def endpoints_of(given: str | Sequence[str] | None) -> list[str]:
 
 _PLAIN: Final = "skipped: it is listed as http://, and all given endpoints are https://"
 GRACE_S: Final = 0.25
-"""How long to wait for other nodes after the first response, so that a hung node delays little."""
+"""How long discovery waits for the other nodes after the first has responded, so that a hung node
+causes only a short delay.
+"""
 
 
 class Nodes:
-    """The addresses of a cluster's nodes, in order of preference for each role.
+    """The addresses of a cluster's nodes by role (lock, queue or cache), in order of preference.
 
     Args:
-        http: the session for discovery requests. Its headers carry the token.
+        http: the session for discovery requests. Its headers carry the bearer token.
         endpoints: the user's base URLs. If all are https://, discovered http:// addresses are
             skipped.
     """
@@ -60,7 +62,8 @@ class Nodes:
         self._by_role: dict[str, list[str]] = {}
         self._url_of: dict[str, str] = {}
         self._given_as: dict[str, str] = {}
-        """By node id, the URL at which the node responded. It is preferred to the advertised one.
+        """By node id, the URL at which the node responded to discovery. The client prefers it to
+        the URL that the node advertises.
         """
         self._refreshing: asyncio.Task[None] | None = None
 
@@ -69,29 +72,32 @@ class Nodes:
         return bool(self._by_role)
 
     async def of_role(self, role: str) -> list[str]:
-        """Return the URLs of a role's nodes in order of preference. The list is never empty."""
+        """Return at least one URL for `role` (lock, queue or cache), in order of preference."""
         if not self._by_role:
             await self.refresh()
         return self._by_role.get(role) or list(self._given)
 
     async def newest(self, role: str) -> list[str]:
-        """Refresh the node list and return `of_role`. A stream calls this before it connects."""
+        """Refresh the node list, and return the URLs of the nodes of `role`, best first."""
         await self.refresh()
         return await self.of_role(role)
 
     def skipped(self, role: str) -> dict[str, str]:
-        """Return the listed URLs that the client must not use, each with the reason."""
+        """Return the discovered URLs that the client must not use, each with the reason.
+
+        These are http:// addresses, if all endpoints that the user gave are https://.
+        """
         return self._skipped.get(role, {})
 
     def prefer(self, role: str, url: str) -> None:
-        """Move `url` to the front of the role's list."""
+        """Make `url` the first address to try among the nodes of `role`."""
         urls = self._by_role.get(role)
         if urls and urls[0] != url and url in urls:
             urls.remove(url)
             urls.insert(0, url)
 
     def demote(self, role: str, url: str) -> None:
-        """Move `url` to the end of the role's list, because its node cannot serve requests now."""
+        """Make `url` the last address to try, because its node cannot serve requests now."""
         urls = self._by_role.get(role)
         if urls and url in urls:
             urls.remove(url)
@@ -181,7 +187,7 @@ class Nodes:
 
 
 def _lock_group(status: dict[str, Any]) -> dict[str, Any]:
-    """Return the lock group from a node's `/v1/raft/status`, if it knows the group's leader."""
+    """Return the lock Raft group's entry in a `/v1/raft/status` body, or {} if it has no leader."""
     for group in status.get("groups", ()):
         if group.get("group_id") == LOCK_GROUP and group.get("leader"):
             return dict(group)

@@ -31,10 +31,11 @@ def http_session(headers: Mapping[str, str]) -> aiohttp.ClientSession:
 
 
 class _Response(aiohttp.ClientResponse):
-    """Keeps aiohttp from resending a write.
+    """Keeps aiohttp from resending a write that the node may already have applied.
 
-    aiohttp resends a PUT or DELETE after the two errors below, although the node may have applied
-    the first one. It has no public option for this, but does not resend after their base class.
+    aiohttp resends a PUT or DELETE after ClientOSError or ServerDisconnectedError, and has no
+    public option to turn that off. This class raises their base class instead, which aiohttp does
+    not retry.
     """
 
     async def start(self, connection: Connection) -> aiohttp.ClientResponse:
@@ -47,21 +48,21 @@ class _Response(aiohttp.ClientResponse):
 
 
 class HttpTransport:
-    """Sends requests to the nodes of one role over HTTP. Many tasks may use it at once."""
+    """Sends requests to the lock, queue or cache nodes over HTTP. Many tasks may use it at once."""
 
     def __init__(self, role: str, http: aiohttp.ClientSession, nodes: Nodes) -> None:
         self._role = role
         self._http = http
         self._nodes = nodes
         self._failed = False
-        """The last request failed, so the list of nodes is refreshed before the next one."""
+        """True if the last request failed, so the node list is refreshed before the next one."""
 
     async def request(
         self, op: str, args: dict[str, Any], on_late_response: LateResponseHandler | None = None
     ) -> Response:
-        """Send one request, as `Transport.request` describes.
+        """Send one request over HTTP without retries, and return its status and body.
 
-        There are no late responses over HTTP: cancelling a request closes its connection.
+        `on_late_response` is never called, because cancelling a request closes its connection.
         """
         operation = OPERATIONS[self._role][op]
         rest = dict(args)
@@ -145,7 +146,8 @@ class HttpTransport:
 def _is_negative_result(reply: Reply, method: str, path: str) -> bool:
     """Return True if a node reports a missing key or queue, or a failed precondition.
 
-    Callers may accept these as results, so a 404 that is about the route must not be among them.
+    Callers may treat these as normal results, such as a cache miss. A 404 for an unknown URL path
+    is a real error, so it returns False.
     """
     document = _document(reply) if reply.status in (404, 412) else None
     if document is None or document["code"] == "unknown_route":

@@ -1,4 +1,4 @@
-"""Translates between the stream's arguments and results and their HTTP representation."""
+"""Translates requests and responses between the WebSocket protocol's form and the HTTP API's."""
 
 from __future__ import annotations
 
@@ -11,7 +11,9 @@ import msgspec
 
 BYTES_TYPE: Final = "application/octet-stream"
 TEXT_TYPE: Final = "text/plain; charset=utf-8"
-"""The content types that nodes assume for `value_base64` and for `value`."""
+"""The content type that a node assumes for a cache value sent in the JSON field `value`. For
+`value_base64`, it assumes BYTES_TYPE.
+"""
 
 
 class Parts(NamedTuple):
@@ -31,7 +33,11 @@ class Reply(NamedTuple):
 
 
 class Codec(NamedTuple):
-    """A pair of functions: `encode` builds a request's parts, and `decode` a stream-style body."""
+    """Translates one operation to and from HTTP.
+
+    `encode` builds the HTTP request from the operation's arguments. `decode` converts the HTTP
+    response to the body that the WebSocket protocol would have returned.
+    """
 
     encode: Callable[[dict[str, Any]], Parts]
     decode: Callable[[Reply], Any]
@@ -46,7 +52,7 @@ def _json_body(reply: Reply) -> Any:
 
 
 def _messages(args: dict[str, Any]) -> Parts:
-    """Encode a send of one message or of a batch."""
+    """Encode the HTTP request that sends one queue message, or a batch of them."""
     if "messages" in args:
         return _json({"messages": [_message(one) for one in args["messages"]]})
     for form in ("json", "bytes"):

@@ -17,7 +17,9 @@ _FIELDS: Final = {
     ),
     "cache": frozenset(("claim", "tags", "ttl_from")),
 }  # fmt: skip
-"""The fields of feature levels 3 and 4. A node that rejects one as unknown is older."""
+"""By node role, the request fields that were added in feature levels (protocol versions) 3 and 4. A
+node that rejects one of them as unknown runs an older release.
+"""
 
 
 _NO_SUCH_ROUTE: Final = (NotFound.code, "unknown_route", "method_not_allowed")

@@ -1,8 +1,8 @@
-"""The table of operations: each stream operation with its HTTP route and its retry rules.
+"""The table of all operations that the SDK sends, each with its HTTP route and its retry rules.
 
-On the stream, a request is an operation's name and its arguments. Over HTTP, the arguments named in
-the path go into the URL, and the codec turns the rest into the body or the query. To add an
-operation, add a row here and a method that calls it.
+Over the WebSocket, a request is an operation's name and its arguments. Over HTTP, the arguments
+named in the path go into the URL, and the codec turns the rest into the body or the query. To add
+an operation, add a row here and a method that calls it.
 """
 
 from __future__ import annotations
@@ -29,18 +29,22 @@ class Operation(NamedTuple):
     """
     codec: Codec = http_codecs.JSON
     adjust_retried: Callable[[Any], Any] | None = None
-    """Corrects the response's body if an earlier attempt may have been executed."""
+    """Corrects the response to a retry if the first attempt may have been executed. For example, it
+    turns `stale_receipt` on a retried ack into a success.
+    """
     deletes: bool = False
     """True if a 404 on a retry means that the earlier attempt succeeded."""
     by_query: str = ""
-    """An alternative route for keys that are unsafe in a path, such as URLs. Requests with a load
-    lease or tags use it too, because older nodes would accept `path` and ignore those arguments.
+    """An alternative route that puts the cache key in the query string, for keys that are unsafe in
+    a path, such as URLs. Requests with `claim` or `tags` use it too, because on the normal route an
+    older node would silently ignore those arguments.
     """
 
     def is_idempotent(self, args: dict[str, Any]) -> bool:
         """Return True if this request can be retried after an unknown outcome.
 
-        That is also the case if it has a `seq` or `dedup_id`, by which the nodes deduplicate it.
+        That holds for idempotent operations, and for any request with a `seq` or `dedup_id`, by
+        which the nodes deduplicate it.
         """
         return self.idempotent or "seq" in args or all("dedup_id" in m for m in _messages(args))
 

@@ -21,10 +21,11 @@ RETRY_S: Final = 5.0
 BACKOFF: Final = Backoff(0.01, 0.5)
 
 ShouldRetry = Callable[[DssError, float, float], bool]
-"""`should_retry(error, started_s, retry_at_s)` returns True if there is time for another attempt.
+"""A callback `should_retry(error, started_s, retry_at_s)` that returns True to retry a request.
 
-`error` is what the caller gets otherwise. The times, on `clock_s()`, are when the first attempt
-started and when the next one would. The latter is infinite if no further attempt is allowed.
+`error` is raised to the caller if it returns False. `started_s` is when the first attempt started,
+and `retry_at_s` is when the next one would, both on `clock_s()`. `retry_at_s` is infinite if the
+request cannot be retried, and the call only reports the failure.
 """
 
 
@@ -33,7 +34,8 @@ class Retries:
 
     Args:
         started_s: when the first attempt started, on `clock_s()`.
-        should_retry: by default, retry for RETRY_S, and for as long as the request's `wait_ms`.
+        should_retry: decides whether to retry. By default, retries continue for RETRY_S, or until
+            the request's `wait_ms` has passed if that is later.
     """
 
     def __init__(
@@ -74,7 +76,10 @@ class Retries:
         return {**self._args, "wait_ms": max(0, self._args["wait_ms"] - elapsed_ms)}
 
     def adjusted(self, response: Response) -> Response:
-        """Return the response, corrected for an earlier attempt that may have been executed."""
+        """Correct a retry's response if an earlier attempt may have been executed.
+
+        For example, a 404 for a retried queue deletion becomes a success.
+        """
         if self._unknown_outcome is None:
             return response
         status, body = response

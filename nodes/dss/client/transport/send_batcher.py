@@ -45,7 +45,7 @@ class SendBatcher:
     def request(
         self, op: str, args: dict[str, Any], on_late_response: LateResponseHandler | None = None
     ) -> Awaitable[Response]:
-        """Add a send without options to the current batch. Pass any other request to the stream."""
+        """Add a queue send that has no options to the current batch. Forward any other request."""
         field = "body_bytes" if "body_bytes" in args else "body_json"
         loop = self._stream.loop
         if loop is None or len(args) > 2 or field not in args or len(args[field]) > BYTES_MAX:

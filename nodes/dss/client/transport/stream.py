@@ -35,15 +35,20 @@ from dss.client.transport.websocket_handshake import (
 )
 
 CONNECT_S: Final = 3.0
-"""The timeout for connecting to one endpoint, so that a dead host does not use up a lock's wait."""
+"""The timeout for connecting to one endpoint. It is short so that one dead host does not use up the
+whole time that a caller is willing to wait for a lock.
+"""
 MOVES_MAX: Final = 20
-"""How many nodes in a row may shut down without responding. More is not a rolling restart."""
+"""How many times in a row unanswered requests are resent to another node because their node shut
+down gracefully. A rolling restart would not cause more, so the requests then fail.
+"""
 HEADER_BYTES: Final = 5
 """The size of the msgpack array header of a message."""
 _ONE: Final = b"\x91"
 """The msgpack header of an array with one item."""
 UNSENT_BYTES_MAX: Final = STREAM_MESSAGE_BYTES_MAX
-"""The limit on the socket's send buffer. Further requests stay queued, and can go to another node.
+"""The limit on unsent bytes in the socket's buffer. Further requests stay queued in the client, so
+they can still go to another node if this connection breaks.
 """
 
 Mark = tuple[int, WebSocketConnection | None]
@@ -51,7 +56,7 @@ _Item = tuple[int, "asyncio.Future[Response]", bytes]
 
 
 class Stream:
-    """A connection to one of the nodes of a role, opened on first use.
+    """A WebSocket connection to one lock, queue or cache node, opened on first use.
 
     If the connection breaks, the requests that were sent fail with Indeterminate, and the next
     request connects to the next endpoint. A node that shuts down gracefully signals with its close
@@ -63,12 +68,12 @@ class Stream:
             is called before each connection attempt.
         http: the session to use. Without one, the stream creates and closes its own.
         token: the bearer token, if the cluster requires one.
-        role: the role of the nodes that serve `path`, for error messages.
+        role: the kind of node that serves `path` (lock, queue or cache), for error messages.
         on_push: called with `(kind, body)` for each push message from the node.
         on_broken: called when a connection ends. No push messages arrive until the next one.
-        message_requests: send a message as soon as it has this many requests, so that the node can
-            start on them, and send requests that come one at a time without delay. With 0, all
-            requests of a loop iteration share one message.
+        message_requests: send a WebSocket message as soon as it has this many requests, so that
+            the node can start on them. If set, a caller that makes one request at a time also has
+            each sent immediately. With 0, all requests of an event loop iteration share a message.
         brief: request the compact encoding of responses.
         reached_before: returns True if the cluster has ever responded, for error messages.
     """
@@ -105,16 +110,18 @@ class Stream:
         self._waiting: deque[_Item] = deque()
         self._sent: dict[int, _Item] = {}
         self._flush_scheduled = False
-        """A flush of the queued requests is scheduled for the end of this loop iteration."""
+        """True if sending the queued requests is scheduled for the next event loop iteration."""
         self._send_at_once = False
-        """The caller seems to send one request at a time, so the next request is sent at once."""
+        """True if the caller seems to send one request at a time. The next request is then sent
+        immediately, instead of waiting to be batched.
+        """
         self._task: asyncio.Task[None] | None = None
         self._end: WebSocketConnection | None = None
         self._messages_received = 0
         """The number of messages received, over all connections."""
         self.closed = False
         self.no_websockets = False
-        """In the last connection attempt, a server responded but refused the WebSocket upgrade."""
+        """True if a server refused the WebSocket upgrade in the last connection attempt."""
         self._encode = msgspec.msgpack.Encoder().encode
         self._decode = msgspec.msgpack.Decoder(list[tuple[int, Any, Any]]).decode
         self.endpoint: str | None = None
@@ -128,7 +135,7 @@ class Stream:
     def request(
         self, op: str, args: dict[str, Any], on_late_response: LateResponseHandler | None = None
     ) -> Awaitable[Response]:
-        """Send one request, as `Transport.request` describes."""
+        """Send one request over the WebSocket without retries, and return its status and body."""
         future = self.submit(op, args)
         if on_late_response is None:
             return future
@@ -207,11 +214,11 @@ class Stream:
         return future
 
     def mark(self) -> Mark:
-        """Return the current connection and message count, to pass to `drop_if_silent` later."""
+        """Return (messages received so far, current connection), for `drop_if_silent`."""
         return self._messages_received, self._end
 
     def drop_if_silent(self, since: Mark) -> None:
-        """Abort the connection if nothing has arrived since `mark` returned `since`.
+        """Abort the connection if no message has arrived since the snapshot `since` from `mark()`.
 
         A caller that expects a response uses this to detect a frozen or vanished node. The requests
         in flight fail with Indeterminate.
@@ -298,8 +305,9 @@ class Stream:
     # --- messages ---------------------------------------------------------------------------
 
     def _flush(self) -> None:
-        """Send the queued requests. Under backpressure some remain, until responses trigger a
-        flush.
+        """Send the queued requests.
+
+        Under backpressure some stay queued, and are sent when the next responses arrive.
         """
         self._flush_scheduled = False
         self._write_queued()
@@ -400,7 +408,10 @@ def _ignore_result(future: asyncio.Future[Response]) -> None:
 
 
 def _refusal(endpoint: str, error: NoWebSocket) -> dict[str, Any]:
-    """Return the problem document of a rejected handshake, or build one that mentions the token."""
+    """Return the error body for a WebSocket handshake that was rejected with 401 or 403.
+
+    This is the node's own problem document for a 403, or else advice to check the bearer token.
+    """
     with contextlib.suppress(msgspec.MsgspecError):
         problem = msgspec.json.decode(error.body, type=dict[str, Any])
         if error.status != 401 and "detail" in problem:

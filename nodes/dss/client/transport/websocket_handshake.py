@@ -17,7 +17,8 @@ from dss.base.limits import STREAM_OUTBOX_BYTES_MAX
 from dss.base.websocket import WebSocketConnection, accept_key
 
 HEARTBEAT_S: Final = 4.0
-"""The ping interval. A dead node is detected within 1.5 intervals, which is less than a usual TTL.
+"""The WebSocket ping interval. A dead node is detected within 1.5 intervals, which is less than a
+typical lock session's TTL.
 """
 CLOSE_S: Final = 1.0
 """How long to wait for the node's close frame."""
@@ -102,11 +103,11 @@ async def open_websocket(
 
 
 async def reaches_node(http: aiohttp.ClientSession, url: str, headers: Mapping[str, str]) -> bool:
-    """Return True if a plain GET of the stream's URL gets through to a node.
+    """Return True if a plain GET of the WebSocket's URL gets through to a node.
 
-    A proxy responds 5xx to the handshake if it rejects WebSockets, but also while it has no node to
-    forward to. HTTP helps only in the first case. In the second, a write over HTTP would end as
-    Indeterminate, whereas it can safely wait for the stream.
+    A proxy responds 5xx to the handshake in two cases: it rejects WebSockets, or it has no node to
+    forward to. Falling back to HTTP helps only in the first. In the second, a write over HTTP would
+    fail with an unknown outcome, so it is safer to retry the WebSocket.
     """
     try:
         async with http.get(url, headers=headers, timeout=_PROBE_LIMIT) as response:

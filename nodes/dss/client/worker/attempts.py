@@ -26,7 +26,9 @@ from dss.client.queues.messages import Message
 current_attempt: Final[ContextVar[Attempt | None]] = ContextVar("dss-task", default=None)
 
 _abandoned: Final[WeakSet[Attempt]] = WeakSet()
-"""Attempts that were cut off. A thread that still runs keeps its attempt alive."""
+"""The task attempts that the worker's shutdown cancelled. The set is weak, so an attempt stays in
+it only while something, such as its running thread, refers to it.
+"""
 
 
 class Attempt:
@@ -40,11 +42,13 @@ class Attempt:
         self.pid = os.getpid()
         self._mutex = threading.Lock()
         self._threads: dict[int, tuple[int, bool]] = {}
-        """By thread ident: the native id, and whether it is a daemon thread."""
+        """The threads that are working for this attempt, by `threading.get_ident()`: each one's
+        native thread id, and whether it is a daemon thread.
+        """
         self._abandoned = False
 
     def tracked(self, function: Callable[..., Any]) -> Callable[..., Any]:
-        """Wrap a function that another thread will call on behalf of this attempt."""
+        """Wrap `function`, so that the thread that runs it counts as working for this attempt."""
 
         def call(*args: Any) -> Any:
             ident, daemon = threading.get_ident(), threading.current_thread().daemon
@@ -61,19 +65,19 @@ class Attempt:
         return function if self._abandoned else call
 
     def abandon(self) -> None:
-        """Keep calls that are still waiting for a thread from starting."""
+        """Mark the attempt as cancelled, so that its calls queued for a thread never start."""
         with self._mutex:
             self._abandoned = True
         _abandoned.add(self)
 
     @property
     def has_threads(self) -> bool:
-        """Whether a thread still works on this attempt."""
+        """True if a thread is still working on this attempt."""
         return bool(self._threads)
 
     @property
     def blocks_exit(self) -> bool:
-        """Whether Python will wait for one of these threads before the process exits."""
+        """True if a non-daemon thread still works on this attempt, and so delays the exit."""
         with self._mutex:
             return not all(daemon for _, daemon in self._threads.values())
 
@@ -88,10 +92,11 @@ class Attempt:
 
 
 def track_executor_calls(loop: asyncio.AbstractEventLoop) -> None:
-    """Attribute `asyncio.to_thread` and `run_in_executor` calls to the attempt that makes them.
+    """Patch the loop to record which task attempt each `run_in_executor` call belongs to.
 
-    asyncio has no hook for this, and replacing the default executor would discard one that the
-    application has set. The wrapper has no effect outside tasks, so it is never removed.
+    This also covers `asyncio.to_thread`. asyncio has no hook for it, and replacing the default
+    executor would discard one that the application has set. The patch has no effect outside the
+    worker's tasks, so it is never removed.
     """
     run_in_executor = loop.run_in_executor
 
@@ -107,13 +112,13 @@ def track_executor_calls(loop: asyncio.AbstractEventLoop) -> None:
 
 
 def abandoned_threads_block_exit() -> bool:
-    """Return True if a task that was cut off would keep the process from exiting."""
+    """Return True if a task that the shutdown cancelled still has a non-daemon thread running."""
     return any(attempt.blocks_exit for attempt in list(_abandoned))
 
 
 @atexit.register
 def kill_abandoned_subprocesses() -> None:
-    """Kill the subprocesses of tasks that were cut off. Call it just before the process exits.
+    """Kill the subprocesses of tasks that the shutdown cancelled. Call it just before exiting.
 
     Only Linux reports which thread has started a process; elsewhere this does nothing.
     """
@@ -123,7 +128,7 @@ def kill_abandoned_subprocesses() -> None:
 
 
 def _children(threads: str) -> list[int]:
-    """Return the child processes of the threads that match a pattern below /proc."""
+    """Return the child pids of the threads that match `threads`, a glob such as `123/task/*`."""
     pids: list[int] = []
     with suppress(OSError):  # the process has exited
         for path in Path("/proc").glob(f"{threads}/children"):
@@ -132,7 +137,10 @@ def _children(threads: str) -> list[int]:
 
 
 def _kill_tree(pid: int, since_s: float) -> None:
-    """Kill a process and its descendants, unless an earlier task in the same thread started it."""
+    """Kill a process and its descendants, but spare any that started before `since_s`.
+
+    An older process belongs to an earlier task that ran in the same thread.
+    """
     with suppress(OSError):  # the process has exited
         # Field 22 is the start time, in ticks of the clock that `clock_s` reads.
         ticks = int(Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[19])

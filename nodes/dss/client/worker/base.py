@@ -23,7 +23,9 @@ from dss.client.worker.tasks import TaskBase
 QUEUE: Final = "tasks"
 CONCURRENCY: Final = 16
 GRACE_S: Final = 25.0
-"""Kubernetes kills a pod 30 s after SIGTERM. The other 5 s are for requeueing unfinished tasks."""
+"""The default time that running tasks get to finish after SIGTERM. Kubernetes kills a pod after 30
+s, which leaves 5 s for requeueing unfinished tasks.
+"""
 
 C = TypeVar("C")
 
@@ -70,7 +72,7 @@ class WorkerBase(Generic[C]):
 
     @property
     def message(self) -> Message:
-        """The message of the task that is calling. Its `id` is the same in every attempt."""
+        """The queue message of the task that reads this property. Retries have the same `id`."""
         attempt = current_attempt.get()
         if attempt is None:
             raise Invalid("no task runs here: worker.message is for functions that a worker calls")

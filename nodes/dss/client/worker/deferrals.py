@@ -16,22 +16,29 @@ from dss.client.queues.leases import Leases
 from dss.client.queues.messages import Message
 
 UNKNOWN_RETRIES: Final = 100
-"""About half an hour with the backoff below: longer than most rolling deploys."""
+"""How many times by default a message for an unknown task is requeued for other workers. With the
+backoff this takes about half an hour, which is longer than most rolling deploys.
+"""
 BACKOFF: Final = Backoff(0.25, 30.0, factor=1.2, jitter=True)
-"""The factor is small, because old workers may receive a message many times before a new worker."""
+"""The delay before a message for an unknown task is requeued. It grows slowly, because in a rolling
+deploy old workers may receive the message many times before a new worker does.
+"""
 
 _log = logging.getLogger("dss.worker")
 
 
 def check_unknown_retries(retries: int) -> int:
-    """Return `retries`, or raise Invalid."""
+    """Validate the `unknown_retries` option and return it, or raise Invalid."""
     if type(retries) is not int or not 0 <= retries <= QUEUE_DELIVERIES_MAX:
         raise Invalid(f"unknown_retries is 0 to {QUEUE_DELIVERIES_MAX}, not {retries!r:.60}")
     return retries
 
 
 async def defer(leases: Leases, message: Message, reason: str, retries: int) -> bool:
-    """Offer the message to other workers after a backoff. Return False after `retries` offers."""
+    """Requeue a message that this worker cannot run, after a backoff, for other workers to try.
+
+    Returns False and does nothing if the message has been requeued `retries` times already.
+    """
     # A redrive resets `tries` but not `deliveries`. The modulo restarts the count in that case.
     offers = (message.deliveries - message.tries) % (retries + 1)
     if offers == retries:

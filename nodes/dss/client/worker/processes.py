@@ -49,7 +49,7 @@ _log = logging.getLogger("dss.worker")
 
 
 class Parent:
-    """A child's link to its parent."""
+    """A worker child process's link to the supervising parent process."""
 
     def __init__(self, pipe: Connection, table: ReceiptTable) -> None:
         self.table = table
@@ -58,9 +58,10 @@ class Parent:
         self._stop_now: Callable[[], object] = lambda: None
 
     def stop_child(self) -> None:
-        """Start no further task in this process. Safe in any thread and in a signal handler.
+        """Make this child process start no further task. Safe in any thread or signal handler.
 
-        Calls are not counted: one Ctrl-C arrives both from the terminal and from the parent.
+        A second call does not force the shutdown, because one Ctrl-C arrives twice: from the
+        terminal and from the parent.
         """
         self._stopped = True
         with suppress(RuntimeError):  # its loop has ended
@@ -97,9 +98,10 @@ class Parent:
 
 
 def _arm_kill_timer() -> None:
-    """Arm a timer that kills this process.
+    """Arm a timer that kills this child process after KILL_S seconds.
 
-    Python waits at exit for threads that tasks have started, and the parent may be dead.
+    Without it, Python could wait forever at exit for threads that tasks have started. The parent,
+    which would otherwise kill the child, may be dead.
     """
     signal.setitimer(signal.ITIMER_REAL, KILL_S)
 
@@ -120,7 +122,9 @@ class _Child:
 
         self.table = ReceiptTable(concurrency)
         self.alive = True
-        """As of the parent's last check. Unlike `process.is_alive`, other threads may read it."""
+        """True if the child was alive at the parent's last check. Unlike `process.is_alive()`, this
+        is safe to read from other threads.
+        """
         self.began_s = time.monotonic()
         self.pipe, child_end = multiprocessing.Pipe()
         in_child(self.pipe.close)  # a copy in any child would keep it open
@@ -153,7 +157,9 @@ class Processes:
         self, work: Callable[[Parent], None], count: int, concurrency: int, grace: float
     ) -> None:
         self.unfinished: list[str] = []
-        """After `run`, the receipts that the stopped children did not settle."""
+        """After `run`, the receipts of the messages that the stopped children had not acked or
+        nacked.
+        """
         self._concurrency = concurrency
         self._work = work
         self._count = count
@@ -167,14 +173,15 @@ class Processes:
         self._stops += 1
 
     def receipts(self) -> list[str]:
-        """Return the receipts that live children hold. Safe in any thread."""
+        """Return the receipts of the messages that live children hold. Safe in any thread."""
         return [one for child in list(self._children) if child.alive for one in child.table.read()]
 
     def run(self) -> None:
-        """Keep `count` children running until `stop`, then end them all.
+        """Keep `count` child processes running until `stop`, then end them all.
 
         Raises:
-            DssError: the error that ended a child's run. A restarted child would get it too.
+            DssError: a child's worker failed with this error. It is not restarted, because it would
+                fail the same way.
         """
         try:
             while not self._stops and self._error is None:

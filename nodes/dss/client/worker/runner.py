@@ -1,4 +1,4 @@
-"""The worker's main loop: receives messages, runs their tasks, settles them, and shuts down.
+"""The worker's main loop: receives messages, runs their tasks, acks or nacks, and shuts down.
 
 The worker receives only as many messages as it can start at once, so that no message waits behind a
 long task while other workers are idle.
@@ -28,7 +28,7 @@ from dss.client.worker.threads import Threads
 PROGRESS_S: Final = 10.0
 """The interval between progress log lines. A line is logged only if something has changed."""
 CLEANUP_S: Final = 5.0
-"""How long cancelled tasks get to clean up, and their messages to be settled."""
+"""How long tasks that the shutdown cancelled get to clean up and to have their messages nacked."""
 THREAD_POLL_S: Final = 0.05
 """How often the worker checks whether the threads of a cancelled task have ended."""
 
@@ -53,7 +53,7 @@ def _call_of(message: Message) -> _Call | None:
 
 
 def cut_off_reason(grace: float) -> str:
-    """Return the failure reason of an attempt that a stop has cut off."""
+    """Return the failure reason to record for a task that did not finish before the shutdown."""
     return f"its worker was stopped, and it did not end in {grace:g} s"
 
 
@@ -83,7 +83,9 @@ class Run:
         self._threads = Threads()
         self._jobs: dict[asyncio.Task[None], Message] = {}
         self._running: dict[str, Attempt] = {}
-        """By receipt. Includes cancelled attempts whose threads have not ended."""
+        """The task attempts in progress, by their message's receipt. This includes cancelled
+        attempts whose threads have not ended.
+        """
         self._grace_over = False
         """True once the grace period is over, so a cancellation now comes from the shutdown."""
         self._done = 0
@@ -118,9 +120,7 @@ class Run:
             receiving.result()
 
     async def _prepare(self) -> None:
-        """Create the queue if necessary, and raise its `max_deliveries` to cover the tasks'
-        retries.
-        """
+        """Create the queue if necessary, and increase its `max_deliveries` to allow all retries."""
         await self._queue.create()
         needed = 1 + max((task.rules.retries for task in self._tasks.values()), default=0)
         if (await self._queue.settings())["max_deliveries"] < needed:
@@ -141,7 +141,10 @@ class Run:
             await self._start_jobs(deque(await self._leases.receive(free, None)))
 
     async def _start_jobs(self, messages: deque[Message]) -> None:
-        """Start one job per loop iteration, so that acks are sent even if the functions block."""
+        """Start each message's task, yielding to the event loop after each one.
+
+        Yielding lets the acks of finished tasks be sent even if the task functions block the loop.
+        """
         try:
             suspect = None
             if self._concurrency > 1:
@@ -167,7 +170,10 @@ class Run:
         return 0 if task is None else 1 + task.rules.retries
 
     async def _run_alone(self, suspect: Message, messages: deque[Message]) -> None:
-        """Release the other `messages`, wait for the running jobs, and then run `suspect`."""
+        """Run `suspect`, a message that may have crashed a worker, with no other task running.
+
+        First requeue the other `messages`, and wait for the running tasks to finish.
+        """
         _log.info("message %s runs alone, because it may have crashed a worker", suspect.id)
         await self._leases.release(*[one for one in messages if one is not suspect])
         messages.clear()
@@ -198,10 +204,10 @@ class Run:
             await asyncio.wait(self._jobs, timeout=CLEANUP_S)
 
     async def _wait_for_executors(self, force_stop: asyncio.Event) -> None:
-        """Keep the leases of cancelled tasks that still run in `asyncio.to_thread`.
+        """Wait for cancelled tasks that still run in `asyncio.to_thread`, keeping their leases.
 
         The process cannot exit before these threads end. Returning earlier would only let the
-        caller close the client, and the leases would expire while the tasks run.
+        caller close the client, and the messages would be redelivered while the tasks still run.
         """
         attempts = [one for one in self._running.values() if one.blocks_exit]
         if not attempts or force_stop.is_set():
@@ -229,7 +235,11 @@ class Run:
             )  # fmt: skip
 
     def _cancel(self, *, settling: bool) -> None:
-        """Cancel either the jobs that only wait for their settlement, or all the others."""
+        """Cancel one of two groups of the asyncio tasks that process messages.
+
+        With `settling`, cancel those that only wait for a node to confirm their ack, nack or
+        reject. Without it, cancel all the others.
+        """
         for job, message in self._jobs.items():
             if self._leases.is_settling(message) == settling:
                 job.cancel()
@@ -299,7 +309,10 @@ class Run:
             await self._settle(self._queue.ack, message)
 
     def _fail_after_threads(self, attempt: Attempt, task: AnyTask) -> None:
-        """Fail a cancelled attempt once its threads have ended, which may be after `until`."""
+        """Report a cancelled attempt as failed once its threads have ended.
+
+        That may be after the worker's main loop has returned.
+        """
         if attempt.has_threads:
             attempt.loop.call_later(THREAD_POLL_S, self._fail_after_threads, attempt, task)
             return
@@ -341,9 +354,10 @@ class Run:
         await self._settle(self._queue.reject, message, reason=reason)
 
     async def _settle(self, settle: Callable[..., Any], message: Message, **more: Any) -> None:
-        """Settle the message, even if the task's own code cancels this job too late.
+        """Ack, nack or reject the message, and retry if a stray cancellation interrupts that.
 
-        The message would otherwise stay leased until the worker stops.
+        User code may cancel its own asyncio task after its function has returned. The message would
+        then stay leased until the worker stops.
         """
         while True:
             try:
@@ -372,6 +386,6 @@ class Run:
 
 
 def _may_be_ctrl_c(error: BaseException) -> bool:
-    """Return True if the user may have interrupted the event loop, which must end the program."""
+    """Return True if `error` may come from a real Ctrl-C, which must end the program."""
     handler = signal.getsignal(signal.SIGINT)
     return isinstance(error, KeyboardInterrupt) and handler is signal.default_int_handler

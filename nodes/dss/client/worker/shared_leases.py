@@ -1,8 +1,9 @@
-"""Lets the parent of worker processes extend their leases.
+"""Lets the parent process extend the message leases of its worker child processes.
 
 A task that holds the GIL stops every thread of its process, including the one that extends leases.
-Each child therefore publishes its receipts in shared memory, which costs no system call per task,
-and the parent extends those that stay there.
+Each child therefore publishes its messages' receipts in shared memory, which costs no system call
+per task. The parent polls that memory, and extends the leases of receipts that it sees twice in a
+row.
 """
 
 from __future__ import annotations
@@ -19,7 +20,9 @@ from dss.client.queues.messages import Message
 from dss.client.queues.queue import Queue
 
 SLOT_BYTES: Final = 64
-"""A receipt is three decimal numbers of at most 20 digits, with two separators."""
+"""The size of one entry in the shared-memory table of message receipts. A receipt is three decimal
+numbers of at most 20 digits, with two separators.
+"""
 REQUEUE_S: Final = 3.0
 """How long the parent tries to requeue the tasks of stopped children before it exits."""
 
@@ -27,9 +30,10 @@ _log = logging.getLogger("dss.worker")
 
 
 class ReceiptTable:
-    """The receipts of one child. Create it before the fork; only the child writes to it.
+    """A shared-memory table of the receipts of the messages that one child process holds.
 
-    A free slot holds spaces. The slots after the last one ever used hold zeros.
+    Create it before the fork. Only the child writes to it, and the parent reads it. An entry that
+    was freed is filled with spaces, and one that was never used with zero bytes.
     """
 
     def __init__(self, concurrency: int) -> None:
@@ -56,7 +60,7 @@ class ReceiptTable:
 
 
 class SharedLeases(Leases):
-    """A child's leases, mirrored in its table."""
+    """A child process's message leases. Their receipts are shared so the parent can extend them."""
 
     def __init__(self, queue: Queue, seconds: float, table: ReceiptTable) -> None:
         super().__init__(queue, seconds)
@@ -75,10 +79,12 @@ class SharedLeases(Leases):
 
 
 class LeaseKeeper:
-    """The parent's side. Create and use it on the client's event loop.
+    """Runs in the parent process, and extends the leases of the messages that its children hold.
+
+    Create and use it on the client's event loop.
 
     Args:
-        receipts: returns the receipts of the children that are alive.
+        receipts: returns the message receipts of the children that are alive.
     """
 
     def __init__(self, queue: Queue, seconds: float, receipts: Callable[[], Iterable[str]]) -> None:
@@ -98,7 +104,7 @@ class LeaseKeeper:
                 await self._queue.extend(*lasting, visibility=self._seconds, check=False)
 
     async def end(self, unfinished: list[str], reason: str) -> None:
-        """Stop extending, and fail the attempts that children left `unfinished` when they ended."""
+        """Stop extending leases, and nack the messages that stopped children left `unfinished`."""
         self._keeping.cancel()
         await asyncio.wait([self._keeping])
         if unfinished:

@@ -19,12 +19,14 @@ _DEFAULTS: Final[dict[signal.Signals, Any]] = {
 _stops: Final[list[Callable[[], None]]] = []
 _previous_handlers: Final[dict[signal.Signals, Any]] = {}
 _forking: Final = threading.local()
-"""`mask` is the thread's signal mask from before a fork that resets the handlers."""
+"""Thread-local state during a fork. SIGTERM and SIGINT are blocked until the child has reset its
+handlers, and `mask` holds the signal mask to restore afterwards.
+"""
 
 
 @contextmanager
 def stopped_by_signals(stop: Callable[[], None]) -> Iterator[None]:
-    """Call `stop` on each signal inside the block. Has no effect outside the main thread."""
+    """Call `stop` on each SIGTERM or SIGINT inside the block. Works only in the main thread."""
     if threading.current_thread() is not threading.main_thread():
         yield
         return
@@ -60,7 +62,10 @@ def _restore_mask() -> None:
 
 
 def _reset_in_child() -> None:
-    """Restore the default handlers, on which `Process.terminate()` and `Pool` rely."""
+    """Restore the default signal handlers in a forked child.
+
+    `Process.terminate()` and `Pool` of `multiprocessing` rely on them.
+    """
     if hasattr(_forking, "mask"):
         _stops.clear()
         signal.set_wakeup_fd(-1)  # the parent's event loop would receive the child's signals

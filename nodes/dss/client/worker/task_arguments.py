@@ -13,7 +13,7 @@ from dss.base.errors import Invalid
 
 
 class ArgumentConverter:
-    """Converts the arguments of one function."""
+    """Converts the JSON arguments of one task function to the types of its annotations."""
 
     def __init__(
         self, name: str, function: Callable[..., Any], signature: inspect.Signature

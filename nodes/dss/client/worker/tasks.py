@@ -51,9 +51,7 @@ class RetryPolicy(NamedTuple):
                 )
 
     def backoff_s(self, tries: int) -> float:
-        """Return the backoff in seconds after this many failed attempts. It is exponential, with
-        jitter.
-        """
+        """Return the seconds to wait after `tries` failed attempts: exponential, with jitter."""
         return Backoff(self.pause, self.pause_max, jitter=True).delay_s(tries - 1)
 
 
@@ -90,13 +88,18 @@ class TaskBase(Generic[P, R]):
     def arguments(
         self, args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> tuple[Sequence[Any], Mapping[str, Any]]:
-        """Return the function's arguments for those of a message, or raise Invalid."""
+        """Validate a message's arguments and return them, converted if the task has `convert`.
+
+        Raises:
+            Invalid: the arguments do not match the function's signature or annotations.
+        """
         self.check(*args, **kwargs)
         return self._converter.convert(args, kwargs) if self.rules.convert else (args, kwargs)
 
     async def finish(self, result: Any) -> None:
-        """Await the function's result if it is awaitable, as under a decorator that hides `async
-        def`.
+        """Await the task function's result if it is awaitable.
+
+        That is also the case when a plain `def` decorator wraps an `async def` function.
 
         Raises:
             TypeError: the result is a generator, or a coroutine in the blocking worker.

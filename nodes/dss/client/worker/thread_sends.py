@@ -20,7 +20,7 @@ class WorkerLoop(NamedTuple):
 
 
 class BlockingInThreads(partial[Coroutine[Any, Any, str]]):
-    """Wraps `Task.send`. In a thread of a worker, a call blocks until the message is sent.
+    """Wraps the async `Task.send`, so that it blocks when called from a worker's task thread.
 
     Elsewhere a call returns the coroutine. This is a `partial` so that frameworks which check
     `inspect.iscoroutinefunction`, such as Starlette's background tasks, still await it.
@@ -48,7 +48,10 @@ class BlockingInThreads(partial[Coroutine[Any, Any, str]]):
         return _SentId(asyncio.run_coroutine_threadsafe(sending, loop).result())
 
     def _loop_for_thread(self) -> asyncio.AbstractEventLoop | None:
-        """Return the loop that must send for this thread, or None if the caller can await."""
+        """Return the worker's event loop if this thread needs it to run a blocking send.
+
+        Returns None if the caller should get a coroutine to await instead.
+        """
         if asyncio._get_running_loop() is not None:
             return None
         # A thread that a task has started has no attempt. A task that sends to another worker's
@@ -67,7 +70,7 @@ class BlockingInThreads(partial[Coroutine[Any, Any, str]]):
 
 
 def _plain(argument: Any) -> Any:
-    """Convert the id from an earlier send, because the JSON encoder refuses subclasses of str."""
+    """Convert a `_SentId` argument to plain str, because the JSON encoder refuses subclasses."""
     return str(argument) if isinstance(argument, _SentId) else argument
 
 

@@ -155,7 +155,10 @@ class Worker(WorkerBase[Client]):
 
 
 def _exit_now() -> None:
-    """Exit without waiting for threads, whose tasks would otherwise run on without a lease."""
+    """Exit the process without waiting for the threads of cancelled tasks.
+
+    They would otherwise keep running while their messages are redelivered to other workers.
+    """
     logging.shutdown()
     for stream in (sys.stdout, sys.stderr):
         with suppress(AttributeError, OSError, ValueError):  # absent or closed
