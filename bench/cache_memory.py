@@ -1,6 +1,6 @@
-"""Compare the resident memory of a full cache node with the bytes that the node accounts for.
+"""Compare the resident memory of a full cache node with the cache size that the node reports.
 
-Two nodes share one SQLite backing store, and each is the home of half of the keys. Values are
+Two nodes share one SQLite backing store, and each is responsible for half of the keys. Values are
 written through the first node until its cache is full, and then read through the second.
 """
 
@@ -61,7 +61,10 @@ def main() -> int:
 
 
 async def fill(mib: int, size: int, table: Table) -> None:
-    """Add rows for both nodes' memory: when empty, after the writes, and after the reads."""
+    """Fill two cache nodes of `mib` MiB with values of `size` bytes, and measure their memory.
+
+    Add the measurements to `table`: when empty, after the writes, and after the reads.
+    """
     folder = Path(tempfile.mkdtemp(prefix="dss-bench-"))
     async with contextlib.AsyncExitStack() as stack:
         stack.callback(shutil.rmtree, folder, ignore_errors=True)

@@ -40,7 +40,9 @@ RATIOS = (
     ("writes, 64 in flight, DSS / redis-py", "dss-put-64", "redis-put-64", 0.7),
     ("reads, 1 in flight, DSS with a near cache / redis-py", "near-get-1", "redis-get-1", 250.0),
 )
-"""Rows of (title, numerator key, denominator key, goal)."""
+"""The throughput ratios to report, as (title, key of the numerator's workload, key of the
+denominator's workload, minimum ratio to reach).
+"""
 
 T = TypeVar("T")
 Get = Callable[[str], Awaitable[object]]
@@ -134,9 +136,10 @@ async def _cache_nodes(
 
 
 async def _near_cache(client: Client) -> Workload:
-    """Return a workload of near-cache hits.
+    """Return a workload whose reads all hit the SDK's in-process near cache.
 
-    A cycle reads each key once and then yields to the event loop, as a real application would.
+    Each iteration reads every key once and then yields to the event loop, as a real application
+    would.
     """
     keys = [f"near-{number}" for number in range(KEYS)]
     for key in keys:
@@ -154,7 +157,10 @@ async def _near_cache(client: Client) -> Workload:
 
 
 def _cachebox() -> list[Workload]:
-    """Return the near-cache workload for cachebox, a synchronous cache with no coherence."""
+    """Return a workload of cache hits in cachebox, to compare with the SDK's near cache.
+
+    cachebox is a synchronous in-process cache with no coherence.
+    """
     try:
         import cachebox
     except ImportError as error:
@@ -236,7 +242,7 @@ async def _memcached(folder: Path, stack: contextlib.AsyncExitStack) -> list[Wor
 
 
 async def _workloads(name: str, title: str, get: Get, put: Put) -> list[Workload]:
-    """Write KEYS keys, and return the read and write workloads on them."""
+    """Fill a cache with `KEYS` keys, and return the workloads that read and write those keys."""
     keys = [f"bench-{number}" for number in range(KEYS)]
     for key in keys:
         await put(key, VALUE)

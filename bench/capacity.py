@@ -32,7 +32,9 @@ BATCH = min(1_000, STREAM_IN_FLIGHT_MAX)
 KIB_PER_MIB = 1_024
 SETTLE_S = 1.0
 CONNECTIONS = 20
-"""The number of streams that carry the keepalives. Each stands for one client process."""
+"""The number of stream connections that carry the session keepalives. Each stands for one client
+process.
+"""
 TICK_S = 0.02
 SESSION = "0" * 32
 WRITE_ENTRIES = 2_000
@@ -195,7 +197,10 @@ def write_log(wal_folder: Path, entries: int) -> int:
 
 
 def _command(n: int) -> SessionCreate | Acquire | Release:
-    """Return command `n`. Command 0 creates a session; the rest acquire and release locks."""
+    """Return the n-th command of a generated Raft log.
+
+    Command 0 creates a session, and the rest acquire and release locks.
+    """
     if n == 0:
         return SessionCreate(session=SESSION, ttl_ms=SESSION_TTL_MS_MAX)
     number = (n + 1) // 2  # also the fencing token, which starts at 1 in a new group

@@ -1,6 +1,7 @@
 """A temporary `dss up` cluster, and the load generators that run against DSS nodes.
 
-Each generator has a `cycle` method, as `bench.measure.Cycle` describes.
+Each generator has a `cycle` method, which runs one iteration of its workload (see
+`bench.measure.Cycle`).
 """
 
 from __future__ import annotations
@@ -65,7 +66,7 @@ class Cluster:
         return {name: pid for name, pid in sorted(found.items(), key=str) if name}
 
     async def lock_leader(self, http: aiohttp.ClientSession) -> str:
-        """Return the URL of the lock group's leader."""
+        """Return the URL of the lock nodes' Raft leader."""
         async with http.get(f"{self.lock[0]}/v1/raft/status") as response:
             status = await response.json()
         leader = next(group["leader"] for group in status["groups"] if group["group_id"] == 1)
@@ -106,7 +107,7 @@ class Http:
 
 
 class SdkLocks:
-    """Lock load through the public SDK with its default TTL. All workers share one client."""
+    """Generates lock load through the public SDK, with its default TTL and one shared client."""
 
     def __init__(self, client: Client) -> None:
         self._client = client
@@ -123,7 +124,7 @@ class SdkLocks:
 
 
 class StreamLocks:
-    """Lock load over the raw stream protocol, with one session per worker.
+    """Generates lock load over DSS's stream protocol directly, with one session per worker.
 
     This bypasses the SDK's lock layer (handles, owners, keepalives and retries), so it shows what
     the nodes can do, not what an application gets.
@@ -134,7 +135,9 @@ class StreamLocks:
         self._sessions: dict[int, str] = {}
         self._wait_queue: deque[int] = deque()
         self.out_of_order = 0
-        """The number of `hand_off` grants that did not go to the longest-waiting worker."""
+        """How often the contended lock in `hand_off` was not granted to the longest-waiting
+        worker.
+        """
 
     async def request(self, op: str, args: dict[str, Any]) -> Any:
         try:
@@ -179,7 +182,7 @@ class StreamLocks:
 
 
 class HttpLocks:
-    """Uncontended lock load over HTTP: one acquire and one release request per cycle."""
+    """Generates uncontended lock load over HTTP: one acquire and one release per iteration."""
 
     def __init__(self, http: Http, url: str) -> None:
         self._http = http
@@ -198,9 +201,9 @@ class HttpLocks:
 
 
 class HttpQueues:
-    """Queue load over HTTP. A cycle sends, receives and acknowledges `batch` messages.
+    """Generates queue load over HTTP, with the workers spread evenly over the nodes.
 
-    The workers are spread evenly over the nodes.
+    Each iteration sends, receives and acknowledges `batch` messages.
     """
 
     def __init__(self, http: Http, urls: list[str], batch: int) -> None:
@@ -231,7 +234,7 @@ class HttpQueues:
 
 
 class HttpCache:
-    """Cache hits over HTTP. Call `fill` first, so that the node has every key cached."""
+    """Generates cache hits over HTTP. Call `fill` first, so that the node has every key cached."""
 
     def __init__(self, http: Http, url: str) -> None:
         self._http = http

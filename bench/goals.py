@@ -17,7 +17,7 @@ from bench.report import ratio, throughput_table, write_json
 
 @dataclass(slots=True, frozen=True)
 class Goal:
-    """A measured value and its goal. A value between `floor` and `goal` is acceptable."""
+    """A measured value and its goal. A value that misses `goal` but meets `floor` is acceptable."""
 
     title: str
     measured: float
@@ -39,7 +39,7 @@ class Goal:
 
     @property
     def mark(self) -> str:
-        """✔ if the goal is reached, ~ if only the floor is, and ✘ otherwise."""
+        """✔ if the goal is reached, ~ if only the looser bound `floor` is, and ✘ otherwise."""
         return "✔" if self.reached else "~" if self.acceptable else "✘"
 
     def describe(self) -> str:
@@ -61,7 +61,9 @@ RATIOS = (
         None,
     ),
 )
-"""Rows of (title, numerator key, denominator key, goal, floor)."""
+"""The goals for throughput ratios, as (title, key of the numerator's workload, key of the
+denominator's workload, ratio to reach, lowest acceptable ratio or None).
+"""
 
 HANDOFF_SPREAD = 3.0
 FAILOVER_S = 0.5

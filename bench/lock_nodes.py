@@ -55,7 +55,7 @@ class LockNodes:
             await self.ready(node_id)
 
     async def status(self, node_id: str) -> dict[str, Any]:
-        """Return this node's Raft status for the lock group."""
+        """Return the status of node `node_id` in the lock nodes' Raft group."""
         async with self.http.get(f"{self.nodes[node_id].url}/v1/raft/status") as response:
             groups = (await response.json())["groups"]
         found: dict[str, Any] = next(group for group in groups if group["group_id"] == 1)

@@ -149,7 +149,7 @@ class Run:
     # --- throughput and hand-offs -------------------------------------------------------------
 
     async def _throughput(self, nodes: LockNodes, etcd: Any) -> None:
-        """Measure every workload once per round, and count the fsyncs of each system's leader."""
+        """Measure each workload's throughput repeatedly, and count the fsyncs of each leader."""
         async with contextlib.AsyncExitStack() as stack:
             leader = await nodes.leader()
             url = nodes.nodes[leader].url
@@ -211,7 +211,7 @@ class Run:
         return [Workload(f"pysync-{n}", title, "", n, _measured_elsewhere) for n in IN_FLIGHT]
 
     async def _pysync_round(self, workloads: list[Workload]) -> None:
-        """Measure one round on a new PySyncObj cluster.
+        """Measure each PySyncObj workload once, on a new cluster.
 
         The cluster is stopped afterwards, because its nodes poll constantly and would slow down the
         other systems.
@@ -251,7 +251,7 @@ class Run:
 
 
 class FsyncCounter:
-    """Counts one node's WAL fsyncs and the cycles of each workload, including the warm-up."""
+    """Counts one node's WAL fsyncs and each workload's iterations, including the warm-up."""
 
     def __init__(self, nodes: LockNodes, url: str, name: str) -> None:
         self._read_fsyncs: Callable[[], Any] = lambda: metric(nodes.http, url, name)

@@ -1,4 +1,4 @@
-"""Closed-loop measurement: N workers each start a new cycle as soon as their last one ends."""
+"""Closed-loop measurement: N workers each start a new iteration as soon as their last one ends."""
 
 from __future__ import annotations
 
@@ -11,13 +11,14 @@ from time import perf_counter
 WARM_UP_S = 0.4
 
 Cycle = Callable[[int, int], Awaitable[int]]
-"""`cycle(worker, n)` runs the worker's n-th cycle and returns the number of operations completed.
+"""One iteration of a workload. `cycle(worker, n)` runs the worker's n-th iteration, and returns the
+number of operations completed.
 """
 
 
 @dataclass(slots=True)
 class Round:
-    """The throughput and latency percentiles of one workload in one round."""
+    """The throughput and latency percentiles from one timed run of a workload."""
 
     per_s: float
     p50_ms: float
@@ -26,7 +27,7 @@ class Round:
 
 @dataclass(slots=True)
 class Workload:
-    """A `cycle` run by `in_flight` concurrent workers, and the results of its rounds so far."""
+    """A function (`cycle`) that `in_flight` concurrent workers call in a loop, and its results."""
 
     key: str
     title: str
@@ -44,7 +45,10 @@ class Workload:
 
 
 async def measure(workload: Workload, seconds: float) -> None:
-    """Warm up, measure one round, and append it to `workload.rounds`. Latency is per cycle."""
+    """Warm up, run the workload for `seconds`, and append the result to `workload.rounds`.
+
+    Latency is measured per call of `workload.cycle`.
+    """
     await _run(workload, WARM_UP_S)
     units, latencies, elapsed = await _run(workload, seconds)
     workload.rounds.append(summary(units, latencies, elapsed))

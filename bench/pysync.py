@@ -26,7 +26,7 @@ LEADER_TIMEOUT_S = 15.0
 
 
 class Driver:
-    """Runs lock cycles in callbacks on PySyncObj's own thread, which avoids thread switches."""
+    """Acquires and releases locks in callbacks on PySyncObj's thread, to avoid thread switches."""
 
     def __init__(self, node: Any, locks: Any) -> None:
         self._node = node

@@ -148,7 +148,7 @@ class Producer:
         asyncio.get_running_loop().add_reader(pipe, self._read)
 
     async def fill(self, queue: str, count: int) -> None:
-        """Top up the queue's backlog to `count` messages. Called before each round."""
+        """Top up the queue's backlog to `count` messages. Called before each timed run."""
         self._queue = queue
 
         async def send() -> None:
@@ -159,10 +159,10 @@ class Producer:
         await asyncio.gather(*(send() for _ in range(FILL_CONCURRENCY)))
 
     async def produce(self, seconds: float, **load: Any) -> dict[str, Any]:
-        """Measure one round.
+        """Send messages for `seconds`, and measure their throughput and latency.
 
-        Return its result, the number of messages acknowledged (including warm-up and drain), and
-        the remaining backlog.
+        Return the measurement, the number of messages acknowledged (including warm-up and drain),
+        and the remaining backlog.
         """
         figures = await self._measure(Load(**load), seconds)
         backlog = self._unacked[self._queue]

@@ -15,7 +15,9 @@ RATIOS = (
     ("batches of 100, DSS / NATS", "dss-batches", "nats-batches", 9.0),
     ("64 in flight, 10x backlog / 1x backlog", "dss-backlog-10", "dss-backlog", 0.9),
 )
-"""Rows of (title, numerator key, denominator key, goal)."""
+"""The goals for throughput ratios, as (title, key of the numerator's workload, key of the
+denominator's workload, minimum ratio to reach).
+"""
 
 
 def evaluate(workloads: Sequence[Workload]) -> list[Goal]:

@@ -36,7 +36,7 @@ PEERS = {
     "rabbitmq": ("RabbitMQ, quorum queue", "rabbitmq-server", "apt-get install rabbitmq-server"),
     "redis": ("Redis Streams, one node", "redis-server", "apt-get install redis-server"),
 }
-"""For each peer: (title, server executable, installation command)."""
+"""The queue systems that DSS is compared with, as (title, server executable, install command)."""
 BATCH = 100
 BACKLOG = 5_000
 RESULTS = Path(__file__).parent / "results" / "queues.json"
@@ -166,7 +166,9 @@ class System:
     consumer: ClientProcess
     workloads: dict[str, Workload] = field(default_factory=dict)
     min_backlog: dict[str, int] = field(default_factory=dict)
-    """The smallest backlog left after any round. A fast consumer can drain the backlog."""
+    """The smallest queue backlog left after any timed run. It shows whether a fast consumer drained
+    the backlog that the workload is meant to have.
+    """
     _cpu_us: dict[str, list[float]] = field(default_factory=dict)
 
     async def measure(self, key: str, load: Load, backlog: int, seconds: float) -> None:
@@ -190,7 +192,7 @@ class System:
         self._cpu_us.setdefault(full_key, []).append(1_000_000 * used_s / result["messages"])
 
     def cpu_us(self) -> dict[str, int]:
-        """Return the CPU time of servers and clients per message, in µs (median of the rounds)."""
+        """Return the CPU time of servers and clients per message, in µs (median of the runs)."""
         return {key: round(statistics.median(samples)) for key, samples in self._cpu_us.items()}
 
     def _cpu_s(self) -> float:

@@ -30,7 +30,10 @@ RATIOS = (
     ("HTTP lock requests 64 / minimal server, GET 64", "http-64", "get-64", 2.0, ""),
     ("HTTP lock requests 1 / minimal server, JSON POST 1", "http-1", "post-1", 2.0, ""),
 )
-"""Rows of (title, numerator key, denominator key, requests per cycle of the numerator, goal)."""
+"""The throughput ratios to report, as (title, key of the numerator's workload, key of the
+denominator's workload, factor, goal). The ratio is multiplied by the factor, which is 2 where each
+lock operation is to count as its two HTTP requests.
+"""
 
 
 def parse_choices(
@@ -62,9 +65,10 @@ def skipped(console: Console, reason: str, install_command: str) -> None:
 
 
 def ratio(workloads: Sequence[Workload], numerator: str, denominator: str) -> float | None:
-    """Return the median of the per-round throughput ratios, or None if a workload did not run.
+    """Return the ratio of two workloads' throughputs, or None if one of them did not run.
 
-    Comparing within each round cancels out slow changes in the machine's speed.
+    The workloads are measured in repeated rounds, and the result is the median of the rounds'
+    ratios. Comparing within each round cancels out slow changes in the machine's speed.
     """
     rounds = {w.key: w.rounds for w in workloads if w.rounds}
     if numerator not in rounds or denominator not in rounds:

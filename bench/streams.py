@@ -1,6 +1,6 @@
-"""Compare the raw stream protocol with HTTP, for queues and the cache.
+"""Compare DSS's stream protocol with its HTTP API, for queues and the cache.
 
-Both transports are measured in every round, so changes in the machine's speed cancel out of the
+The two transports are measured in alternation, so changes in the machine's speed cancel out of the
 ratios. Neither uses the SDK's queue or cache API.
 """
 
@@ -52,7 +52,7 @@ async def _request(stream: Stream, op: str, args: dict[str, Any]) -> Any:
 
 
 class StreamQueues:
-    """Queue load over the raw stream. A cycle sends, receives and acknowledges one message."""
+    """Generates queue load over the stream protocol: send, receive and acknowledge one message."""
 
     def __init__(self, urls: list[str]) -> None:
         self._streams = [Stream([url], path="/v1/queues:stream") for url in urls]
@@ -72,7 +72,7 @@ class StreamQueues:
 
 
 class StreamCache:
-    """Cache hits over the raw stream, on the keys that `HttpCache.fill` wrote."""
+    """Generates cache hits over the stream protocol, on the keys that `HttpCache.fill` wrote."""
 
     def __init__(self, url: str) -> None:
         self._stream = Stream([url], path="/v1/cache:stream")

@@ -36,7 +36,9 @@ from dss.base.bearer import authorization
 LOCAL_HOSTS = ("localhost", "127.0.0.1", "::1")
 ROLE_OFFSET = {"lock": 0, "queue": 10, "cache": 20}
 ROLE_PATH = {"lock": "/v1/locks?limit=1", "queue": "/v1/queues", "cache": "/v1/cache:stats"}
-"""A path for probing each role. Nodes with a different role respond to it with 421."""
+"""For each node role (lock, queue or cache), a URL path that tests whether a node has that role.
+Nodes with a different role respond with 421.
+"""
 CONTENDED_LOCKS = 5
 SHARED_KEYS = 20
 QUEUES = 3
@@ -44,7 +46,7 @@ SESSION_TTL_MS = 30_000
 
 
 def base_urls(host: str, role: str, environ: dict[str, str] | None = None) -> list[str]:
-    """Return the base URLs for `role`: one per node, or the single URL of an ingress."""
+    """Return the base URLs of the lock, queue or cache nodes (`role`), or that of an ingress."""
     env = dict(os.environ) if environ is None else environ
     parts = urlsplit(host)
     if parts.hostname not in LOCAL_HOSTS or parts.port is not None:
@@ -61,7 +63,10 @@ def base_urls(host: str, role: str, environ: dict[str, str] | None = None) -> li
 
 @functools.cache
 def endpoints_for_role(endpoints: str, role: str) -> list[str]:
-    """Return the endpoints that serve `role`. If none does, ask the cluster for its node URLs."""
+    """Return the endpoints that serve `role`: lock, queue or cache.
+
+    If none does, ask the cluster for the URLs of such nodes.
+    """
     urls = [url.strip().rstrip("/") for url in endpoints.split(",") if url.strip()]
     found = [url for url in urls if probe(url + ROLE_PATH[role])[0] not in (0, 421)]
     listed = [

@@ -1,4 +1,8 @@
-"""The operation queue shared by the Redis and SQLite stores: batching, stamping, completion."""
+"""The operation queue that the Redis and SQLite backing stores share.
+
+It batches operations, attaches the data for their ownership check (`ledger.Stamp`), and completes
+their futures.
+"""
 
 from __future__ import annotations
 
@@ -31,37 +35,43 @@ FENCE: Final = "fence"
 KEYS: Final = "keys"
 OWNER: Final = "owner"
 UNSTAMPED: Final = (ACQUIRE, KEYS, OWNER)
-"""The operations that do not require slot ownership, and so carry no Stamp."""
+"""The kinds of operation that any process may run, whether or not it owns the hash slot. They carry
+no data for an ownership check (no `ledger.Stamp`).
+"""
 
 WAITING_OPS_MAX: Final = 65_536
 """The limit on queued operations, which bounds RAM use when the backing store hangs. A healthy
-store never reaches it, because each operation belongs to an open transaction.
+store never reaches it, because each operation belongs to a cache request in progress, and those are
+limited too.
 """
 EXPIRED_RETENTION_MS: Final = 1_000
 DRIFT_PARTS: Final = 1_000
 """Clock rates are assumed to differ by less than one part in this many."""
 LOSS_LOG_QUIET_S: Final = 60.0
-"""Data loss is logged again only after this long without any detected loss."""
+"""A loss of data in the backing store is logged only if none was detected for this long before."""
 
 OK: Final = 0
 STALE: Final = 1
-"""The status of a write whose version was not above the slot's sequence. It had no effect."""
+"""The status of a write that arrived too late and had no effect: its hash slot had already reached
+that version or a newer one.
+"""
 NOT_OWNER: Final = 2
 DATA_LOST: Final = 3
-"""The status of a read that found the slot's record missing or rolled back. Reads cannot write, so
-the operation is retried as a fence, which restores the record.
+"""The status of a read that found its hash slot's ownership record missing or rolled back. A read
+cannot write, so it is retried as a FENCE operation, which restores the record and reads the key.
 """
 
 
 def retention_ms(ttl_ms: int) -> int:
     """Return how long the backing store should keep a value that has `ttl_ms` left.
 
-    The home expires a value by its own clock, so the store must not remove it earlier. The store is
-    given a duration rather than a time, so that only the clocks' rates matter. One more second
-    covers the network delay.
+    The key's home node expires a value by its own clock, so the store must not remove it earlier.
+    The store is given a duration rather than a time, so that only the clocks' rates matter. One
+    more second covers the network delay.
 
-    Correctness does not depend on an expired value still being stored. A late write is rejected by
-    the slot's sequence number, and a missing value is fetched from a node that has a copy.
+    Correctness does not depend on an expired value still being stored. A late write is rejected
+    because its version is below the hash slot's sequence number, and a missing value is fetched
+    from a node that has it cached.
     """
     return max(ttl_ms, 0) * (DRIFT_PARTS + 1) // DRIFT_PARTS + EXPIRED_RETENTION_MS
 
@@ -105,13 +115,20 @@ class Operation:
         self.version = version
         self.stored = stored
         self.owner = owner
-        """For ACQUIRE, the new owner's name and epoch."""
+        """For ACQUIRE, the name of the process that acquires the hash slots, and its hash ring
+        epoch.
+        """
         self.slots = slots
         self.predecessor = predecessor
         self.query = query
         """For KEYS, the listing to perform."""
         self.stamp: Stamp | None = None
-        """The stamp, which is set when the operation is sent. None for the UNSTAMPED kinds."""
+        """The sender's identity and the versions that it knows for the hash slot, which the store
+        checks to detect a takeover or lost data.
+
+        It is set when the operation is sent. It stays None for ACQUIRE, KEYS and OWNER, which need
+        no such check.
+        """
         self.future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
 
     def succeed(self, result: Any) -> None:
@@ -151,7 +168,10 @@ class OperationQueue:
         return len(self._waiting)
 
     def take(self) -> list[Operation]:
-        """Dequeue and stamp the next batch. Only one batch may be in flight at a time."""
+        """Dequeue the next batch, and attach the data for each operation's ownership check.
+
+        Only one batch may be in flight at a time.
+        """
         count = min(len(self._waiting), limits.MEMORY_BATCH_OPS_MAX)
         batch = [self._waiting.popleft() for _ in range(count)]
         for operation in batch:
@@ -167,7 +187,8 @@ class OperationQueue:
         """Complete an operation with the backing store's reply.
 
         Args:
-            renewed: True if the store had lost the slot's record, and this operation restored it.
+            renewed: True if the store had lost the ownership record of the key's hash slot, and
+                this operation restored it.
         """
         if renewed:
             self._record_loss()
@@ -185,7 +206,10 @@ class OperationQueue:
             operation.fail(OwnershipLost("another process has become the home of these keys"))
 
     def finish_acquire(self, operation: Operation, numbers: dict[int, int] | None) -> None:
-        """Complete an ACQUIRE with each slot's sequence number, or with None if it was refused."""
+        """Complete an operation that acquires hash slots.
+
+        `numbers` maps each acquired slot to its sequence number, or is None if the store refused.
+        """
         if numbers is None:
             operation.fail(OwnershipLost("another node owns these slots under a newer epoch"))
             return

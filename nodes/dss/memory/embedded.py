@@ -104,7 +104,7 @@ class EmbeddedMemory(OperationQueue):
             self._loop.call_soon(self._begin)
 
     def _begin(self) -> None:
-        """Pass the next batch to the thread, unless one is in flight. This preserves the order."""
+        """Pass the next batch to the SQLite thread, one batch at a time to preserve the order."""
         self._scheduled = False
         if self._in_flight is not None or not len(self) or self._loop is None:
             return

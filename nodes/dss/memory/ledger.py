@@ -3,10 +3,10 @@
 Theory of operation
 -------------------
 
-For each slot, the store keeps a record of its owner, its `sequence` (the newest version used) and a
-`floor`. Values with a version up to the floor count as missing. Every operation carries a Stamp
-with what the sending process knows about the slot. The store compares the two atomically with the
-operation:
+Keys are grouped into hash slots. For each slot, the store keeps a record of its owner, its
+`sequence` (the newest version used) and a `floor`. Values with a version up to the floor count as
+missing. Every operation carries a Stamp with what the sending process knows about the slot. The
+store compares the two atomically with the operation:
 
 | the slot's record | meaning | action |
 |---|---|---|
@@ -31,15 +31,16 @@ one write per microsecond, so its versions stay behind the clock, and the next o
 them all. A repeat would need a data loss between two acquisitions, and a clock set back to exactly
 the few microseconds that were used.
 
-**Failover.** A successor takes over a slot only if the home's old process still owns it, or if the
-successor itself does after an attempt whose reply was lost. The check is atomic with the takeover,
-so a late takeover cannot take a slot from the home's next process. That process acquires its slots
-unconditionally, and the successor may find out only when an operation is refused. A successor is
-therefore refused wherever the table says "renew". Otherwise it could take a freshly lost slot from
-the new process, which may have granted copies. For the same reason, a successor cannot take over a
-slot that has no record, and a home stops renewing before it requests a handover. Versions keep
-rising, because each acquisition starts above the previous one. Clock skew between nodes has the
-same effect as a clock that is set back.
+**Failover.** A *successor* is a node that serves the keys of a node that is down (their *home*). It
+takes over a slot only if the home's old process still owns it, or if the successor itself does
+after an attempt whose reply was lost. The check is atomic with the takeover, so a late takeover
+cannot take a slot from the home's next process. That process acquires its slots unconditionally,
+and the successor may find out only when an operation is refused. A successor is therefore refused
+wherever the table says "renew". Otherwise it could take a freshly lost slot from the new process,
+which may have granted copies. For the same reason, a successor cannot take over a slot that has no
+record, and a home stops renewing before it requests a handover. Versions keep rising, because each
+acquisition starts above the previous one. Clock skew between nodes has the same effect as a clock
+that is set back.
 
 **Stamps are made at send time.** Only one batch is in flight, and a connection never sees a
 rollback in the middle of a batch. `acknowledged` therefore covers every earlier acknowledgement,
@@ -56,21 +57,33 @@ NO_RENEWAL: Final = -1
 
 
 class Stamp(msgspec.Struct, frozen=True, gc=False):
-    """Identifies an operation's sender and what it knows about the slot, for the store to check."""
+    """The sender of a backing store operation, and the versions it knows for the key's hash slot.
+
+    The store compares them with its own record, to detect lost data or a takeover by another
+    process.
+    """
 
     slot: int
     owner: str
     epoch: int
     acquired: int
-    """The slot's sequence when this process acquired it, or NO_RENEWAL if it must not renew it."""
+    """The hash slot's sequence number when this process acquired the slot. NO_RENEWAL instead
+    forbids this process to restore the slot's ownership record if the store has lost it.
+    """
     acknowledged: int
-    """The newest version that the backing store has acknowledged to this process."""
+    """The newest version in the hash slot that the backing store has acknowledged to this
+    process.
+    """
     sent: int
-    """The newest version that this process sent before this operation."""
+    """The newest version in the hash slot that this process sent before this operation."""
 
 
 class Ledger:
-    """Tracks one process's versions in each slot, and creates the Stamp for each operation."""
+    """Tracks the versions that this process has sent and had acknowledged in each hash slot.
+
+    Each backing store operation carries them in a Stamp, so that the store can detect that it has
+    lost data.
+    """
 
     def __init__(self) -> None:
         self._owner = ""
@@ -82,18 +95,24 @@ class Ledger:
     def on_acquired(
         self, owner: str, epoch: int, numbers: dict[int, int], *, is_failover: bool = False
     ) -> None:
-        """Record that `owner` has acquired the slots in `numbers`, with these sequence numbers."""
+        """Record that `owner` has acquired hash slots. `numbers` has each one's sequence number."""
         self._owner, self._epoch = owner, epoch
         self._acquired.update(dict.fromkeys(numbers, NO_RENEWAL) if is_failover else numbers)
         self._acknowledged.update(numbers)
         self._sent.update(numbers)
 
     def renounce(self) -> None:
-        """Stop renewing lost slots, because a successor may take them over."""
+        """Stop restoring the hash slots' ownership records when the backing store loses them.
+
+        Another node is about to take over the slots, and a restore could take them back from it.
+        """
         self._acquired = dict.fromkeys(self._acquired, NO_RENEWAL)
 
     def stamp(self, slot: int, version: int = 0) -> Stamp:
-        """Return the Stamp for an operation that is being sent, and record `version` as used."""
+        """Return the owner and versions that the store must check for an operation on `slot`.
+
+        Call this when the operation is sent. It also records `version` as sent.
+        """
         sent = self._sent[slot]
         if version > sent:
             self._sent[slot] = version
@@ -107,6 +126,6 @@ class Ledger:
         )
 
     def acknowledge(self, slot: int, version: int) -> None:
-        """Record that the slot's sequence in the backing store has reached `version`."""
+        """Record that the backing store has acknowledged `version` in this hash slot."""
         if version > self._acknowledged[slot]:
             self._acknowledged[slot] = version

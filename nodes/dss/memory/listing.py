@@ -1,4 +1,7 @@
-"""Builds the pages of a key listing, leaving out values that have expired or count as lost."""
+"""Builds the pages of a key listing from the backing store.
+
+Expired values are left out, and so are values that may be stale because the store has lost data.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,7 @@ class KeyQuery(msgspec.Struct, frozen=True, gc=False):
 
 
 class ScannedLine(msgspec.Struct, frozen=True, gc=False):
-    """The metadata of a stored value, before it is checked for expiry and loss."""
+    """The metadata of a value found by a key scan, which may still turn out expired or stale."""
 
     key: str
     version: int
@@ -37,10 +40,10 @@ class ScannedLine(msgspec.Struct, frozen=True, gc=False):
 def page(
     found: Iterable[ScannedLine], floors: Mapping[int, int], now_unix_ms: int, after: str
 ) -> KeyPage:
-    """Return a page with those lines in `found` that have a live value.
+    """Return a page with the keys in `found` whose value is neither expired nor possibly stale.
 
-    `floors` has an entry for each slot with a record in the store. Values in other slots count as
-    missing.
+    `floors` maps each hash slot to the version up to which its values count as missing, because the
+    store may have lost newer writes. If a slot is not in `floors`, all its values count as missing.
     """
     names = {}  # a dict, because Redis may return a key twice
     for line in found:

@@ -3,8 +3,9 @@
 Every operation returns a future immediately, and the implementation batches the pending operations.
 All methods must be called on the event loop's thread.
 
-Each slot has one owner (a process, under a ring epoch) and a sequence number that only increases. A
-write from a former owner, or with a version that is not above the sequence number, has no effect.
+Keys are grouped into hash slots. Each slot has one owning process, and a sequence number that rises
+to the version of each write. A write from a former owner, or with a version that is not above the
+sequence number, has no effect.
 
 The store may lose data: it can be flushed, evict keys, or be rolled back to an older snapshot. Lost
 values count as missing, and so do values that may be older than an acknowledged write. `read` and
@@ -35,13 +36,16 @@ class MemoryFull(MemoryUnavailable):
 
 
 class MemoryUnknown(Unavailable):
-    """The write may have been applied, or may still be. A `fence` settles its outcome."""
+    """The write may have been applied, or may still be applied later.
+
+    Call `Memory.fence` to rule out a late write and to read the key's actual value.
+    """
 
     code = "memory_unknown"
 
 
 class OwnershipLost(Unavailable):
-    """Another process owns the slot, so this process must stop serving it."""
+    """Another process owns the key's hash slot, so this process must stop serving its keys."""
 
     code = "memory_lost"
 
@@ -63,7 +67,7 @@ class ListedKey(msgspec.Struct, frozen=True, gc=False):
 
 
 class Owner(msgspec.Struct, frozen=True, gc=False):
-    """A slot's owning process and sequence number. `name` is "" if the slot has no owner."""
+    """The process that owns a hash slot ("" if none), and the newest version used in the slot."""
 
     name: str
     sequence: int
@@ -82,7 +86,9 @@ class Memory(Protocol):
     kind: str
     """`redis` or `sqlite`, for status pages."""
     losses_detected: int
-    """How many times a slot's record was found missing or rolled back, and was restored."""
+    """How many times the store had lost data in a hash slot, as shown by a missing or rolled-back
+    ownership record that was then restored.
+    """
 
     async def start(self) -> None:
         """Start processing operations, without waiting for the store to be reachable."""
@@ -93,10 +99,11 @@ class Memory(Protocol):
     def acquire_slots(
         self, owner: str, epoch: int, slots: Sequence[int], predecessor: str = ""
     ) -> Future[dict[int, int]]:
-        """Make `owner` the owner of `slots`, which reads, writes and fences require.
+        """Make `owner` the owner of these hash slots, so that it may read and write their keys.
 
         Args:
-            predecessor: if set, take over only the slots that this process or `owner` still owns.
+            epoch: the version of the hash ring that assigns the slots to `owner`.
+            predecessor: if set, take over only the slots that `predecessor` or `owner` still owns.
                 The other slots are left unchanged and are omitted from the result.
 
         Returns:
@@ -108,7 +115,10 @@ class Memory(Protocol):
         ...
 
     def renounce(self) -> None:
-        """Stop restoring lost slot records, because a successor may take the slots over."""
+        """Stop restoring the hash slots' ownership records when the backing store loses them.
+
+        Another node is about to take over the slots, and a restore could take them back from it.
+        """
         ...
 
     def unix_ms(self) -> int:
@@ -122,8 +132,8 @@ class Memory(Protocol):
     def write(self, slot: int, key: str, stored: Stored) -> Future[bool]:
         """Store a value. Return True if the key already had one.
 
-        `stored.version` must be above every version that this process has used in the slot. Raises
-        MemoryUnavailable, MemoryUnknown or OwnershipLost.
+        `stored.version` must be above every version that this process has used in the key's hash
+        slot. Raises MemoryUnavailable, MemoryUnknown or OwnershipLost.
         """
         ...
 
@@ -132,14 +142,15 @@ class Memory(Protocol):
         ...
 
     def fence(self, slot: int, key: str, version: int) -> Future[Stored | None]:
-        """Reject all future writes in the slot up to `version`, and read the key atomically.
+        """Make the store reject late writes, and read the key in the same atomic step.
 
+        From then on, every write to the hash slot with a version up to `version` is rejected.
         Raises MemoryUnavailable or OwnershipLost.
         """
         ...
 
     def slot_owner(self, slot: int) -> Future[Owner]:
-        """Return the owner of any slot, including another node's. Raises MemoryUnavailable."""
+        """Return the owner of any hash slot, even another node's. Raises MemoryUnavailable."""
         ...
 
     def keys(self, prefix: str, after: str, limit: int) -> Future[KeyPage]:

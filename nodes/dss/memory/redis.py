@@ -1,13 +1,14 @@
 """A backing store in one Redis server.
 
 There is one connection, with one pipeline in flight at a time: pending operations are sent together
-and in order. Each operation is a Lua script, which makes the slot check atomic with the operation.
-A write is acknowledged when Redis replies. With `appendfsync always`, that is after its fsync.
+and in order. Each operation is a Lua script, which also checks atomically that this process owns
+the key's hash slot. A write is acknowledged when Redis replies. With `appendfsync always`, that is
+after its fsync.
 
-The keys are `slot:<n>` and `line:<key>` under the prefix `dss:{cluster_id}:`, and redis_scripts.py
-describes their fields. A value with a TTL also gets a slightly longer Redis TTL, only for garbage
-collection. Its stored expiry is a time on the Redis server's clock, because the nodes' own clocks
-may differ.
+Under the prefix `dss:{cluster_id}:`, `slot:<n>` holds a hash slot's ownership record and
+`line:<key>` holds a value. redis_scripts.py describes their fields. A value with a TTL also gets a
+slightly longer Redis TTL, only for garbage collection. Its stored expiry is a time on the Redis
+server's clock, because the nodes' own clocks may differ.
 """
 
 from __future__ import annotations
@@ -43,7 +44,9 @@ from dss.topology.memory_url import Credentials, RedisLocation
 RECONNECT_BACKOFF_MS: Final = 200
 """The delay before reconnecting. While Redis is down, queued operations fail at this interval."""
 WRONG_OWNER: Final = -2
-"""The acquire script's reply if the slot is not owned by the expected predecessor."""
+"""The reply of the Lua script that acquires a hash slot, if the slot no longer belongs to the
+process from which it was to be taken over.
+"""
 IDLE_S: Final = 0.1
 """A connection that was idle for longer than this is checked with PING before use. Redis may have
 restarted, and a write sent on a dead connection has an unknown outcome.

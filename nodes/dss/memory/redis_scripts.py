@@ -1,17 +1,18 @@
-"""The Lua scripts of redis.py. Each checks the slot's record and does its work atomically.
+"""The Lua scripts of redis.py. Each checks who owns the key's hash slot, and acts atomically.
 
-KEYS are the slot's hash (owner, epoch, sequence, floor) and the value's hash (v: value, n: version,
-t: content type, x: expiry in Unix ms).
+KEYS are two Redis hashes: the slot's record (owner, epoch, sequence, floor) and the value (v:
+value, n: version, t: content type, x: expiry in Unix ms). `sequence` is the newest version used in
+the slot, and values with a version up to `floor` count as missing.
 
 * The acquire script takes the owner, the epoch, the minimum sequence and the expected predecessor
   (empty for any) in ARGV. It returns the new sequence, -1 if the slot has a newer epoch, or -2 if
   neither the predecessor nor the owner owns it.
 * The read, write, delete and fence scripts take the Stamp (owner, epoch, acquired, acknowledged,
   sent; see ledger.py), the version and the current Unix time in ms. They return {status, whether
-  the slot's record was renewed, result}.
+  the slot's record was lost and restored, result}.
 * The listing script takes the prefix of the slot keys, SCAN's cursor and pattern, the page size,
   the scan limit and the number of slots. It returns {cursor, lines {Redis key, n, x, t}, slots
-  {sequence, floor}}, without slots if there are no lines. Its KEYS is the first slot's hash,
+  {sequence, floor}}, without slots if there are no lines. Its KEYS is the first slot's record,
   because some hosted services refuse a script without keys.
 
 The first line of each script sets Redis 7 flags. A full Redis refuses a write before it starts, but

@@ -1,7 +1,7 @@
 """The SQLite schema of the backing store, and the SQL of each operation.
 
 This module manages no threads or files, so the simulation can run it on an in-memory database.
-ledger.py explains the checks on an operation's Stamp.
+ledger.py explains how each operation checks for lost data and for a change of owner.
 
 Schema version 1 (`PRAGMA user_version`) has the tables `slots(slot, epoch, owner, sequence)`,
 `floors(slot, floor)`, `lines(key, version, value, content_type, expires_unix_ms)` and `meta(name,
@@ -25,7 +25,9 @@ from dss.memory.ports import KeyPage, Owner, Stored
 
 SCHEMA_VERSION: Final = 1
 SWEEP_ROWS_MAX: Final = 2 * limits.MEMORY_BATCH_OPS_MAX
-"""The most rows that one sweep deletes. It exceeds a batch, so expired values never pile up."""
+"""The most expired rows that one sweep deletes. It exceeds the number of writes in a batch, so
+expired values never pile up.
+"""
 _ROW_BYTES: Final = 48
 """The approximate overhead of one row: its numbers, headers and index entries."""
 
@@ -45,7 +47,9 @@ _FLOORS: Final = (
 )
 
 Outcome = tuple[int, bool, Any]
-"""The result of an operation: (status, whether the slot's record was renewed, return value)."""
+"""The result of an operation: (status, whether it restored the lost ownership record of its hash
+slot, return value).
+"""
 
 
 def prepare(database: sqlite3.Connection, cluster_id: str) -> None:
@@ -71,7 +75,10 @@ def prepare(database: sqlite3.Connection, cluster_id: str) -> None:
 def apply(
     database: sqlite3.Connection, operation: Operation
 ) -> Outcome | dict[int, int] | KeyPage | Owner | None:
-    """Execute one operation. ACQUIRE returns the slots' sequence numbers, or None if refused."""
+    """Execute one backing store operation, and return its result.
+
+    For ACQUIRE, that is the sequence number of each acquired hash slot, or None if it was refused.
+    """
     if operation.kind == batching.ACQUIRE:
         now_us = time.time_ns() // 1_000
         return acquire_slots(
@@ -101,11 +108,12 @@ def acquire_slots(
     at_least: int,
     predecessor: str = "",
 ) -> dict[int, int] | None:
-    """Make `owner` the owner of `slots`, and return their new sequence numbers.
+    """Make `owner` the owner of these hash slots, and return their new sequence numbers.
 
-    Return None if a slot has a newer epoch. With `predecessor`, skip the slots that neither it nor
-    `owner` owns. `at_least` is the Unix time in microseconds, which keeps versions from repeating
-    after a data loss (ledger.py).
+    Return None if a slot was acquired under a newer hash ring than `epoch`. If `predecessor` is
+    given, skip the slots that neither it nor `owner` owns. `at_least` is the minimum sequence
+    number. It is the Unix time in microseconds, which keeps versions from repeating after a data
+    loss (ledger.py).
     """
     numbers = {}
     for slot in slots:
@@ -208,8 +216,9 @@ def sweep(database: sqlite3.Connection, now_unix_ms: int) -> bool:
 def evict_oldest(database: sqlite3.Connection, written: Iterable[str], bytes_max: int) -> None:
     """Evict the least recently written values until the used pages fit in `bytes_max`.
 
-    The work is bounded, so check `excess_bytes` to see whether more remains. Slots and floors are
-    never evicted, so late writes are still rejected and failover still works.
+    The work is bounded, so check `excess_bytes` to see whether more remains. The hash slots'
+    records (the tables `slots` and `floors`) are never evicted, so late writes are still rejected
+    and failover still works.
 
     Args:
         written: the keys written in this transaction. Eviction goes by rowid, which an overwrite
@@ -245,9 +254,10 @@ def excess_bytes(database: sqlite3.Connection, bytes_max: int) -> int:
 
 
 def _check(database: sqlite3.Connection, stamp: Stamp) -> tuple[int, int, int]:
-    """Compare the stamp with the slot's record, and return (status, sequence, floor).
+    """Check that the sender in `stamp` owns the hash slot, and that the slot has lost no data.
 
-    The status is OK, NOT_OWNER or DATA_LOST.
+    Return (status, sequence, floor). The status is OK, NOT_OWNER or DATA_LOST. `sequence` is the
+    newest version used in the slot, and values with a version up to `floor` count as missing.
     """
     row = database.execute(
         "SELECT owner, epoch, sequence, floor FROM slots LEFT JOIN floors USING (slot)"
@@ -268,9 +278,10 @@ def _check(database: sqlite3.Connection, stamp: Stamp) -> tuple[int, int, int]:
 
 
 def _check_and_renew(database: sqlite3.Connection, stamp: Stamp) -> tuple[int, bool, int, int]:
-    """Check the stamp, and renew the slot's record if it was lost.
+    """Check that the sender in `stamp` owns the hash slot, and restore the slot's record if lost.
 
-    Return (OK or NOT_OWNER, whether the record was renewed, sequence, floor).
+    Return (OK or NOT_OWNER, whether the record was restored, sequence, floor). `sequence` is the
+    newest version used in the slot, and values with a version up to `floor` count as missing.
     """
     status, sequence, floor = _check(database, stamp)
     if status != batching.DATA_LOST:

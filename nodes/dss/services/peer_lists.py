@@ -49,10 +49,10 @@ class PeerLists:
         ]
 
     def applied_to(self, known: NodeConfig, links: Transport) -> NodeConfig:
-        """Return `known` updated with the current peer lists.
+        """Return the node configuration `known`, updated with the current peer lists.
 
         The cache peers are replaced. A lock or queue node is omitted if it has been removed from
-        its list and is not connected.
+        its peer list and is not connected.
         """
         listed = {known.node_id, *(peer.id for peers in self._lists.values() for peer in peers)}
         gone = {p.id for p in self._config.peers if p.id not in listed and not links.peer(p.id)}

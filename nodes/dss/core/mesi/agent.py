@@ -1,13 +1,14 @@
-"""The requester's side of the protocol: this node's copies and its pending requests.
+"""The requester's side of the protocol: this node's cached copies and its pending requests.
 
 Theory of operation
 -------------------
 
-Each key that this node uses has a line, and each line is a small state machine. It has four stable
-states (I, S, E, M) and three transient ones (I_S, I_M, S_M), in which a request is pending at the
-key's home. Events come from local clients (Read, Write) and from the home (Grant, Refuse,
-Invalidate, Downgrade). `_table` lists the legal transitions. Stale and duplicate messages are
-dropped before the lookup, so a pair that is missing from the table is a bug.
+Each key has a *home*: the node that orders its writes and tracks its copies. Each key that this
+node uses has a cache line here, and each line is a small state machine. It has four stable states
+(I, S, E, M) and three transient ones (I_S, I_M, S_M), in which a request is pending at the key's
+home. Events come from local clients (Read, Write) and from the home (Grant, Refuse, Invalidate,
+Downgrade). `_table` lists the legal transitions. Stale and duplicate messages are dropped before
+the lookup, so a pair that is missing from the table is a bug.
 
 A line has at most one pending request. Operations that arrive meanwhile wait in a FIFO queue on the
 line, and are combined where possible (combining.py). If no node serves the key at the moment but
@@ -122,17 +123,17 @@ QUEUE_TIMEOUT: Final = (
 
 
 class Agent:
-    """Holds one node's copies, and sends misses and writes to the keys' homes.
+    """Holds one node's cached copies, and sends misses and writes to the keys' home nodes.
 
     Args:
         me: this node's id.
         boot: this process's boot id.
         home_of: maps a key to the node id of its home.
-        lease_ms: the configured length of a copy lease.
+        lease_ms: how long cached copies stay readable without a lease renewal from their home.
         capacity_bytes: the limit on the total size of all copies.
         trace: receives one line for each notable step, for bug reports.
         discovery_until_ms: until this time, requests wait for homes that have not connected yet.
-        failover_wait_ms: how long requests wait for a successor to replace a failed home.
+        failover_wait_ms: how long requests wait for another node to take over a failed home's keys.
     """
 
     def __init__(
@@ -159,10 +160,14 @@ class Agent:
         self._lines: dict[str, Line] = {}
         self._sieve = Sieve(capacity_bytes)
         self.pinned: Container[str] = ()
-        """The keys that must not be evicted, because clients hold them in near caches."""
+        """The keys that must not be evicted, because clients hold them in their near caches
+        (in-process caches), and this node must keep receiving invalidations for them.
+        """
         self.routes = Routes(me, boot, discovery_until_ms)
         self._parked: dict[str, ParkedRequest] = {}
-        """The requests that wait for a node to serve their key, by key, in deadline order."""
+        """The requests that are held back until some node serves their key, such as during a
+        failover. They are indexed by key, in deadline order.
+        """
         self._caching_enabled = True
         self._parking_enabled = True
         self._leases = Leases(me, lease_ms, self.counters, trace)
@@ -175,7 +180,7 @@ class Agent:
     # --- queries and controls for the driver ------------------------------------------------
 
     def lookup(self, key: str, now_ms: int) -> Line | None:
-        """Return the key's line if it is readable, and count a hit. This is the hot read path."""
+        """Return the key's cache line if it is readable, and count a hit. This is the hot path."""
         line = self._lines.get(key)
         if (
             line is None
@@ -189,7 +194,10 @@ class Agent:
         return line
 
     def state_of(self, key: str, now_ms: int) -> tuple[State, int, int]:
-        """Return (state, version, remaining lease in ms). An expired copy is reported as I."""
+        """Return the MESI state, version and remaining lease (ms) of the key's cached copy.
+
+        An expired copy is reported as state I (invalid).
+        """
         line = self._lines.get(key)
         if line is None:
             return State.I, 0, 0
@@ -199,7 +207,7 @@ class Agent:
         return line.state, line.version, left
 
     def states(self) -> dict[str, int]:
-        """Count the lines in each state. This scans all lines, so use it only for status pages."""
+        """Count the cache lines in each MESI state. This scans them all, so call it rarely."""
         counts = {state.name: 0 for state in State}
         for line in self._lines.values():
             counts[line.state.name] += 1
@@ -218,7 +226,7 @@ class Agent:
         return len(self._pending) + len(self._parked)
 
     def drop_all(self) -> None:
-        """Drop all lines and requests, so that nothing is served after an internal error."""
+        """Drop all cache lines and requests, so that nothing is served after an internal error."""
         self._lines.clear()
         self._pending.clear()
         self._parked.clear()
@@ -226,41 +234,52 @@ class Agent:
         self._leases.by_home.clear()
 
     def expire_own_copies(self) -> None:
-        """Expire the copies of this node's own keys, because another process now serves them."""
+        """Expire the cached copies of the keys whose home is this node.
+
+        Another process now serves those keys, and would not invalidate these copies.
+        """
         self._leases.end(self.me)
 
     def keys(self) -> Iterable[str]:
-        """Return the keys of all lines, whatever their state."""
+        """Return the keys of all cache lines on this node, whatever their MESI state."""
         return self._lines
 
     def peek(self, key: str, now_ms: int) -> Line | None:
-        """Return the key's line if it is readable, without counting a hit or marking it used."""
+        """Return the key's cache line if readable, without counting a hit or marking it used."""
         line = self._lines.get(key)
         if line is None or not 0 < line.state <= STABLE_MAX or self._is_expired(line, now_ms):
             return None
         return line
 
     def readable_txn(self, key: str, now_ms: int) -> int:
-        """Return the id of the transaction that granted the key's copy, or 0 if unreadable."""
+        """Return the id of the home node's transaction that granted the key's cached copy.
+
+        Return 0 if this node has no readable copy.
+        """
         line = self.peek(key, now_ms)
         return 0 if line is None else line.txn
 
     def on_ownership_lease(self, until_ms: int, now_ms: int) -> None:
-        """Keep the copies of this node's own keys readable until its ownership lease expires."""
+        """Keep cached copies of the keys whose home is this node readable until `until_ms`.
+
+        That is the expiry of the ownership lease, which guarantees that no other node serves those
+        keys.
+        """
         self._leases.own_until_ms = until_ms
         self._leases.extend(self.me, now_ms, now_ms)
 
     def stop_caching(self) -> None:
-        """Expire all copies and keep no new ones, because this node is shutting down."""
+        """Expire all cached copies and keep no new ones, because this node is shutting down."""
         self._caching_enabled = False
         for home in list(self._leases.by_home):
             self._leases.end(home)
 
     def stop_parking(self, now_ms: int) -> None:
-        """Resume all parked requests and park no new ones, because this core is closing.
+        """Stop holding requests back until their key's home node is available, and retry them.
 
-        When the node list changes, the new homes start only after this core has closed, so a parked
-        request would wait in vain.
+        This is called when the node closes its cache, for example because the list of cache nodes
+        has changed. The new home nodes start serving only after that, so a held request would wait
+        in vain.
         """
         self._parking_enabled = False
         for key in list(self._parked):
@@ -311,9 +330,10 @@ class Agent:
         self._handle(line, message, now_ms)
 
     def on_link_up(self, event: LinkUp, now_ms: int) -> None:
-        """Handle a new link. If the peer has restarted, expire the copies that it granted.
+        """Handle a new link. If the peer has restarted, expire the cached copies it granted.
 
-        A restarted home has lost its directory, so it would never invalidate those copies.
+        A restarted node has forgotten who holds copies of its keys, so it would never invalidate
+        them.
         """
         if self.routes.boots.get(event.peer) != event.boot:
             self._leases.end(event.peer)
@@ -323,29 +343,40 @@ class Agent:
         self._retry_parked(event.peer, now_ms)
 
     def on_link_down(self, event: LinkDown, now_ms: int) -> None:
-        """Fail or reroute the requests pending at the peer. Copies last until their lease ends."""
+        """Fail or reroute the requests that are pending at the disconnected peer.
+
+        Cached copies that the peer granted stay readable until their lease expires.
+        """
         if not self.routes.is_legacy(event.peer):
             self.routes.expect_failover(event.peer, now_ms + self._failover_wait_ms)
         self._fail_pending(event.peer, f"no link to {event.peer}", now_ms)
 
     def on_lease_length(self, home: str, lease_ms: int) -> None:
-        """Record the home's lease length. The home stops invalidating a copy after that time."""
+        """Record the length of the leases under which node `home` grants cached copies.
+
+        That node sends no invalidations after a lease expires, so this node must not rely on a
+        longer one.
+        """
         self._leases.set_length(home, lease_ms)
 
     def on_leaving(self, home: str) -> None:
-        """Expire the copies from a home that is shutting down, and keep no new ones from it."""
+        """Expire the cached copies granted by `home`, which is shutting down. Keep no new ones."""
         self.routes.on_leaving(home)
         self._leases.end(home)
 
     def on_home_failed(self, home: str, home_boot: str) -> None:
-        """Expire the copies granted by a failed process of `home`, and keep no new ones."""
+        """Expire the cached copies granted by the failed process `home_boot` of node `home`.
+
+        Copies that the process grants later are not kept either.
+        """
         if self.routes.boots.get(home) == home_boot:
             self.on_leaving(home)
 
     def on_failover(self, home: str, home_boot: str, node: str, now_ms: int) -> bool:
-        """Route the keys of `home` to `node`, which has replaced the process `home_boot`.
+        """Route the keys of node `home` to `node`, which has announced that it took them over.
 
-        Return False if the announcement is stale and was ignored.
+        `home_boot` is the boot id of the replaced process. Return False if the announcement is
+        stale and was ignored.
         """
         if not self.routes.on_failover(home, home_boot, node):
             return False
@@ -353,12 +384,12 @@ class Agent:
         return True
 
     def on_serving(self, home: str, now_ms: int) -> None:
-        """Route the keys of `home` back to that home, and retry the requests parked for it."""
+        """Route the keys of node `home` back to it, and retry the requests that waited for it."""
         self.routes.on_serving(home)
         self._retry_parked(home, now_ms)
 
     def on_tick(self, now_ms: int) -> None:
-        """Renew leases that are in use, probe silent homes, and time out overdue requests."""
+        """Renew leases in use, probe unresponsive home nodes, and time out overdue requests."""
         for home in list(self._leases.by_home):
             lease = self._leases.at(home, now_ms)
             if lease.lines and lease.renew_at_ms <= now_ms and lease.end_ms < FOREVER_MS:
@@ -397,9 +428,10 @@ class Agent:
         return due
 
     def on_loading(self, key: str, until_ms: int) -> None:
-        """Record that a client is refreshing the key's value.
+        """Record that a client is reloading the key's value, which is about to expire.
 
-        Until `until_ms`, local reads of the key do not request its load lease.
+        Until `until_ms`, reads on this node return the cached value and do not ask for the right to
+        reload it (the load lease).
         """
         line = self._lines.get(key)
         if line is not None:
@@ -440,13 +472,16 @@ class Agent:
             )
 
     def _request_shared(self, line: Line, batch: RequestBatch, now_ms: int) -> None:
-        """Send a read miss to the home: I -> I_S."""
+        """Send a read miss to the key's home node. The line moves from I to I_S (read pending)."""
         self.counters.misses += len(batch.refs)
         batch.since_ms = now_ms
         self._send_request(line, State.I_S, batch, now_ms)
 
     def _request_exclusive(self, line: Line, batch: RequestBatch, now_ms: int) -> None:
-        """Send a write to the home: I -> I_M, or S, E, M -> S_M."""
+        """Send a write to the key's home node, and mark the cache line as having a write pending.
+
+        The line moves from I to I_M, or from S, E or M to S_M.
+        """
         self.counters.writes += len(batch.refs)
         batch.since_ms = now_ms
         line.previous_state = line.state
@@ -465,7 +500,11 @@ class Agent:
             self._refuse_busy(line, batch, BUSY_KEY)
 
     def _granted(self, line: Line, grant: Grant, now_ms: int) -> None:
-        """Complete the pending request: I_S, I_M, S_M -> S, E, M, or I if no copy may be kept."""
+        """Complete the cache line's pending request with the home node's successful response.
+
+        The line moves to the granted MESI state (S, E or M), or to I if the value may not be
+        cached.
+        """
         pending = self._close_request(line)
         keep = grant.state != State.I and self._may_keep(pending, grant, now_ms)
         if line.state is State.S_M:
@@ -483,10 +522,11 @@ class Agent:
         self._evict_to_fit(now_ms)
 
     def _refused(self, line: Line, refuse: Refuse, now_ms: int) -> None:
-        """Fail the pending request, or resend it if the home asks for a retry.
+        """Fail the cache line's pending request, or resend it if the home node asks for a retry.
 
-        The line moves to I. After a 412 or 422 the value is unchanged, so a line in S_M returns to
-        its previous state instead.
+        The line moves to state I (invalid). The exception is a write refused with status 412 or
+        422: the value is unchanged, so a line that still has its old copy (state S_M) returns to
+        its previous state.
         """
         pending = self._close_request(line)
         waited_ms = now_ms - pending.batch.since_ms
@@ -514,7 +554,11 @@ class Agent:
         self._drain(line, now_ms)
 
     def _invalidated(self, line: Line, message: Invalidate, now_ms: int) -> None:
-        """Drop the copy and acknowledge: S, E, M -> I, or S_M -> I_M. Other states stay."""
+        """Drop the key's cached copy, and acknowledge the invalidation to the home node.
+
+        A line in state S, E or M moves to I. A line with a write pending moves from S_M to I_M
+        (write pending, no copy). Other states do not change.
+        """
         if line.pending is not None:
             line.pending.voided_by = max(line.pending.voided_by, message.txn)
         if line.state in (State.S, State.E, State.M, State.S_M):
@@ -529,7 +573,10 @@ class Agent:
         )
 
     def _downgraded(self, line: Line, message: Downgrade, now_ms: int) -> None:
-        """Send the value to the home: M, E -> S. If there is no copy, reply with version 0."""
+        """Send the cached value to the key's home node, and downgrade the line from M or E to S.
+
+        If this node has no copy, reply with version 0.
+        """
         version, value, kind = 0, b"", ""
         if line.state in (State.S, State.E, State.M, State.S_M) and line.txn < message.txn:
             if line.state is State.S_M:
@@ -548,7 +595,11 @@ class Agent:
     # --- requests ---------------------------------------------------------------------------
 
     def _send_request(self, line: Line, state: State, batch: RequestBatch, now_ms: int) -> None:
-        """Send the batch to the node that serves the key, or else park or refuse the batch."""
+        """Send the batch to the node that serves the key.
+
+        If no node serves the key now, hold the batch back if one is expected soon, and refuse it
+        otherwise.
+        """
         op, refs = batch.op, batch.refs
         if len(self._pending) + len(self._parked) >= limits.CACHE_PENDING_MAX:
             self._refuse(refs, 429, "overloaded", "this node has too many pending cache requests")
@@ -612,7 +663,7 @@ class Agent:
         self._send(node, message)
 
     def _redirect(self, line: Line, pending: PendingRequest, now_ms: int) -> None:
-        """Resend a request that had no effect, or park it until another node serves the key."""
+        """Resend a request that was refused without effect, or hold it until its route changes."""
         line.state = self._drop_retained_copy(line)
         if self.routes.on_refused(self._home_of(line.key), pending.node):
             self._resume(line, pending.batch, now_ms)
@@ -620,10 +671,11 @@ class Agent:
             self._park(line, pending.batch, now_ms)
 
     def _may_park(self, home: str, now_ms: int) -> bool:
-        """Return True if a node may soon serve the home's keys and the request can be parked.
+        """Return True if a request may be parked (held back) until a node serves `home`'s keys.
 
-        Parked requests may use only half of the pending limit, so that one failed home cannot
-        starve the requests for other homes.
+        Some node must be expected to serve them soon. Parked requests may use only half of the
+        limit on pending requests, so that one failed node cannot starve the requests for other
+        nodes.
         """
         has_capacity = len(self._parked) < limits.CACHE_PENDING_MAX // 2
         return self._parking_enabled and has_capacity and self.routes.is_expected(home, now_ms)
@@ -646,7 +698,7 @@ class Agent:
         self._drain(line, now_ms)
 
     def _retry_parked(self, home: str, now_ms: int) -> None:
-        """Retry the requests that are parked for `home`, after its route has changed."""
+        """Retry the requests that were held back for node `home`, whose route has changed."""
         for key in [key for key, parked in self._parked.items() if parked.home == home]:
             self._unpark(key, now_ms)
 
@@ -661,7 +713,7 @@ class Agent:
     def _fail(self, pending: PendingRequest, reason: str, now_ms: int) -> None:
         """Stop waiting for a response. Fail a read with 503, and a write with 504.
 
-        A write's outcome is unknown, because the home may still execute it.
+        A write's outcome is unknown, because the key's home node may still execute it.
         """
         line = self._lines[pending.key]
         self._close_request(line)
@@ -710,7 +762,10 @@ class Agent:
         return self.routes.is_legacy(self.routes.node_of(self._home_of(key)))
 
     def _refuse_if_unsupported(self, op: Write, refs: list[int]) -> bool:
-        """Refuse a write that a legacy home would misinterpret. Return True if it was refused."""
+        """Refuse a write that the key's home node would misinterpret, as it runs an old release.
+
+        Return True if the write was refused.
+        """
         feature = unsupported_by_legacy(op)
         key = describe_key(op.key)
         if len(refs) > 1:  # combined before a legacy process became the home
@@ -729,7 +784,7 @@ class Agent:
         self._refuse(batch.refs, 429, "overloaded", reason, retry_after_ms=RETRY_AFTER_MS)
 
     def _drain(self, line: Line, now_ms: int) -> None:
-        """Process the line's queued operations, until one of them has to wait for the home."""
+        """Process the cache line's queued operations, until one has to wait for the home node."""
         while line.waiting and line.state <= STABLE_MAX:
             batch = line.waiting.popleft()
             if batch.since_ms + limits.CACHE_REQUEST_MS <= now_ms:
@@ -740,9 +795,10 @@ class Agent:
         self._forget_if_idle(line)
 
     def _decline(self, peer: str, message: Grant | Refuse, line: Line | None) -> None:
-        """Acknowledge a Grant that matches no pending request.
+        """Acknowledge a Grant (a home node's response) that matches no pending request.
 
-        A late Grant leaves no copy. A duplicate Grant leaves the existing copy in place.
+        The value of a late Grant is not cached. After a duplicate Grant, the copy that the original
+        created stays cached.
         """
         if type(message) is not Grant or message.state == State.I:
             return
@@ -833,7 +889,7 @@ class Agent:
         self._sieve.add(line, payload_bytes + limits.CACHE_LINE_OVERHEAD_BYTES)
 
     def _drop(self, line: Line, state: State) -> None:
-        """Discard the line's value and move the line to `state`."""
+        """Discard the cache line's value, and move the line to `state`."""
         self._sieve.remove(line)
         line.lease.lines -= 1
         line.lease = NO_LEASE
@@ -842,7 +898,10 @@ class Agent:
         line.state = state
 
     def _drop_retained_copy(self, line: Line) -> State:
-        """Drop the old copy that a line in S_M retains, and return the line's resulting state."""
+        """Drop the old value that a cache line keeps during a pending write (state S_M), if any.
+
+        Return the line's resulting state.
+        """
         if line.state is State.S_M:
             self._drop(line, State.I_M)
         return line.state
@@ -869,7 +928,7 @@ class Agent:
         return type(link) is Line and 0 < link.state <= STABLE_MAX and link.key not in self.pinned
 
     def check_invariants(self) -> None:
-        """Raise AssertionError if the lines, eviction queue and requests are inconsistent."""
+        """Raise AssertionError if cache lines, eviction queue and requests are inconsistent."""
         held = 0
         for line in self._lines.values():
             has_data = line.state in (State.S, State.E, State.M, State.S_M)

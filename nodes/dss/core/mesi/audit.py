@@ -1,9 +1,10 @@
-"""A background audit which checks that every home knows of the copies that nodes hold.
+"""A background audit which checks that each key's home node knows of all its cached copies.
 
-Each node periodically sends a sample of its copies to their homes, and a home replies with the ones
-that are missing from its directory. A copy may have been dropped in the meantime, so the node
-checks again. If the copy is still readable, the protocol has a bug: the next write would not
-invalidate it. The node counts the fault and drops the copy.
+A key's home node lists the nodes that cache the key in its directory, and invalidates their copies
+on a write. Each node periodically sends a sample of its copies to their homes, and a home replies
+with the ones that are missing from its directory. A copy may have been dropped in the meantime, so
+the node checks again. If the copy is still readable, the protocol has a bug: the next write would
+not invalidate it. The node counts the fault and drops the copy.
 
 Delayed and lost messages cause no false alarms. A home forgets a copy only after the node dropped
 it or its lease expired, and a lease always expires at the node first.
@@ -22,16 +23,18 @@ from dss.core.mesi.messages import AuditReply, AuditRequest, Invalidate
 
 AUDIT_MS: Final = 10_000
 COPIES_MAX: Final = 100
-"""The maximum number of lines sampled in one audit round."""
+"""The maximum number of cached keys that one audit checks with their home nodes."""
 
 
 class Audit:
-    """Runs both sides of the audit on one node.
+    """Checks that the home node of each cached key knows that this node holds a copy.
+
+    It also responds to the same checks from other nodes.
 
     Args:
-        own: the directory of this node's own keys.
+        own: the coherence directory of the keys whose home is this node.
         home_of: maps a key to the node id of its home.
-        out: the list to which outgoing effects are appended.
+        out: the list to which the messages to send are appended.
     """
 
     def __init__(
@@ -51,7 +54,7 @@ class Audit:
         self._out = out
 
     def on_tick(self, now_ms: int) -> None:
-        """Send the next sample of copies to their homes, if an audit round is due."""
+        """Send the next sample of cached copies to their keys' home nodes, if an audit is due."""
         if now_ms < self.due_ms:
             return
         self.due_ms = now_ms + self.every_ms
@@ -68,7 +71,7 @@ class Audit:
             self._out.append(Send(home, AuditRequest(agent.epoch, boot, tuple(copies))))
 
     def on_copies(self, peer: str, message: AuditRequest) -> None:
-        """Reply to `peer` with the sampled copies that this home's directory does not list."""
+        """Reply to `peer` with those of its sampled cache copies that this node does not track."""
         own = self._own
         if message.home_boot != own.boot or own.withdrawal_reason:
             return
@@ -77,7 +80,11 @@ class Audit:
             self._out.append(Send(peer, AuditReply(own.epoch, own.boot, unknown)))
 
     def on_unknown(self, peer: str, message: AuditReply, now_ms: int) -> list[Invalidate]:
-        """Count the reported copies that are still readable, and return an Invalidate for each."""
+        """Handle a home node's report of cached copies that it does not know this node holds.
+
+        Each reported copy that is still readable is a protocol fault. Count these copies, and
+        return an Invalidate for each.
+        """
         agent, boot = self._agent, message.home_boot
         if boot != agent.routes.boots.get(peer):
             return []

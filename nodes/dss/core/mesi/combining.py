@@ -1,8 +1,8 @@
-"""Request combining: concurrent operations on one key go to its home as a single request.
+"""Request combining: concurrent operations on one key go to its home node as one request.
 
-While a line has a pending request, later operations queue on the line. Adjacent operations of the
-same kind are merged: reads share one response, and puts or increments become one write. A hot key
-therefore costs one request per round trip, however many clients use it.
+While a key has a pending request, later operations queue on its cache line. Adjacent operations of
+the same kind are merged: reads share one response, and puts or increments become one write. A hot
+key therefore costs one request per round trip, however many clients use it.
 
 The results are the same as if the operations had run one after another. Each put gets its own
 version, although only the last value is sent. Each increment gets its own running total. Increments
@@ -21,7 +21,7 @@ from dss.core.mesi.messages import ANY_VERSION, INCR, PUT, Grant
 
 
 class RequestBatch:
-    """One or more client operations on a key, which the home executes as one request, `op`."""
+    """Client operations on one key, merged into a single request (`op`) to the key's home node."""
 
     __slots__ = ("deltas", "op", "refs", "since_ms")
 
@@ -30,7 +30,9 @@ class RequestBatch:
         self.refs = [op.ref]
         self.deltas = [op.delta] if type(op) is Write and op.op == INCR else []
         self.since_ms = since_ms
-        """The time at which the last operation was queued or, later, the batch left the queue."""
+        """The start of the batch's timeout: the time at which its last operation was queued. It is
+        reset when the batch leaves the queue to be sent.
+        """
 
     def try_add(self, op: Read | Write, now_ms: int) -> bool:
         """Append `op` to the batch. Return False if the batch is full or `op` cannot be merged."""
@@ -50,7 +52,7 @@ class RequestBatch:
         return True
 
     def results(self, grant: Grant, ttl_left_ms: int) -> list[CacheResult]:
-        """Derive the result of each operation in the batch from the home's single Grant."""
+        """Derive the result of each operation in the batch from the home node's one response."""
         version, value, kind = grant.version, grant.value, grant.content_type
         refs, reads = self.refs, type(self.op) is Read
         status = 200 if version or reads else 204

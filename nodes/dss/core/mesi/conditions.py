@@ -1,4 +1,4 @@
-"""Checks on a write: its preconditions, counter overflow, and support by legacy homes."""
+"""Checks on a cache write: its preconditions, counter overflow, and support by older releases."""
 
 from __future__ import annotations
 
@@ -42,14 +42,21 @@ def increment_error(record: Record | None, delta: int) -> str:
 
 
 def counter_type(stored_type: str) -> str:
-    """Return the content type of a sum. A JSON number stays JSON, and the tags are kept."""
+    """Return the content type of a counter after an increment.
+
+    A JSON number stays JSON, and anything else becomes plain text. The value's cache tags, which
+    are stored as a suffix of the content type, are kept.
+    """
     plain, mark, tags = stored_type.partition(TAGS)
     is_json = plain.partition(";")[0].strip() == "application/json"
     return (plain if is_json else "text/plain; charset=utf-8") + mark + tags
 
 
 def unsupported_by_legacy(op: Write) -> str:
-    """Name the feature of `op` that a home below feature level 3 lacks, or return "" if none."""
+    """Name the feature of `op` that nodes of older releases lack, or return "" if there is none.
+
+    Older releases are those below feature level 3.
+    """
     if op.op == TOUCH:
         return "setting a new TTL (touch)"
     return "increments that keep the counter's TTL" if op.keep_ttl else ""

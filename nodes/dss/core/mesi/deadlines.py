@@ -24,7 +24,7 @@ class Deadlines(Generic[Item]):
     def __init__(self) -> None:
         self._steps: dict[int, dict[Item, None]] = {}
         self._order: list[int] = []
-        """A min-heap of the bucket numbers."""
+        """A min-heap of the numbers of the time buckets. Each bucket spans `STEP_MS`."""
 
     def add(self, item: Item, end_ms: int) -> None:
         step = -(-end_ms // STEP_MS)

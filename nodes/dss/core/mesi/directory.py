@@ -1,10 +1,11 @@
-"""The home's side of the protocol: a blocking, write-through directory.
+"""The coherence protocol at a key's home node: a blocking, write-through directory.
 
 Theory of operation
 -------------------
 
-Each key has at most one open transaction, and later requests wait in a bounded FIFO queue. A
-transaction is a state machine whose phase says what it is waiting for. The usual paths are:
+A key's home is the node that orders its operations and tracks its *sharers*, the nodes that have it
+cached. Each key has at most one open transaction, and later requests wait in a bounded FIFO queue.
+A transaction is a state machine whose phase says what it is waiting for. The usual paths are:
 
     read:   READING (from the backing store) or FETCHING (from a sharer) -> GRANTED
     write:  READING (if it needs the old value) -> INVALIDATING -> WRITING -> GRANTED
@@ -21,10 +22,11 @@ acknowledges an invalidation, evicts the copy, declines the Grant, or lets its l
 Messages are retransmitted until one of these happens, so a dead sharer delays a write by at most
 one lease.
 
-Versions start above the number that the backing store returned for the slot (`SlotsAcquired`), so
-they keep rising across deletes and restarts. A write whose outcome is unknown is *fenced*: in one
-atomic step, the backing store starts to reject all versions up to that write's, and reads the key.
-The transaction stays open until the fence succeeds, so the key serves no reads meanwhile.
+Versions start above the number that the backing store returned for the key's hash slot
+(`SlotsAcquired`), so they keep rising across deletes and restarts. A write whose outcome is unknown
+is *fenced*: in one atomic step, the backing store starts to reject all versions up to that write's,
+and reads the key. The transaction stays open until the fence succeeds, so the key serves no reads
+meanwhile.
 
 The backing store may lose a value through eviction, a flush or a rollback. Existing copies are
 still correct, so the directory fetches the value from a sharer. The key counts as missing only when
@@ -40,7 +42,8 @@ An *uncached* directory still serves requests, but grants no copies, extends no 
 trust its entries. Every operation goes to the backing store, which checks that this process still
 owns the slot. The directory therefore cannot serve a stale value, even if another node has taken
 over; the requester is told to retry there. A home is uncached during a graceful shutdown and while
-it has no ownership lease (ownership.py). A failover home is always uncached.
+it has no ownership lease (ownership.py). A directory that serves a failed node's keys
+(failover_home.py) is always uncached.
 """
 
 from __future__ import annotations
@@ -123,23 +126,25 @@ EXPECTED_REPLY: Final[dict[type, type]] = {
 }
 RESOLVE_RETRY_MS: Final = 100
 SWEEP_ENTRIES: Final = 4
-"""The number of entries checked for removal each time an entry is added. At this rate, at most half
-of all entries are obsolete.
+"""The number of directory entries that are checked for removal each time an entry is added. An
+entry is obsolete once no node caches its key. At this rate, at most half of all entries are
+obsolete.
 """
 
 
 class Directory:
-    """Orders the operations on the keys whose home is this node, and tracks their sharers.
+    """Orders the operations on the keys whose home is this node, and tracks who caches each key.
 
     Args:
         me: this node's id.
-        boot: this process's boot id, which every message carries.
-        slot_of: maps a key to its slot.
+        boot: this process's boot id (new at every restart), which every message carries.
+        slot_of: maps a key to its hash slot.
         owns: returns True if this directory is responsible for the key.
-        lease_ms: the configured length of a copy lease.
-        started_ms: this process's start time. Copies granted by the previous process may be
-            readable for one more lease.
-        windows: the deduplication windows to share with another directory on this node.
+        lease_ms: how long another node may read its cached copies without renewing its lease.
+        started_ms: this process's start time. Copies granted by the previous process may stay
+            readable for `lease_ms` after it.
+        windows: the request ids seen from each peer, for deduplication. Pass them to share them
+            with another directory on this node.
     """
 
     def __init__(
@@ -162,7 +167,7 @@ class Directory:
         """The reason that this directory has stopped serving, or "" if it has not."""
         self.uncached = False
         self.left = False
-        """True once a graceful shutdown has started. It is never reset."""
+        """True once this node has started to hand its keys over for a shutdown. Never reset."""
         self.open_transactions = 0
         self.slot_of = slot_of
         self._owns = owns
@@ -174,7 +179,7 @@ class Directory:
         self._sweep_keys: list[str] = []
         self.windows: dict[str, DedupWindow] = {} if windows is None else windows
         self._leaving: dict[str, None] = {}
-        """The peers that are shutting down, which must not be granted copies."""
+        """The peers that are shutting down, and so must not be allowed to cache values."""
         self._sequences: dict[int, int] = {}
         self._timed: dict[int, Entry] = {}
         """The transactions that wait for peers or for a retry timer, by transaction id."""
@@ -183,7 +188,9 @@ class Directory:
         self._draining: Entry | None = None
         self._next_txn = 1
         self._first_trusted_txn = 0
-        """Transactions with a lower id may have read stale data (see `distrust_entries`)."""
+        """Transactions with a lower id began before this node's ownership of its keys was last in
+        doubt, so what they read may be stale (see `distrust_entries`).
+        """
         self.trace = trace
         self._out: list[Effect] = []
         self.load_leases = LoadLeaseTable(
@@ -198,7 +205,7 @@ class Directory:
     # --- queries for the driver -------------------------------------------------------------
 
     def unavailable_reason(self, now_ms: int) -> str:
-        """Return a readable reason why this home cannot serve requests, or "" if it can."""
+        """Return a readable reason why this directory cannot serve requests, or "" if it can."""
         if self.withdrawal_reason:
             return f"withdrawn as the home of its keys: {self.withdrawal_reason}"
         if now_ms < self.serving_from_ms:
@@ -207,7 +214,7 @@ class Directory:
         return "" if self.slots_acquired else "the backing store has not been reached yet"
 
     def view(self, key: str, now_ms: int) -> tuple[State, str | None, list[str], Phase]:
-        """Return the home's view of a key: (state, exclusive owner, sharers, phase)."""
+        """Return a key's MESI state, exclusive owner, caching nodes and transaction phase."""
         entry = self._entries.get(key)
         if entry is None:
             return State.I, None, [], Phase.IDLE
@@ -220,10 +227,11 @@ class Directory:
         return len(self._entries)
 
     def loading_keys(self) -> list[str]:
-        """Return the keys under which a value that is being loaded now may still be stored.
+        """Return the keys whose value a client is loading from its source, or is storing now.
 
-        A load lease ends when its write begins, before the backing store has the value. Such a
-        write counts too: a scan of the store could miss it.
+        A client's load lease (its right to load a missing value) ends when its write begins, before
+        the backing store has the value. Keys with such a write are included, because a scan of the
+        backing store could miss them.
         """
         return [key for key, entry in self._entries.items() if _is_loading(entry)]
 
@@ -238,7 +246,7 @@ class Directory:
         self._sequences.update(event.sequences)
 
     def on_link_up(self, event: LinkUp) -> None:
-        """Handle a new link. If the peer has restarted, forget the copies of its old process."""
+        """Handle a new link. If the peer has restarted, forget what its old process had cached."""
         window = self.windows.get(event.peer)
         if window is None or window.boot != event.boot:
             self.windows[event.peer] = DedupWindow(event.boot)
@@ -246,30 +254,35 @@ class Directory:
             self.on_copies_dropped(event.peer)
 
     def on_leaving(self, peer: str) -> None:
-        """Stop granting copies to a peer that is shutting down, and forget the ones it had."""
+        """Stop granting cached copies to a peer that is shutting down, and forget those it had."""
         self._leaving[peer] = None
         self.on_copies_dropped(peer)
 
     def leave(self) -> None:
-        """Switch to uncached mode permanently, because a successor is about to serve these keys."""
+        """Permanently stop granting cached copies, because another node is taking over the keys."""
         self.left = self.uncached = True
         self.load_leases.close()
 
     def set_trusted(self, trusted: bool) -> None:
-        """Enable caching while this home holds its ownership lease, and disable it otherwise."""
+        """Allow or forbid caching of this directory's keys.
+
+        `trusted` is True while this node holds its ownership lease, which guarantees that no other
+        node serves these keys.
+        """
         self.uncached = self.left or not trusted
 
     def distrust_entries(self) -> None:
-        """Stop relying on anything read so far, and revoke all load leases.
+        """Stop relying on earlier reads of the backing store, and revoke all load leases.
 
-        Another node may have written these keys, and the backing store may have lost the record of
-        that takeover. Earlier reads must therefore not decide a write or become a copy.
+        Another node may have taken over these keys and written them, and the backing store may have
+        lost the record of that takeover. Values that were read earlier must therefore not be
+        cached, or used to check a write's preconditions.
         """
         self._first_trusted_txn = self._next_txn
         self.load_leases.revoke_all()
 
     def knows_copy(self, peer: str, key: str, txn: int) -> bool:
-        """Return True if the directory lists the copy that transaction `txn` granted to `peer`."""
+        """Return True if `peer` is listed as caching the copy of `key` granted by `txn`."""
         entry = self._entries.get(key)
         return entry is not None and entry.sharers.get(peer, (0, 0))[0] == txn
 
@@ -278,31 +291,36 @@ class Directory:
         return bool(self._sequences)
 
     def next_heartbeat(self) -> tuple[int, int]:
-        """Return the slot and the newly allocated version for the next heartbeat."""
+        """Return the hash slot and a newly allocated version for the next heartbeat.
+
+        A heartbeat shows that this node is alive by raising that slot's sequence number in the
+        backing store.
+        """
         slot = min(self._sequences)
         return slot, self._next_version(slot)
 
     def withdraw(self, reason: str, now_ms: int) -> None:
-        """Stop serving permanently, because another process is or will be these keys' home."""
+        """Stop serving permanently, because another process serves these keys or soon will."""
         if not self.withdrawal_reason:
             self.withdrawal_reason = reason or "no reason given"
             self.trace.append(f"{now_ms}: withdrawn: {reason}")
             self.load_leases.close()
 
     def on_copies_dropped(self, peer: str) -> None:
-        """Record that `peer` can no longer read any copy granted by this directory."""
+        """Record that `peer` can no longer read any cached copy that this directory granted."""
         self._leases.end(peer)
         self._wake_ms = 0  # let transactions that wait for this peer proceed
 
     def copies_until_ms(self) -> int:
-        """Return the time at which the last copy lease of another node expires.
+        """Return the time after which no other node can read a cached copy granted from here.
 
-        The result is final only while this directory is uncached and so extends no leases.
+        That is when the last lease on such copies expires. The result is final only while caching
+        is disabled, because leases can otherwise be extended.
         """
         return self._leases.until_ms()
 
     def on_message(self, event: Receive, now_ms: int) -> None:
-        """Handle a message from an agent. Drop it if it is stale or a duplicate."""
+        """Handle a node's message about this directory's keys. Drop it if stale or a duplicate."""
         message: Any = event.message
         window = self.windows.get(event.peer)
         if window is None or window.boot != event.boot:
@@ -449,14 +467,16 @@ class Directory:
     def _source(self, entry: Entry) -> str | None:
         """Return the node to fetch the value from, or None to read it from the backing store.
 
-        An exclusive owner must be downgraded anyway. Otherwise only a local copy is used.
+        A node that holds the key exclusively (state E or M) is preferred, because it must be
+        downgraded to S anyway. Otherwise the value is fetched only if this node itself has a cached
+        copy.
         """
         if entry.state in (State.E, State.M):
             return next(iter(entry.sharers), None)
         return self.me if self.me in entry.sharers else None
 
     def _check_and_write(self, entry: Entry, txn: Txn, now_ms: int) -> None:
-        """Check the write's preconditions. If they hold, invalidate the other copies."""
+        """Check the write's preconditions. If they hold, invalidate other nodes' cached copies."""
         message = txn.message
         assert type(message) is GetExclusive, message
         version = entry.version if entry.known else 0
@@ -484,7 +504,10 @@ class Directory:
         self._send_and_await(entry, txn, dict(others), now_ms)
 
     def _write(self, entry: Entry, txn: Txn, now_ms: int) -> None:
-        """Send the write to the backing store once no copy is readable: INVALIDATING -> WRITING."""
+        """Send the write to the backing store, now that no cached copy is readable.
+
+        The transaction moves from phase INVALIDATING to WRITING.
+        """
         message = txn.message
         assert type(message) is GetExclusive, message
         if txn.id < self._first_trusted_txn and _depends_on_old_state(message):
@@ -557,7 +580,11 @@ class Directory:
     def _record_read(
         self, entry: Entry, txn: Txn, event: MemoryRead, peer: str, now_ms: int
     ) -> None:
-        """Continue with the record that was read, or fetch a lost value from a sharer."""
+        """Continue the transaction with the record that was read from the backing store.
+
+        If the backing store has lost a value that a node still caches, fetch the value from that
+        node instead.
+        """
         version = event.record.version if event.record is not None else 0
         if entry.sharers and version != entry.version:
             self.trace.append(f"{now_ms}: {entry.key!r} txn {txn.id}: the store lost the value")
@@ -584,9 +611,10 @@ class Directory:
         self._finish_not_applied(entry, txn, event, now_ms)
 
     def _request_load_lease(self, entry: Entry, txn: Txn, now_ms: int) -> None:
-        """Pass a load lease request on if the requester saw the current version of the key.
+        """Request the load lease (the right to load the key's value) for the requesting client.
 
-        Otherwise the value has changed, and the requester is told to read it again.
+        If the key's version has changed since the requester read it, tell the requester to read the
+        key again instead.
         """
         message = txn.message
         assert type(message) is GetLoadLease, message
@@ -630,8 +658,9 @@ class Directory:
     ) -> None:
         """Fail the request with 503 if nothing was written, or with 504 if the outcome is unknown.
 
-        An unknown outcome moves the transaction to RESOLVING. If the write only deleted an expired
-        value, the client's own request had no effect and gets a 503.
+        After an unknown outcome, the transaction stays open in phase RESOLVING until the backing
+        store has fenced off the write. If the failed write was only this directory's own deletion
+        of an expired value, the client's request had no effect and gets a 503.
         """
         if not event.unknown:
             self._finish_not_applied(entry, txn, event, now_ms)
@@ -659,7 +688,10 @@ class Directory:
         self._retransmit(entry, txn, now_ms)
 
     def _resolved(self, entry: Entry, txn: Txn, event: MemoryRead, peer: str, now_ms: int) -> None:
-        """Close the transaction, now that the fence has settled the write: RESOLVING -> IDLE."""
+        """Close the transaction of a write whose outcome was unknown.
+
+        The backing store has returned the key's current value, and can no longer apply that write.
+        """
         self._learn(entry, event.record)
         self.trace.append(f"{now_ms}: {entry.key!r} txn {txn.id}: resolved, {entry.version}")
         self._finish(entry, now_ms)
@@ -680,7 +712,10 @@ class Directory:
             self._advance(entry, txn, now_ms)
 
     def _fetched(self, entry: Entry, txn: Txn, event: FetchReply, peer: str, now_ms: int) -> None:
-        """Continue with the value that a sharer sent, or remove the sharer if it had no copy."""
+        """Continue with the value that `peer` sent from its cache.
+
+        If the peer no longer had a copy, remove it from the nodes that cache the key.
+        """
         del txn.waiting[peer]
         if event.version:
             assert entry.known, entry.key
@@ -790,7 +825,8 @@ class Directory:
     def _finish_not_applied(self, entry: Entry, txn: Txn, event: MemoryFailed, now_ms: int) -> None:
         """Refuse a request that the backing store did not apply.
 
-        If an uncached directory has lost the slot, the requester is told to retry at the new owner.
+        If another process now owns the key's hash slot, and this directory had already stopped
+        granting cached copies, the requester is told to retry at the new owner.
         """
         moved = event.lost and self.uncached
         code = "home_unavailable" if moved else event.code
@@ -934,10 +970,10 @@ class Directory:
             entry.state = State.I
 
     def _sweep_entries(self, now_ms: int) -> None:
-        """Check the next few entries, and remove those that no node holds a copy of any more.
+        """Check the next few directory entries, and remove those whose key no node caches now.
 
-        The sweep is needed because the home is not notified when a copy's TTL or lease expires, or
-        when its process dies.
+        The sweep is needed because the directory is not notified when a cached copy's TTL or lease
+        expires, or when the process that holds the copy dies.
         """
         keys = self._sweep_keys or list(self._entries)
         self._sweep_keys = keys

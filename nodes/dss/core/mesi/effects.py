@@ -1,8 +1,10 @@
-"""The events that the coherence core consumes and the effects that it produces.
+"""The input events and output effects (I/O requests) of the cache's coherence state machine.
 
-The driver calls `CacheNode.step(events, now_ms)`, where `now_ms` is CLOCK_BOOTTIME in milliseconds,
-and executes the returned effects. It must complete every ReadMemory, WriteMemory, DeleteMemory and
-FenceMemory with exactly one MemoryRead, MemoryWritten or MemoryFailed that has the same `txn`.
+The driver, which is the asyncio code around the state machine, calls `CacheNode.step(events,
+now_ms)` and executes the returned effects. `now_ms` is CLOCK_BOOTTIME in milliseconds. ReadMemory,
+WriteMemory, DeleteMemory and FenceMemory are operations on the backing store. The driver must
+complete each of them with exactly one MemoryRead, MemoryWritten or MemoryFailed that has the same
+`txn`.
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ from dss.core.mesi.messages import CacheMessage, Record
 
 
 class Receive(msgspec.Struct, frozen=True, gc=False):
-    """A message arrived from `peer`. `boot` is the peer's boot id, as authenticated by the link."""
+    """A message arrived from `peer`. `boot` identifies the peer's process, as the link verified."""
 
     peer: str
     boot: str
@@ -25,12 +27,18 @@ class Receive(msgspec.Struct, frozen=True, gc=False):
 
 
 class LinkUp(msgspec.Struct, frozen=True, gc=False):
-    """The link to `peer` came up. A changed `boot` proves that the peer's old process is dead."""
+    """The link to `peer` came up.
+
+    `boot` is the peer's boot id, which is new for each process. A changed id proves that the peer's
+    old process is dead.
+    """
 
     peer: str
     boot: str
     supports_failover: bool = False
-    """True if both nodes have feature level 3, which adds failover, load leases and TOUCH."""
+    """True if both nodes are at feature level 3 or above. That level adds failover of a node's
+    keys, single-flight loading (load leases) and TTL updates (TOUCH).
+    """
 
 
 class LinkDown(msgspec.Struct, frozen=True, gc=False):
@@ -42,7 +50,7 @@ class Tick(msgspec.Struct, frozen=True, gc=False):
 
 
 class Read(msgspec.Struct, frozen=True, gc=False):
-    """A client reads `key`. The core responds with a CacheResult that has the same `ref`."""
+    """A client reads `key`. `ref` is a request id, which the resulting CacheResult repeats."""
 
     ref: int
     key: str
@@ -65,7 +73,9 @@ class Write(msgspec.Struct, frozen=True, gc=False):
 
 
 class ReadOrLoad(msgspec.Struct, frozen=True, gc=False):
-    """A client reads `key`, and wants the load lease if the value is missing or about to expire.
+    """A client reads `key`, and offers to load the value if it is missing or about to expire.
+
+    Only one client at a time gets the right to load a key's value, which is called the load lease.
 
     Attributes:
         load_ms: the duration of the load lease.
@@ -81,7 +91,10 @@ class ReadOrLoad(msgspec.Struct, frozen=True, gc=False):
 
 
 class ReleaseLoadLease(msgspec.Struct, frozen=True, gc=False):
-    """A client releases its load lease. `failed` is True if its load produced no value to store."""
+    """A client gives up its load lease: its exclusive right to load the value of `key`.
+
+    `claim` is the lease's token. `failed` is True if the load produced no value to store.
+    """
 
     key: str
     claim: int
@@ -89,22 +102,22 @@ class ReleaseLoadLease(msgspec.Struct, frozen=True, gc=False):
 
 
 class SlotsAcquired(msgspec.Struct, frozen=True, gc=False):
-    """The backing store has recorded this process as the owner of its slots.
+    """The backing store has recorded this process as the owner of this node's hash slots.
 
-    `sequences` maps each slot to a number above every version ever used in that slot.
+    `sequences` maps each slot to a number above every version ever used for a key in that slot.
     """
 
     sequences: dict[int, int]
 
 
 class Leave(msgspec.Struct, frozen=True, gc=False):
-    """This node starts a graceful shutdown and should hand its keys over to a successor."""
+    """This node starts a graceful shutdown, and should hand its keys over to another cache node."""
 
 
 class SlotsTakenOver(msgspec.Struct, frozen=True, gc=False):
-    """The result of TakeOverSlots.
+    """This node has taken over hash slots of node `home`: the result of TakeOverSlots.
 
-    `sequences` maps each slot that was taken over to a number above every version used in it.
+    `sequences` maps each of those slots to a number above every version ever used for a key in it.
     """
 
     home: str
@@ -120,17 +133,20 @@ class SlotTakeoverFailed(msgspec.Struct, frozen=True, gc=False):
 
 
 class HeartbeatResult(msgspec.Struct, frozen=True, gc=False):
-    """The result of a Heartbeat. `lost` is True if another process now owns the slot."""
+    """The result of a Heartbeat write to one of this node's hash slots in the backing store.
+
+    `lost` is True if another process now owns that slot.
+    """
 
     sent_ms: int
     lost: bool = False
 
 
 class ProbeResult(msgspec.Struct, frozen=True, gc=False):
-    """The result of a ProbeSlot.
+    """The result of a ProbeSlot, which checks in the backing store whether node `home` is alive.
 
-    `sequence` is the sequence number of the home's first slot if process `home_boot` still owns
-    that slot, and 0 otherwise.
+    That node's heartbeats raise the sequence number of its first hash slot. `sequence` is that
+    number if the process `home_boot` still owns the slot, and 0 otherwise.
     """
 
     home: str
@@ -139,11 +155,11 @@ class ProbeResult(msgspec.Struct, frozen=True, gc=False):
     sequence: int
     sent_ms: int = 0
     own_sequence: int = 0
-    """The slot's sequence number if the probing process owns the slot, and 0 otherwise."""
+    """The probed hash slot's sequence number if this process owns the slot, and 0 otherwise."""
 
 
 class MemoryRead(msgspec.Struct, frozen=True, gc=False):
-    """The result of ReadMemory or FenceMemory. `record` is None if the key has no value."""
+    """The result of a read or fence in the backing store. `record` is None for a missing key."""
 
     key: str
     txn: int
@@ -151,7 +167,7 @@ class MemoryRead(msgspec.Struct, frozen=True, gc=False):
 
 
 class MemoryWritten(msgspec.Struct, frozen=True, gc=False):
-    """The result of WriteMemory or DeleteMemory. `existed` is True if the key had a value."""
+    """The result of a write or delete in the backing store. `existed`: the key had a value."""
 
     key: str
     txn: int
@@ -163,7 +179,7 @@ class MemoryFailed(msgspec.Struct, frozen=True, gc=False):
 
     Attributes:
         unknown: the operation may have been applied, or may still be applied later.
-        lost: another process now owns the key's slot.
+        lost: another process now owns the key's hash slot.
     """
 
     key: str
@@ -228,7 +244,8 @@ class DeleteMemory(msgspec.Struct, frozen=True, gc=False):
 class FenceMemory(msgspec.Struct, frozen=True, gc=False):
     """Fence off a write whose outcome is unknown, and read the key in the same atomic step.
 
-    Afterwards, the backing store rejects every write in the slot with a version up to `version`.
+    Afterwards, the backing store rejects every write to the hash slot `slot` with a version up to
+    `version`.
     """
 
     key: str
@@ -238,21 +255,27 @@ class FenceMemory(msgspec.Struct, frozen=True, gc=False):
 
 
 class AcquireSlots(msgspec.Struct, frozen=True, gc=False):
-    """Acquire this node's slots in the backing store. The driver retries until it succeeds."""
+    """Record this process in the backing store as the owner of this node's hash slots.
+
+    The code that executes this effect retries until it succeeds.
+    """
 
 
 class TakeOverSlots(msgspec.Struct, frozen=True, gc=False):
-    """Acquire the slots of `home` that its process `home_boot` still owns in the backing store."""
+    """Take over the hash slots of node `home`, which has failed or is shutting down.
+
+    Only the slots that its process `home_boot` still owns in the backing store are taken.
+    """
 
     home: str
     home_boot: str
 
 
 class Heartbeat(msgspec.Struct, frozen=True, gc=False):
-    """Show that this home is alive by raising the slot's sequence number to `version`.
+    """Show that this node is alive, by raising a hash slot's sequence number in the backing store.
 
-    The write succeeds only if this process still owns the slot. The driver responds with a
-    HeartbeatResult, unless the backing store is unavailable.
+    The number is raised to `version`, and only if this process still owns the slot. The result
+    arrives as a HeartbeatResult, unless the backing store is unavailable.
     """
 
     slot: int
@@ -261,9 +284,10 @@ class Heartbeat(msgspec.Struct, frozen=True, gc=False):
 
 
 class ProbeSlot(msgspec.Struct, frozen=True, gc=False):
-    """Read the owner and sequence number of the first slot of `home`, to check its heartbeat.
+    """Check in the backing store whether node `home` is still writing heartbeats.
 
-    The driver responds with a ProbeResult, unless the backing store is unavailable.
+    The heartbeats go to that node's first hash slot, so this reads the slot's owner and sequence
+    number. The result arrives as a ProbeResult, unless the backing store is unavailable.
     """
 
     home: str
@@ -288,9 +312,12 @@ class CacheResult(msgspec.Struct, frozen=True, gc=False):
     retry_after_ms: int = 0
     ttl_left_ms: int = 0
     claim: int = 0
-    """The token of the load lease that was granted to the client, or 0 if none was granted."""
+    """The token of the client's load lease (its exclusive right to load the value), or 0 if none
+    was granted.
+    """
     key: str = ""
-    """The key of the load lease, so that the driver can release it if the client has disconnected.
+    """The key that the client was granted the right to load (the load lease). It lets the node
+    release that lease if the client has disconnected.
     """
 
 

@@ -1,4 +1,8 @@
-"""The directory's data structures: entries, transactions, load leases, deduplication windows."""
+"""The data structures of the coherence directory at a key's home node.
+
+They are the entry of each key, its open transaction, its load lease (one client's right to load the
+value), and the request ids kept for deduplication.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,11 @@ class DedupWindow:
         self.seen: dict[int, None] = {}
 
     def is_new(self, request: int, floor: int) -> bool:
-        """Record the request id. Return True unless it was seen before or is below the floor."""
+        """Record the request id. Return True unless the request is a duplicate or obsolete.
+
+        `floor` is the lowest id that the sender still waits for. Lower ids are forgotten, and are
+        treated as obsolete from then on.
+        """
         if request < self.floor or request in self.seen:
             return False
         if floor > self.floor:
@@ -36,7 +44,7 @@ class DedupWindow:
 
 
 class Txn:
-    """The open transaction of a key."""
+    """The one request that a key's home node is currently executing for it, and its progress."""
 
     __slots__ = (
         "boot",
@@ -64,7 +72,7 @@ class Txn:
 
 
 class Waiter:
-    """A request that waits for a load lease held by another client."""
+    """A request that waits while another client loads the key's value, under a load lease."""
 
     __slots__ = ("boot", "end_ms", "entry", "message", "peer")
 
@@ -89,8 +97,8 @@ class LoadLease:
         self.entry = entry
         self.number = number
         self.first_number = first_number
-        """The oldest token that can still store a value. It is below `number` if earlier leases
-        timed out without being released.
+        """The oldest lease token with which a client can still store its loaded value. It is below
+        `number` if earlier leases on the key timed out, because their holders may still finish.
         """
         self.overdue = False
         self.end_ms = end_ms
@@ -99,7 +107,7 @@ class LoadLease:
 
 
 class Entry:
-    """The directory's state for one key.
+    """What a key's home node knows about the key: who caches it, and its open transaction.
 
     `version` and `expires_ms` match the backing store only while `known` is True.
     """
@@ -123,7 +131,10 @@ class Entry:
         self.phase = Phase.IDLE
         self.state = State.I
         self.sharers: dict[str, tuple[int, int]] = {}
-        """Maps each sharer to (id of the granting transaction, its lease's number at that time)."""
+        """Maps each node that caches the key to two numbers: the id of the transaction that granted
+        its copy, and the node's `PeerLease.number` at that time. The copy has expired if the latter
+        has changed since.
+        """
         self.known = False
         self.known_txn = 0
         """The id of the transaction that last read or wrote `version` and `expires_ms`."""
@@ -132,5 +143,6 @@ class Entry:
         self.txn: Txn | None = None
         self.load_lease: LoadLease | None = None
         self.queue: deque[tuple[int, str, str, Request]] | None = None
-        """The waiting requests as (deadline, peer, boot id, request). None if empty, to save RAM.
+        """The requests that wait for the key's open transaction, as (deadline, peer, peer's boot
+        id, request). None if there are none, to save RAM.
         """

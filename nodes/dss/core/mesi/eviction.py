@@ -1,8 +1,8 @@
 """SIEVE eviction, with a capacity in bytes.
 
-Lines form one queue in insertion order, and a hand moves from the oldest to the newest. A line that
-was read since the hand last passed is spared once, and the first unread line is evicted. A hit only
-sets a flag, which keeps reads cheap.
+Cache lines form one queue in insertion order, and a hand moves from the oldest to the newest. A
+line that was read since the hand last passed is spared once, and the first unread line is evicted.
+A hit only sets a flag, which keeps reads cheap.
 
 Source: Zhang et al., "SIEVE is Simpler than LRU" (NSDI 2024).
 """
@@ -25,7 +25,7 @@ class Link:
 
 
 class Sieve:
-    """The eviction queue of all copies, and their total size.
+    """The SIEVE eviction queue of all cache lines on one node, and their total size.
 
     Args:
         capacity_bytes: `victim` returns lines to evict while the total size exceeds this limit.
@@ -42,7 +42,7 @@ class Sieve:
         self._hand: Link | None = None
 
     def add(self, link: Link, size: int) -> None:
-        """Append a line of `size` bytes at the newest end of the queue."""
+        """Append a cache line of `size` bytes at the newest end of the eviction queue."""
         link.size = size
         link.visited = False
         link.newer = None
@@ -56,7 +56,7 @@ class Sieve:
         self.count += 1
 
     def remove(self, link: Link) -> None:
-        """Unlink a line from any position in the queue."""
+        """Unlink a cache line from any position in the eviction queue."""
         if self._hand is link:
             self._hand = link.newer
         if link.newer is not None:
@@ -73,7 +73,7 @@ class Sieve:
         link.size = 0
 
     def victim(self, evictable: Callable[[Link], bool]) -> Link | None:
-        """Return the next line to evict, or None if the cache fits or no line is evictable.
+        """Return the next cache line to evict, or None if the cache fits or none is evictable.
 
         Two passes over the queue are enough, because the first one clears every `visited` flag.
         """

@@ -1,16 +1,18 @@
-"""The failover home: a directory that serves the keys of a home that is down.
+"""The failover home: a coherence directory that serves the keys of another node that is down.
 
-It is always uncached (directory.py): every read and write goes to the backing store, which checks
-the slot's owner in the same atomic step. It therefore needs no lease and no notification to stay
-correct:
+Each key has a home node, which normally serves it. A failover home lets no node cache the values.
+Every read and write goes to the backing store, which checks in the same atomic step that this
+process owns the key's hash slot. A failover home therefore needs no lease and no notification to
+stay correct:
 
-* No copies exist. The old home's copies were gone before the failover began (handover.py,
-  takeover.py), and a failover home grants none.
-* Once the home's next process has acquired the slots, the next operation here is refused and the
-  requester is redirected. Nothing stale is served, however late this node learns of the change.
+* No cached copies exist. Those that the old home granted were gone before the failover began
+  (handover.py, takeover.py), and a failover home grants none.
+* Once the home node has restarted and acquired its slots again, the next operation here is refused
+  and the requester is redirected. Nothing stale is served, however late this node learns of the
+  change.
 
-A failover home shares its deduplication windows with the node's own directory, because an agent
-numbers all its requests from one sequence.
+A failover home and this node's own directory share their record of the request ids seen, because a
+peer numbers all its requests from one sequence.
 """
 
 from __future__ import annotations
@@ -21,10 +23,10 @@ from dss.core.mesi.states import State
 
 
 class FailoverHome(Directory):
-    """Serves the keys of one other home while that home is down. It can be reused after `end`.
+    """Serves the keys of one other cache node while it is down. It can be reused after `end`.
 
     Args:
-        own: the directory of this node's own keys.
+        own: the coherence directory of the keys whose home is this node.
     """
 
     def __init__(self, own: Directory) -> None:
@@ -42,11 +44,11 @@ class FailoverHome(Directory):
         self.uncached = True
         self.serving_from_ms = 0
         self.home_boot = ""
-        """The boot id of the replaced process, or "" if this failover has ended."""
+        """The boot id of the process whose keys are served here, or "" if the failover is over."""
         self._slots: frozenset[int] = frozenset()
 
     def begin(self, home_boot: str, acquired: SlotsAcquired) -> None:
-        """Start serving the slots that this node has taken over in the backing store."""
+        """Start serving the hash slots that this node has taken over in the backing store."""
         if acquired.sequences:
             self.withdrawal_reason = ""
         # Leases from an earlier failover are void: another node may have written since.

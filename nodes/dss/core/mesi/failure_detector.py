@@ -1,11 +1,12 @@
-"""A timeout-based failure detector for homes that have reads pending.
+"""A timeout-based failure detector for the home nodes that this node has sent cache reads to.
 
-A home that sends nothing for one lease while reads are pending is suspected to have failed. Halfway
-through, the agent probes it with a Renew, which a live home answers immediately even if its backing
-store is slow. Reads for a suspected home wait for a successor or fail with 503, until a message
-from the home arrives. Such reads also trigger further probes.
+A node is suspected to have failed if it sends nothing for one lease period while reads are pending
+there. Halfway through that period, it is probed with a lease renewal (Renew), which a live node
+answers immediately even if its backing store is slow. The suspicion ends when any message from the
+node arrives. Until then, reads of its keys either wait for another node to take over or fail with
+503. They also trigger further probes.
 
-A wrong suspicion is harmless, because a late Grant is simply declined. Writes that were already
+A wrong suspicion is harmless, because a late response is simply declined. Writes that were already
 sent wait for their full timeout, because abandoning a write makes its outcome unknown.
 """
 
@@ -70,7 +71,11 @@ class FailureDetector:
         return due
 
     def due(self, now_ms: int) -> list[str]:
-        """Return the nodes to probe or to suspect, after a silence of half the timeout."""
+        """Return the nodes with pending reads that have been silent for half the timeout.
+
+        The caller probes such a node. If the node was already probed, the caller suspects it of
+        having failed.
+        """
         waited_for = [node for node, reads in self._reads.items() if reads]
         return [node for node in waited_for if now_ms >= self._due_ms(node)]
 

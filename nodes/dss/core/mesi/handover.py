@@ -1,4 +1,7 @@
-"""Graceful shutdown: a home hands its keys over to a successor, which serves them until it returns.
+"""Graceful shutdown: a cache node hands its keys over to a peer until it has restarted.
+
+The node is the *home* of those keys, and the peer is its *successor*. An *uncached* home still
+serves requests, but lets no node cache the values.
 
 Theory of operation
 -------------------
@@ -18,8 +21,8 @@ Theory of operation
     finishes its open
     transactions and exits
 
-H must wait before it sends HandoverRequest, because G does not know H's sharers and could not
-invalidate their copies.
+H must wait before it sends HandoverRequest, because G does not know which nodes cache H's keys, and
+could not invalidate their copies.
 
 H's next process waits until no copy from its predecessor is readable: either every node has sent
 Hello, or one lease has passed. G keeps serving meanwhile. The new process then acquires the slots,
@@ -29,7 +32,8 @@ Safety does not depend on these messages arriving. During a handover no values a
 backing store checks the slot's owner in every operation. A request that reaches the wrong node is
 refused without effect, and is retried.
 
-If a legacy node is connected or the handover times out, H simply keeps serving until it exits.
+If a node of an older release is connected or the handover times out, H simply keeps serving until
+it exits.
 """
 
 from __future__ import annotations
@@ -70,21 +74,25 @@ class Stage(IntEnum):
 
     SERVING = 0
     DRAINING = 1
-    """Waiting until no other node can read a copy granted by this home."""
+    """Waiting until no other node can read a cached copy that this node granted."""
     REQUESTED = 2
-    """A HandoverRequest has been sent to the chosen successor."""
+    """A HandoverRequest has been sent to the node that was chosen to take over this node's keys."""
     REDIRECTING = 3
-    """The successor is serving. Waiting for the other nodes to confirm that they route to it."""
+    """Another node now serves this node's keys. Waiting for the remaining nodes to confirm that
+    they route requests to it.
+    """
     DONE = 4
     """This node may exit: the handover has finished or was abandoned."""
 
 
 class Handover:
-    """Runs this node's graceful shutdown and startup, and its part in those of its peers.
+    """Moves a cache node's keys to a peer at graceful shutdown, and back at the next startup.
+
+    It handles both this node's own shutdown and startup, and those of its peers.
 
     Args:
-        own: the directory of this node's own keys.
-        agent: this node's agent.
+        own: the coherence directory of the keys whose home is this node.
+        agent: the part of this node that holds cached copies and sends requests.
         home_of: maps a key to the node id of its home.
         peers: the ids of all other cache nodes, or None if they are unknown.
     """
@@ -99,7 +107,8 @@ class Handover:
     ) -> None:
         self.stage = Stage.SERVING
         self.failover_homes: dict[str, FailoverHome] = {}
-        """The failover homes on this node, by home. An ended one stays until its requests finish.
+        """The directories in which this node serves the keys of nodes that are down, by their node
+        id. After a failover ends, its directory stays until its requests have finished.
         """
         self._own = own
         self._agent = agent
@@ -108,9 +117,10 @@ class Handover:
         self._links: dict[str, LinkUp] = {}
         self._leaving: dict[str, None] = {}
         self._readers = None if peers is None else dict.fromkeys(peers)
-        """The peers that may still read copies granted by this node's previous process.
+        """The peers that may still read cached copies granted by this node's previous process.
 
-        With None, `serving_from_ms` of the directory alone decides when those copies are gone.
+        This node can start serving early once none are left. If this is None, it waits until the
+        directory's `serving_from_ms`.
         """
         self._acquiring = False
         self._announced = False
@@ -118,11 +128,14 @@ class Handover:
         """The id of the node that has taken over this node's keys, or "" if none has."""
         self._requested_node = ""
         self._moving: dict[str, None] = {}
-        """The nodes that may still send requests for this home's keys here."""
+        """The nodes that have not yet confirmed that they route this node's keys to the node that
+        took them over.
+        """
         self._moved: dict[str, str] = {}
-        """The boot ids of the nodes that already route to the successor, by node id.
+        """Maps each node that has confirmed the new route of this node's keys to its boot id.
 
-        Their acks can arrive before the successor's own announcement.
+        This is recorded because a confirmation can arrive before the node that took over the keys
+        has announced that here.
         """
         self._deadline_ms = FOREVER_MS
         self._out: list[Effect] = []
@@ -137,7 +150,7 @@ class Handover:
 
     @property
     def replaced_homes(self) -> list[str]:
-        """The ids of the homes whose keys this node is serving as their successor."""
+        """The ids of the cache nodes that are down, and whose keys this node serves for them."""
         return sorted(home for home, at in self.failover_homes.items() if at.home_boot)
 
     @property
@@ -173,7 +186,7 @@ class Handover:
     # --- events -----------------------------------------------------------------------------
 
     def on_link_up(self, event: LinkUp) -> None:
-        """Send a newly connected peer the announcements that it may have missed."""
+        """Send a newly connected peer the failover and shutdown notices that it may have missed."""
         known = self._links.get(event.peer)
         self._links[event.peer] = event
         if known is None or known.boot != event.boot:
@@ -199,7 +212,11 @@ class Handover:
             self._request_handover()
 
     def on_leave(self, now_ms: int) -> None:
-        """Start the handover, or skip it if this home is not serving or cannot have a successor."""
+        """Start handing this node's keys over to a peer, for a graceful shutdown.
+
+        Skip the handover if this node is not serving, has no connected peer, or has a peer that
+        does not support failover.
+        """
         if self.stage is not Stage.SERVING:
             return
         able = self._links and all(link.supports_failover for link in self._links.values())
@@ -241,9 +258,9 @@ class Handover:
             self._agent.on_serving(peer, now_ms)
 
     def start_failover(self, home: str, boot: str, sequences: dict[int, int], now_ms: int) -> None:
-        """Start serving the given slots of `home`, and announce it to all peers.
+        """Start serving the given hash slots of node `home`, and announce that to all peers.
 
-        The caller guarantees that no copy granted by that home is still readable.
+        The caller guarantees that no cached copy granted by that node is still readable.
         """
         if self.stage is not Stage.SERVING:
             return
@@ -257,13 +274,16 @@ class Handover:
         self._broadcast(FailoverStarted(self._own.epoch, home, boot))
 
     def on_takeover_failed(self, event: SlotTakeoverFailed) -> None:
-        """Retry taking over the slots, unless the home's next process has connected."""
+        """Retry taking over a node's hash slots, unless that node has restarted and reconnected."""
         link = self._links.get(event.home)
         if self.stage is Stage.SERVING and (link is None or link.boot == event.home_boot):
             self._out.append(TakeOverSlots(event.home, event.home_boot))
 
     def advance(self, now_ms: int) -> None:
-        """Advance the startup, the failover homes and the shutdown. Called after every event."""
+        """Make progress on this node's startup, its shutdown, and the failovers that it serves.
+
+        This is called after every event, unless `is_idle` is True.
+        """
         if self.stage is Stage.SERVING and not self._announced:
             self._start_serving(now_ms)
         if self.failover_homes:
@@ -288,9 +308,10 @@ class Handover:
     # --- steps ------------------------------------------------------------------------------
 
     def _start_serving(self, now_ms: int) -> None:
-        """Acquire this home's slots once the previous process's copies are gone, then announce it.
+        """At startup, acquire this node's hash slots, and then announce that it is serving.
 
-        If there is a successor, it serves the keys until then.
+        The slots are acquired only once no cached copy granted by this node's previous process is
+        readable. If a peer has taken over the keys, it serves them until then.
         """
         own = self._own
         if self._readers is not None and not self._readers:
@@ -306,7 +327,10 @@ class Handover:
             self._agent.on_serving(own.me, now_ms)
 
     def _candidates(self) -> list[str]:
-        """Return the possible successors in ring order by name, starting after this node."""
+        """Return the peers that could take over this node's keys, in order of preference.
+
+        They are sorted by name, starting after this node's name and wrapping around.
+        """
         connected = [
             peer
             for peer, link in self._links.items()
@@ -363,7 +387,7 @@ class Handover:
         self._out.append(Send(peer, message))
 
     def check_invariants(self) -> None:
-        """Raise AssertionError if a failover home or a home that is handing over allows caching."""
+        """Raise AssertionError if keys can be cached during a failover or while handed over."""
         for home, failover_home in self.failover_homes.items():
             assert failover_home.uncached, home
             failover_home.check_invariants()

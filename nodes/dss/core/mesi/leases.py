@@ -1,8 +1,8 @@
-"""Copy leases, as tracked by the node that holds the copies and by the home that granted them.
+"""Copy leases, which limit how long a node may read the cached copies granted by a home node.
 
-A lease must expire at the holder before it expires at the home. Clocks drift and are read in whole
-milliseconds, so the holder shortens the lease by a safety margin and the home lengthens it.
-agent.py explains how the protocol uses the leases.
+Both the holder of the copies and the home node track the lease, and it must expire at the holder
+first. Clocks drift and are read in whole milliseconds, so the holder shortens the lease by a safety
+margin and the home lengthens it. agent.py explains how the protocol uses the leases.
 """
 
 from __future__ import annotations
@@ -15,16 +15,18 @@ from dss.core.mesi.lines import Counters, Lease
 
 DRIFT_PPM: Final = 1_000
 CLOCK_GRAIN_MS: Final = 2
-"""Extra time that the home waits, because both clocks are rounded to whole milliseconds."""
+"""Extra time that the grantor of a lease waits for it to expire, because its clock and the holder's
+are both rounded to whole milliseconds.
+"""
 
 
 class Leases:
-    """The copy leases that one node holds, one for each home.
+    """The leases under which this node reads its cached copies, one for each granting home node.
 
     Args:
         me: this node's id.
         lease_ms: this node's configured lease length.
-        counters, trace: the agent's counters and trace, which record expired leases.
+        counters, trace: this node's statistics and debug trace, which record expired leases.
     """
 
     def __init__(self, me: str, lease_ms: int, counters: Counters, trace: deque[str]) -> None:
@@ -32,9 +34,13 @@ class Leases:
         self._me = me
         self._lease_ms = less_margin_ms(lease_ms)
         self.own_until_ms = FOREVER_MS
-        """The expiry of this node's ownership lease, which covers the copies of its own keys."""
+        """The time until which cached copies of the keys whose home is this node are readable.
+
+        It is the expiry of the ownership lease, which guarantees that no other node serves those
+        keys.
+        """
         self._lengths_ms: dict[str, int] = {}
-        """The lease length for each home that has announced one, capped at this node's own."""
+        """The lease length that each peer has announced, capped at this node's own lease length."""
         self._counters = counters
         self._trace = trace
 
@@ -42,7 +48,11 @@ class Leases:
         return self._lengths_ms.get(home, self._lease_ms)
 
     def set_length(self, home: str, lease_ms: int) -> None:
-        """Record the home's lease length. The home stops invalidating a copy after that time."""
+        """Record the length of the leases under which node `home` grants cached copies.
+
+        That node sends no invalidations after a lease expires, so this node must not rely on a
+        longer one.
+        """
         self._lengths_ms[home] = min(self._lease_ms, less_margin_ms(lease_ms))
 
     def at(self, home: str, now_ms: int) -> Lease:
@@ -56,7 +66,10 @@ class Leases:
         return lease
 
     def extend(self, home: str, sent_ms: int, now_ms: int) -> Lease:
-        """Extend the lease, counting from `sent_ms`, the send time of a confirmed request."""
+        """Extend the lease from `home`, which has responded to a request sent at `sent_ms`.
+
+        The lease is counted from `sent_ms`, so that it expires here before it expires at `home`.
+        """
         lease = self.at(home, now_ms)
         if home == self._me:
             lease.end_ms = self.own_until_ms  # local copies follow the ownership lease
@@ -67,16 +80,17 @@ class Leases:
         return lease
 
     def end(self, home: str) -> None:
-        """Expire the lease from `home` immediately, which makes all its copies unreadable."""
+        """Expire the lease from `home` now, so that the cached copies it granted are unreadable."""
         lease = self.by_home.pop(home, None)
         if lease is not None:
             lease.end_ms = 0  # the lines still refer to this object
 
 
 class PeerLease:
-    """The home's record of one node's copy lease.
+    """A home node's record of the lease under which one peer may read its cached copies.
 
-    `number` increases whenever the lease is interrupted, which marks all earlier copies as expired.
+    `number` increases whenever the lease is interrupted, which marks all copies granted earlier as
+    expired.
     """
 
     __slots__ = ("end_ms", "number")
@@ -87,10 +101,10 @@ class PeerLease:
 
 
 class PeerLeases:
-    """The copy leases that one home has granted, one for each node.
+    """The leases that one home node has granted on cached copies of its keys, one for each peer.
 
     Args:
-        me: the home's node id. The home's own copies need no copy lease.
+        me: the home's node id. The copies that it caches itself need no such lease.
     """
 
     def __init__(self, me: str, lease_ms: int) -> None:
@@ -111,7 +125,7 @@ class PeerLeases:
         lease.end_ms = max(lease.end_ms, now_ms + self.length_ms)
 
     def end(self, peer: str) -> None:
-        """Expire the lease of `peer` immediately, because it no longer reads its copies."""
+        """Expire the lease of `peer` immediately, because it no longer reads its cached copies."""
         lease = self.of(peer)
         lease.number += 1
         lease.end_ms = 0

@@ -1,4 +1,4 @@
-"""The agent's data structures: cache lines, their leases, and pending requests."""
+"""The data structures of a node's local cache: cache lines, their leases, and pending requests."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ from dss.core.mesi.states import State
 
 
 class Lease:
-    """The lease shared by all copies from one home. Once expired, it is replaced, never renewed."""
+    """The lease under which this node reads all cached copies granted by one home node.
+
+    Once it has expired, it is replaced rather than renewed, so those copies stay unreadable.
+    """
 
     __slots__ = ("end_ms", "lines", "renew_at_ms")
 
@@ -37,7 +40,7 @@ class ParkedRequest:
 
 
 class PendingRequest:
-    """A line's request that has been sent to the home or its successor and awaits the response."""
+    """A request that was sent to the node that serves its key, and awaits the response."""
 
     __slots__ = (
         "batch",
@@ -70,7 +73,10 @@ class PendingRequest:
 
 
 class Line(Link):
-    """This node's state for one key. The value is valid only in states S, E, M and S_M."""
+    """A cache line: this node's MESI state for one key, and the cached value.
+
+    The value is valid only in states S, E and M, and in S_M (a write is pending).
+    """
 
     __slots__ = (
         "content_type",
@@ -99,10 +105,14 @@ class Line(Link):
         self.expires_ms = FOREVER_MS
         self.lease: Lease = NO_LEASE
         self.loading_until_ms = 0
-        """Until this time, reads assume that another client is refreshing the expiring value."""
+        """Until this time, another client is assumed to be reloading the value, which is about to
+        expire. Reads on this node do not offer to reload it meanwhile.
+        """
         self.pending: PendingRequest | None = None
         self.waiting: deque[RequestBatch] | None = None
-        """The queued operations. None if empty, because a deque is larger than a small copy."""
+        """The operations that wait for this key's pending request. None if there are none, because
+        an empty deque takes more memory than a small cached value.
+        """
 
     def ttl_left_ms(self, now_ms: int) -> int:
         """Return the remaining TTL of a readable copy (at least 1), or 0 if it has no TTL."""
@@ -123,4 +133,6 @@ class Counters(msgspec.Struct):
     lapsed: int = 0
     near_silent: int = 0
     unknown: int = 0
-    """The number of copies that the audit found missing from their home's directory."""
+    """The number of cached copies that their key's home node did not know of, as found by the
+    background audit. Any such copy indicates a bug.
+    """

@@ -1,8 +1,9 @@
-"""Single-flight loading: the home picks one client to load a missing or expiring value.
+"""Single-flight loading: a key's home node picks one client to load a missing or expiring value.
 
 This prevents a cache stampede. The home grants one *load lease* per key at a time (the public API
 calls it a `claim`), and other clients that need the missing value wait in FIFO order. The lease's
-token is allocated from the slot's version sequence, so it is never reused. A lease ends:
+token is allocated from the sequence that also numbers the key's versions, so it is never reused. A
+lease ends:
 
 * as soon as any write or delete of the key begins. The waiters read the key again.
 * when its holder releases it. The next waiter gets a lease, unless the load failed.
@@ -28,18 +29,23 @@ from dss.core.mesi.entries import DedupWindow, Entry, LoadLease, Waiter
 from dss.core.mesi.messages import GetLoadLease, LoadLeaseReply
 
 OVERDUE_MS = 600_000
-"""How long a timed-out lease can still store its value. It equals the longest allowed load."""
+"""How long a client may still store its loaded value after its load lease has timed out. It equals
+the longest load time that a client may request.
+"""
 TOO_MANY_LOADS = "too many values are being loaded at once: this one is not stored"
 TOO_MANY_WAITERS = "too many clients are waiting for this value: load it without storing it"
 LOAD_FAILED = "the load that this request waited for produced no value"
 
 
 class LoadLeaseTable:
-    """The load leases of one directory, and the requests that wait for them.
+    """The load leases of one home node's keys, and the requests that wait for them.
+
+    A load lease is one client's exclusive right to load a key's value (single-flight loading).
 
     Args:
         boot: this process's boot id.
-        next_number: allocates the next number in the version sequence of the key's slot.
+        next_number: allocates a lease token, from the sequence that also numbers the key's
+            versions.
         send: sends a reply to a node.
         is_alive: returns True if the given boot id is the node's latest known process.
         forget: is called with an entry whose lease has ended, so the directory can remove it.
@@ -68,11 +74,16 @@ class LoadLeaseTable:
         self._windows: dict[str, DedupWindow] = {}
         self._open: dict[LoadLease, None] = {}
         self._overdue: dict[LoadLease, None] = {}
-        """The open leases that have timed out with no waiter to take them, oldest first."""
+        """The leases that timed out while no other client was waiting, oldest first. Their holders
+        may still store a value.
+        """
         self._deadlines: Deadlines[LoadLease | Waiter] = Deadlines()
 
     def window(self, peer: str, boot: str) -> DedupWindow:
-        """Return the window that deduplicates the load lease requests of a peer's process."""
+        """Return the record of request ids that deduplicates a peer's load lease requests.
+
+        A new record is started when the peer's boot id changes.
+        """
         window = self._windows.get(peer)
         if window is None or window.boot != boot:
             window = self._windows[peer] = DedupWindow(boot)
@@ -110,7 +121,10 @@ class LoadLeaseTable:
             self._deadlines.add(waiter, waiter.end_ms)
 
     def on_write(self, entry: Entry) -> None:
-        """End the key's lease because a write or delete has begun. Tell the waiters to reread."""
+        """End the key's load lease, because a write or delete of the key has begun.
+
+        The clients that were waiting for the load are told to read the key again.
+        """
         lease = entry.load_lease
         if lease is not None:
             self._end(lease)
@@ -118,7 +132,7 @@ class LoadLeaseTable:
                 self._wake_to_reread(lease, waiter)
 
     def release(self, entry: Entry, number: int, now_ms: int, *, failed: bool = False) -> None:
-        """Release the lease, if it is still open, and pass it to the first waiter.
+        """Release the load lease `number`, if it is still open, and pass it to the first waiter.
 
         After a failed load, all waiters return without a lease instead. The next load would
         probably fail too, and the last waiter would have to sit through one failure per waiter.
@@ -133,7 +147,7 @@ class LoadLeaseTable:
         self._grant_to_next(lease, now_ms)
 
     def on_link_down(self, peer: str) -> None:
-        """Remove the waiters of a disconnected peer. The peer resends its requests by itself."""
+        """Remove a disconnected peer's waiting requests. The peer resends them by itself."""
         if self.waiting:
             for lease in self._open:
                 for waiter in [one for one in lease.waiters if one.peer == peer]:
@@ -213,9 +227,10 @@ class LoadLeaseTable:
         self.reply(peer, boot, message, claim=number)
 
     def _grant_to_next(self, lease: LoadLease, now_ms: int, first_number: int = 0) -> None:
-        """End the lease and grant a new one to the first waiter whose process is still alive.
+        """End the load lease, and grant a new one to the first waiter whose process is alive.
 
-        After a timeout, `first_number` is the oldest token that can still store a value.
+        If the lease timed out, earlier holders may still store their value. `first_number` is then
+        the token of the oldest such holder.
         """
         self._end(lease)
         while lease.waiters:

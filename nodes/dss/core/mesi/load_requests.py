@@ -1,9 +1,10 @@
 """The requester's side of single-flight loading: read a value, or get the lease to load it.
 
-Each request starts as an ordinary read (agent.py), which locates the node that serves the key and
-leaves a copy. If the value is missing or about to expire, this node requests the load lease from
-the home (load_leases.py). That request bypasses the key's line, because it may wait at the home
-while the loaded value is written through the same line.
+Each request starts as an ordinary read (agent.py), which locates the key's home node and caches the
+value if there is one. If the value is missing or about to expire, this node requests the load
+lease, the exclusive right to load the value, from the home (load_leases.py). That request bypasses
+the per-key queue of this node's reads and writes. It may have to wait at the home for another
+client's load, and would otherwise block the write of the loaded value.
 
 If the home cannot grant a lease, the client still gets the result of the read. It can then load the
 value without storing it.
@@ -29,11 +30,13 @@ from dss.core.mesi.effects import (
 from dss.core.mesi.messages import EndLoadLease, GetLoadLease, LoadLeaseReply, describe_key
 
 REFRESH_SUPPRESS_MS = 100
-"""How long a node stops requesting the load lease of a value that is already being refreshed."""
+"""After a node learns that a client is reloading a value that is about to expire, it does not
+request the right to reload that value for this long.
+"""
 
 
 class LoadOperation:
-    """The state of one client's ReadOrLoad operation."""
+    """The state of one client's request to read a key, or else get the right to load its value."""
 
     __slots__ = ("is_last", "op", "read_result", "until_ms")
 
@@ -47,28 +50,30 @@ class LoadOperation:
 
 
 class LeaseRequest:
-    """A load lease request that is pending at a home."""
+    """A request for a load lease (the right to load a key's value), pending at the home node."""
 
     __slots__ = ("end_ms", "load", "node")
 
     def __init__(self, load: LoadOperation, node: str, end_ms: int) -> None:
         self.load: LoadOperation | None = load
-        """The client operation, or None if it stopped waiting. A late lease is then released."""
+        """The client's operation, or None if the client has stopped waiting. In that case, a lease
+        that is still granted is released at once.
+        """
         self.node = node
         self.end_ms = end_ms
 
 
 class LoadRequester:
-    """Executes the ReadOrLoad operations of one node's clients.
+    """Executes clients' requests to read a key, or else get the exclusive right to load its value.
 
     Args:
-        agent: this node's agent, which performs the reads.
+        agent: the part of this node that holds cached copies, which performs the reads.
         home_of: maps a key to the node id of its home.
     """
 
     def __init__(self, agent: Agent, home_of: Callable[[str], str]) -> None:
         self.reading: dict[int, LoadOperation] = {}
-        """The operations with a read in progress, by `ref`. Their results go to `on_read`."""
+        """The operations with a read in progress, by request id. The results go to `on_read`."""
         self._agent = agent
         self._home_of = home_of
         self._pending: dict[int, LeaseRequest] = {}
@@ -82,7 +87,10 @@ class LoadRequester:
         self._read(LoadOperation(op, now_ms + op.wait_ms), now_ms)
 
     def on_read(self, result: CacheResult, now_ms: int) -> None:
-        """Return a read's result to the client, or request the load lease if a load is needed."""
+        """Return a read's result to the client, unless the value is missing or about to expire.
+
+        In that case, first request the load lease: the client's exclusive right to load the value.
+        """
         load = self.reading.pop(result.ref)
         expiring = result.status == 200 and 0 < result.ttl_left_ms <= load.op.stale_ms
         if load.is_last or not (expiring or result.status == 404):
@@ -99,7 +107,7 @@ class LoadRequester:
     # --- events -----------------------------------------------------------------------------
 
     def on_reply(self, event: Receive, now_ms: int) -> None:
-        """Handle a LoadLeaseReply from a home. Drop it if it is stale or a duplicate."""
+        """Handle a home node's reply to a load lease request, unless it is stale or a duplicate."""
         message, agent = event.message, self._agent
         assert type(message) is LoadLeaseReply, message
         if message.epoch != agent.epoch or message.boot != agent.boot:
@@ -202,7 +210,10 @@ class LoadRequester:
         self._agent.emit(replace(read_result, claim=claim, key=load.op.key))
 
     def _node_of(self, key: str) -> str:
-        """Return the node that grants the key's load leases, or "" if it is down or legacy."""
+        """Return the node that grants the key's load leases.
+
+        Return "" if that node is unreachable, or runs an older release that has no load leases.
+        """
         routes = self._agent.routes
         node = routes.node_of(self._home_of(key))
         return node if routes.reachable.get(node) and not routes.is_legacy(node) else ""

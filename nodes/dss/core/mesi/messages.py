@@ -3,9 +3,9 @@
 They are frozen structs encoded by position, so a new field must go last and have a default.
 
 The common fields let a receiver recognise late and duplicate messages: `epoch` is the epoch of the
-hash ring, `home_boot` is the boot id of the home's process, `txn` is the home's transaction id, and
-`request` is the requester's request id. Messages do not name their sender, because the link has
-already authenticated the sender's node id and boot id.
+hash ring, `home_boot` is the boot id (unique to each process) of the key's home node, `txn` is the
+home's transaction id, and `request` is the requester's request id. Messages do not name their
+sender, because the link has already authenticated the sender's node id and boot id.
 """
 
 from __future__ import annotations
@@ -21,15 +21,17 @@ TOUCH: Final = 3
 """The write operation that sets a new TTL without sending the value."""
 
 TAGS: Final = "; dss-tags="
-"""Separates a stored content type from the value's tags, which follow it. An increment keeps the
-counter's tags.
+"""The separator between a value's content type and its cache tags, which are stored together in one
+string.
 """
 TAG_KEY_PREFIX: Final = "\0tag:"
-"""The prefix of the reserved keys under which tags are stored."""
+"""The prefix of the reserved cache keys that represent tags. Writing a tag's key invalidates all
+values with that tag.
+"""
 
 
 def describe_key(key: str) -> str:
-    """Name a key for an error message. A tag's reserved key is shown as that tag."""
+    """Name a key for an error message. A reserved key that represents a tag is named as the tag."""
     if key.startswith(TAG_KEY_PREFIX):
         return f"cache tag {key.removeprefix(TAG_KEY_PREFIX)!r}"
     return f"cache key {key!r}"
@@ -55,10 +57,10 @@ class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class GetShared(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
-    """A request to read a key.
+    """A request to a key's home node to read the key.
 
-    The sender has no pending request with an id below `floor`, so the home can trim its
-    deduplication window. The request times out after `wait_ms`.
+    `floor` is the lowest id among the sender's pending requests, so the home can forget lower ids,
+    which it keeps for deduplication. The request times out after `wait_ms`.
     """
 
     key: str
@@ -70,7 +72,7 @@ class GetShared(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
 
 
 class GetExclusive(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
-    """A request to write a key. It carries the write, so the home can check conditions atomically.
+    """A request to a key's home node to write the key and check its preconditions atomically.
 
     The first six fields are those of GetShared.
 
@@ -80,7 +82,8 @@ class GetExclusive(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False
         if_match, if_none_match: versions, or ANY_VERSION. None means no condition.
         delta: the amount that INCR adds.
         keep_ttl: for INCR, apply `ttl_ms` only if the counter does not exist yet.
-        claim: if not 0, write only while this load lease is still valid.
+        claim: if not 0, write only while this load lease (a client's right to load the value) is
+            still valid.
         count: the number of client writes combined into this request. The home allocates that many
             versions and returns the last one.
     """
@@ -125,7 +128,10 @@ class FetchReply(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
 
 
 class GrantAck(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
-    """Acknowledges a Grant and ends the transaction. `kept` is True if the sender kept a copy."""
+    """Acknowledges a Grant (a successful response), which ends the home node's transaction.
+
+    `kept` is True if the sender has cached the value.
+    """
 
     key: str
     epoch: int
@@ -135,7 +141,7 @@ class GrantAck(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
 
 
 class Evict(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
-    """Notifies the home that the sender evicted the copy granted by transaction `txn`."""
+    """Notifies a key's home node that the sender evicted the cached copy that `txn` granted."""
 
     key: str
     epoch: int
@@ -144,7 +150,10 @@ class Evict(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
 
 
 class Renew(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):
-    """Renews the sender's lease on all its copies from this home, as any other request does."""
+    """Renews the lease under which the sender reads all cached copies granted by the receiver.
+
+    Any other request to the receiver renews that lease too.
+    """
 
     epoch: int
     home_boot: str
@@ -155,14 +164,14 @@ class Renew(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):
 
 
 class Grant(msgspec.Struct, frozen=True, array_like=True, tag=10, gc=False):
-    """The home's response to a successful read or write.
+    """The response of a key's home node to a successful read or write.
 
     Attributes:
-        state: the state in which the requester may keep a copy. With 0 (I), it may keep none and
-            sends no GrantAck.
+        state: the MESI state in which the requester may cache the value. With 0 (I), it must not
+            cache the value, and sends no GrantAck.
         version: the value's version, or 0 after a delete.
         ttl_left_ms: the remaining TTL, or 0 if the value has none.
-        boot: the requester's boot id. Request ids restart at 1 in each process.
+        boot: identifies the requester's process, because request ids restart at 1 in each process.
     """
 
     key: str
@@ -180,7 +189,7 @@ class Grant(msgspec.Struct, frozen=True, array_like=True, tag=10, gc=False):
 
 
 class Refuse(msgspec.Struct, frozen=True, array_like=True, tag=11, gc=False):
-    """The home's response to a failed request, with an HTTP status and a stable error code."""
+    """A home node's response to a failed request, with an HTTP status and a stable error code."""
 
     key: str
     epoch: int
@@ -194,13 +203,17 @@ class Refuse(msgspec.Struct, frozen=True, array_like=True, tag=11, gc=False):
     retry_after_ms: int = 0
     boot: str = ""
     should_retry: bool = False
-    """True if the request had no effect and the agent should resend it, because another node now
-    serves the key or this node soon will.
+    """True if the request had no effect and the requester should resend it, because another node
+    now serves the key or the refusing node soon will.
     """
 
 
 class Invalidate(msgspec.Struct, frozen=True, array_like=True, tag=12, gc=False):
-    """Orders a sharer to drop its copy and to keep none granted by a transaction before `txn`."""
+    """Orders a node to drop its cached copy of `key`.
+
+    If a copy granted before transaction `txn` is still in transit, the node must not cache that one
+    either.
+    """
 
     key: str
     epoch: int
@@ -209,7 +222,7 @@ class Invalidate(msgspec.Struct, frozen=True, array_like=True, tag=12, gc=False)
 
 
 class Downgrade(msgspec.Struct, frozen=True, array_like=True, tag=13, gc=False):
-    """Orders a sharer to send its value to the home, and to move from M or E to S."""
+    """Orders a node to send its cached value to the key's home node, and move from M or E to S."""
 
     key: str
     epoch: int
@@ -230,9 +243,10 @@ class LeaseGrant(msgspec.Struct, frozen=True, array_like=True, tag=14, gc=False)
 
 
 class Leaving(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=False):
-    """Announces a graceful shutdown.
+    """Announces the sender's graceful shutdown.
 
-    The sender has dropped all its copies, and receivers must drop the copies that it granted.
+    The sender has dropped all its cached copies. Receivers must drop their copies of the keys whose
+    home is the sender.
     """
 
     epoch: int
@@ -240,9 +254,9 @@ class Leaving(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=False):
 
 
 class HandoverAck(msgspec.Struct, frozen=True, array_like=True, tag=21, gc=False):
-    """Tells a home that is shutting down that the sender no longer reads any copy granted by it.
+    """Tells a node that is shutting down that the sender has dropped the cached copies it granted.
 
-    With `moved`, the sender also routes the home's keys to the successor from now on.
+    If `moved` is True, the sender also routes that node's keys to the node that took them over.
     """
 
     epoch: int
@@ -253,7 +267,8 @@ class HandoverAck(msgspec.Struct, frozen=True, array_like=True, tag=21, gc=False
 class HandoverRequest(msgspec.Struct, frozen=True, array_like=True, tag=22, gc=False):
     """Requests that the receiver serve the sender's keys while the sender is down.
 
-    A home sends it during a graceful shutdown, once no copy that it granted is readable.
+    A cache node sends it during a graceful shutdown, once no cached copy that it granted is
+    readable.
     """
 
     epoch: int
@@ -261,7 +276,10 @@ class HandoverRequest(msgspec.Struct, frozen=True, array_like=True, tag=22, gc=F
 
 
 class FailoverStarted(msgspec.Struct, frozen=True, array_like=True, tag=23, gc=False):
-    """Announces that the sender now serves the keys of `home`, replacing process `home_boot`."""
+    """Announces that the sender now serves the keys of node `home`, which is down or stopping.
+
+    `home_boot` is the boot id of the process that the sender replaces.
+    """
 
     epoch: int
     home: str
@@ -276,11 +294,11 @@ class Serving(msgspec.Struct, frozen=True, array_like=True, tag=24, gc=False):
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True, tag=25, gc=False):
-    """The first message on a new link.
+    """The first message on a new link between cache nodes.
 
-    It confirms that the sender no longer reads copies granted by the receiver's earlier processes.
-    `lease_ms` is the sender's configured lease length, which can differ between nodes during a
-    rolling restart.
+    It confirms that the sender no longer reads cached copies that the receiver granted before it
+    restarted. `lease_ms` is the sender's configured lease length, which can differ between nodes
+    during a rolling restart.
     """
 
     epoch: int
@@ -292,9 +310,9 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag=25, gc=False):
 
 
 class OwnershipCheck(msgspec.Struct, frozen=True, array_like=True, tag=26, gc=False):
-    """A home's request that the receiver confirm it has not started to take over the home's keys.
+    """Asks the receiver to confirm that it has not started to take over the sender's keys.
 
-    `sent_ms` is the time on the home's clock. The reply echoes it.
+    `sent_ms` is the time on the sender's clock. The reply echoes it.
     """
 
     epoch: int
@@ -303,7 +321,7 @@ class OwnershipCheck(msgspec.Struct, frozen=True, array_like=True, tag=26, gc=Fa
 
 
 class OwnershipAck(msgspec.Struct, frozen=True, array_like=True, tag=27, gc=False):
-    """The reply to OwnershipCheck: the sender has not started to take over the home's keys."""
+    """The reply to OwnershipCheck: the sender has not started to take over the receiver's keys."""
 
     epoch: int
     home_boot: str
@@ -311,7 +329,11 @@ class OwnershipAck(msgspec.Struct, frozen=True, array_like=True, tag=27, gc=Fals
 
 
 class HomeFailed(msgspec.Struct, frozen=True, array_like=True, tag=28, gc=False):
-    """Announces a takeover. Receivers must drop the copies granted by process `home_boot`."""
+    """Announces that node `home` has failed, and that the sender is taking over its keys.
+
+    Receivers must drop the cached copies granted by the failed process, whose boot id is
+    `home_boot`.
+    """
 
     epoch: int
     home: str
@@ -319,7 +341,7 @@ class HomeFailed(msgspec.Struct, frozen=True, array_like=True, tag=28, gc=False)
 
 
 class HomeFailedAck(msgspec.Struct, frozen=True, array_like=True, tag=29, gc=False):
-    """The reply to HomeFailed: the sender no longer reads copies granted by the failed process."""
+    """The reply to HomeFailed: the sender has dropped the cached copies from the failed process."""
 
     epoch: int
     home: str
@@ -330,7 +352,10 @@ class HomeFailedAck(msgspec.Struct, frozen=True, array_like=True, tag=29, gc=Fal
 
 
 class AuditRequest(msgspec.Struct, frozen=True, array_like=True, tag=33, gc=False):
-    """Sends a home a sample of the copies that the sender holds, as (key, transaction id) pairs."""
+    """Sends a home node a sample of the sender's cached copies, to check that it knows of them.
+
+    Each copy is a pair of the key and the id of the transaction that granted the copy.
+    """
 
     epoch: int
     home_boot: str
@@ -338,7 +363,7 @@ class AuditRequest(msgspec.Struct, frozen=True, array_like=True, tag=33, gc=Fals
 
 
 class AuditReply(msgspec.Struct, frozen=True, array_like=True, tag=34, gc=False):
-    """The reply to AuditRequest: the sampled copies that are missing from the home's directory."""
+    """The reply to AuditRequest: the sampled cache copies that the home node does not know of."""
 
     epoch: int
     home_boot: str
@@ -349,15 +374,16 @@ class AuditReply(msgspec.Struct, frozen=True, array_like=True, tag=34, gc=False)
 
 
 class GetLoadLease(msgspec.Struct, frozen=True, array_like=True, tag=30, gc=False):
-    """A request for the key's load lease, on condition that the key's version is still `version`.
+    """A request for a key's load lease: one client's exclusive right to load the key's value.
 
-    The first six fields are those of GetShared, but the request ids come from a separate sequence.
+    The lease is granted only if the key's version is still `version`. The first six fields are
+    those of GetShared, but the request ids come from a separate sequence.
 
     Attributes:
         version: the version that the requester read, or 0 if the key was missing.
         load_ms: the duration of the lease.
-        park_ms: how long the request may wait at the home while another client loads a missing
-            value.
+        park_ms: how long the request may wait at the key's home node while another client loads a
+            missing value.
     """
 
     key: str
@@ -372,7 +398,7 @@ class GetLoadLease(msgspec.Struct, frozen=True, array_like=True, tag=30, gc=Fals
 
 
 class LoadLeaseReply(msgspec.Struct, frozen=True, array_like=True, tag=31, gc=False):
-    """The home's response to GetLoadLease.
+    """A home node's response to GetLoadLease, the request for the right to load a key's value.
 
     If `claim` is above 0, the lease is granted and `claim` is its token. If `reread` is set, the
     requester should read the key again after `backoff_ms`. Otherwise the lease is denied, and
@@ -391,9 +417,9 @@ class LoadLeaseReply(msgspec.Struct, frozen=True, array_like=True, tag=31, gc=Fa
 
 
 class EndLoadLease(msgspec.Struct, frozen=True, array_like=True, tag=32, gc=False):
-    """Releases the load lease whose token is `claim`.
+    """Releases the load lease (a client's right to load the key's value) whose token is `claim`.
 
-    `failed` is True if the load produced no value. Older homes ignore that field.
+    `failed` is True if the load produced no value. Nodes of older releases ignore that field.
     """
 
     key: str

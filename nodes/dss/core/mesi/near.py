@@ -3,19 +3,20 @@
 Theory of operation
 -------------------
 
-Homes know only nodes as sharers, so each node is responsible for its clients' copies. An event that
-would drop or replace the node's own copy (an Invalidate, a local write, or a home that restarts or
-leaves) is deferred. It waits until every client that holds the key has acknowledged an
-invalidation, or until that client's lease has expired. The event is then processed as if it had
-just arrived. The copies are correct in the meantime, because the write has not happened yet.
+A near cache is a cache inside a client's process. A key's home node tracks only which nodes cache
+the key, so each node is responsible for its clients' copies. An event that would drop or replace
+the node's own copy (an Invalidate, a local write, or a home that restarts or leaves) is deferred.
+It waits until every client that holds the key has acknowledged an invalidation, or until that
+client's lease has expired. The event is then processed as if it had just arrived. The copies are
+correct in the meantime, because the write has not happened yet.
 
 A client has one lease for all its copies. The client counts it from the time it sent its renewal,
 minus the bound on clock drift. This node counts from the arrival, plus that bound. The lease never
 outlasts the leases on the node's own copies (leases.py), and it is not renewed while the client has
 an unacknowledged invalidation.
 
-After an eviction, the home sends no more invalidations for the key. Lines that clients hold are
-therefore pinned, up to half of the node's capacity. The tracking data may take memory equal to
+After an eviction, the home sends no more invalidations for the key. Cache lines that clients hold
+are therefore pinned, up to half of the node's capacity. The tracking data may take memory equal to
 another third of the capacity.
 
 Without near clients, this module costs one comparison per step and per event. The messages to
@@ -44,13 +45,19 @@ from dss.core.mesi.lines import Lease, Line
 from dss.core.mesi.messages import HomeFailed, Invalidate, Leaving
 
 Scope = tuple[str, str]
-"""The copies that an invalidation covers: ("key", key), ("home", node id) or ALL."""
+"""The near-cache copies that an invalidation covers: one key as ("key", key), all keys of one home
+node as ("home", node id), or ALL.
+"""
 ALL: Final[Scope] = ("all", "")
 LINE_BYTES: Final = 350
 COPY_BYTES: Final = 100
-"""The measured memory cost of tracking one client's copy. LINE_BYTES is the cost per key."""
+"""The measured memory cost of tracking one key in one client's near cache. Each distinct key also
+costs LINE_BYTES.
+"""
 SWEEP_COPIES_MAX: Final = 1_000
-"""The maximum number of copies of expired clients that are cleaned up in one step."""
+"""The maximum number of near-cache tracking records that are freed per batch of events, after their
+clients' leases have ended.
+"""
 
 
 class NearClient:
@@ -66,15 +73,19 @@ class NearClient:
         """The time by which the lease has certainly expired: `until_ms` plus the drift margin."""
         self.keys: dict[str, None] = {}
         self.homes: dict[str, Lease] = {}
-        """This node's copy lease from each home whose keys the client holds."""
+        """For each home node whose keys the client caches, the lease under which this node holds
+        its own copies. The client's lease must not outlast any of them.
+        """
         self.counts: dict[str, int] = {}
-        """The number of keys that the client holds from each home."""
+        """The number of keys in the client's near cache, by the id of the keys' home node."""
         self.unacked: dict[int, str | None] = {}
-        """The unacknowledged invalidations: number -> key, or None for all keys."""
+        """The invalidations that the client has not acknowledged. Maps each one's number to its
+        key, or to None if it covers all keys.
+        """
 
 
 class NearLine:
-    """The size of one of this node's lines, and the clients that hold a copy of it."""
+    """The clients that hold one key in their near caches, and the size of the key's cache line."""
 
     __slots__ = ("clients", "size")
 
@@ -84,7 +95,7 @@ class NearLine:
 
 
 class Barrier:
-    """Holds events back until clients have dropped the copies that the events would make stale."""
+    """Holds events back until clients have dropped the near-cache copies they would make stale."""
 
     __slots__ = ("events", "invalidations", "until_ms")
 
@@ -92,7 +103,8 @@ class Barrier:
         self.events: list[Event] = []
         self.invalidations = invalidations
         self.until_ms = max(client.end_ms for client, _ in invalidations)
-        """The expiry of the last of these clients' leases, which are not renewed before they ack.
+        """The time by which the leases of all awaited clients have expired, which ends the wait. A
+        client's lease is not renewed until it has acknowledged its invalidations.
         """
 
     def is_over(self, now_ms: int) -> bool:
@@ -102,22 +114,24 @@ class Barrier:
 
 
 class NearTracker:
-    """Grants, tracks and invalidates the near copies of one node's clients.
+    """Grants, tracks and invalidates the copies in the near caches of one node's clients.
+
+    A near cache is a cache inside the client's own process.
 
     Args:
-        agent: this node's agent, whose lines the clients copy.
+        agent: holds this node's cache lines, from which the clients' copies are made.
         home_of: maps a key to the node id of its home.
-        capacity_bytes: the capacity of the agent's cache.
+        capacity_bytes: the capacity of this node's cache.
     """
 
     def __init__(self, agent: Agent, home_of: Callable[[str], str], capacity_bytes: int) -> None:
         self.busy = False
-        """True while there are near clients, deferred events, or copies left to clean up."""
+        """True while there are near-cache clients, deferred events, or tracking records to free."""
         self.clients: dict[int, NearClient] = {}
         """The clients whose lease may still be valid, in the order of their last renewal."""
         self.lines: dict[str, NearLine] = {}
         self.held_bytes = 0
-        """The total size of the lines that are pinned for clients."""
+        """The total size of the cache lines that cannot be evicted because clients hold copies."""
         self.copy_count = 0
         """The total number of copies held by all clients."""
         self.quiet_ms = limits.CACHE_NEAR_COOLDOWN_MS
@@ -127,21 +141,23 @@ class NearTracker:
         self._bytes_max = capacity_bytes // 2
         self._tracking_bytes_max = capacity_bytes // 3
         self._ended: list[NearClient] = []
-        """The clients whose lease has ended, and whose copies have not been cleaned up yet."""
+        """The clients whose lease has ended, and whose tracking records have not been freed yet."""
         self._barriers: dict[Scope, Barrier] = {}
         self._quiet: dict[str, int] = {}
-        """Maps a recently invalidated key to the time until which it is granted to no client."""
+        """Maps a recently invalidated key to the time until which no near cache may store it."""
         self._next_number = 1
         self._out: list[InvalidateNearCopy] = []
 
     # --- requests from clients --------------------------------------------------------------
 
     def renew(self, ref: int, now_ms: int, *, fresh: bool, gone: Iterable[str] = ()) -> int:
-        """Renew a client's lease. Return its length in ms, or 0 if it cannot be renewed now.
+        """Renew the lease under which a client may read its near cache.
+
+        Return the lease's length in ms, or 0 if it cannot be renewed now.
 
         Args:
             ref: the client's id.
-            fresh: True if the client holds no copies at all.
+            fresh: True if the client's near cache is empty.
             gone: the keys that the client has dropped by itself.
         """
         client = self.clients.get(ref)
@@ -168,8 +184,9 @@ class NearTracker:
         return length_ms
 
     def grant(self, ref: int, line: Line, now_ms: int) -> bool:
-        """Try to register a near copy of the readable `line`. Return True if the client may keep
-        it.
+        """Return True if the client `ref` may keep `line` in its near cache, and track that copy.
+
+        The cache line must be readable.
         """
         client = self.clients.get(ref)
         if client is None or client.unacked or now_ms >= client.until_ms:
@@ -201,7 +218,11 @@ class NearTracker:
     # --- called from CacheNode.step ---------------------------------------------------------
 
     def release_deferred(self, events: Sequence[Event], now_ms: int) -> Sequence[Event]:
-        """Expire client leases. Return the deferred events that are now ready, then `events`."""
+        """Expire clients' near-cache leases, and return the events to process now.
+
+        These are the deferred events that no longer wait for a client to drop a copy, followed by
+        `events`.
+        """
         while self.clients:
             client = next(iter(self.clients.values()))
             if client.end_ms > now_ms:
@@ -218,7 +239,7 @@ class NearTracker:
         return [*released, *events] if released else events
 
     def defer(self, event: Any, now_ms: int) -> bool:
-        """Defer `event` and return True if clients must drop copies before it is processed."""
+        """Defer `event` and return True if clients must first drop near-cache copies."""
         kind = type(event)
         if kind is Write:
             return self._defer_until_dropped(("key", event.key), event, now_ms)
@@ -261,13 +282,16 @@ class NearTracker:
 
     @property
     def needs_step(self) -> bool:
-        """True if there are invalidations to send, or deferred events that may now be released."""
+        """True if `CacheNode.step` should run, to send invalidations or release deferred events."""
         return bool(self._out or self._barriers)
 
     # --- invalidation -----------------------------------------------------------------------
 
     def _defer_until_dropped(self, scope: Scope, event: Event, now_ms: int) -> bool:
-        """Invalidate the near copies in `scope` and defer `event`. Return False if none exist."""
+        """Tell clients to drop their near-cache copies in `scope`; defer `event` until they have.
+
+        Return False, without deferring, if there are no such copies.
+        """
         barrier = self._barriers.get(scope)
         if barrier is None:
             kind, name = scope
@@ -289,9 +313,10 @@ class NearTracker:
         return [client for client in self.clients.values() if kind == "all" or name in client.homes]
 
     def _invalidate(self, client: NearClient, key: str | None) -> int:
-        """Tell a client to drop one key, or all keys if `key` is None. Return the ack number.
+        """Tell a client to drop one key from its near cache, or all keys if `key` is None.
 
-        Events that affect a whole home are rare, so they drop everything rather than list keys.
+        Return the number with which the client will acknowledge. To drop all keys of one home node,
+        callers pass None: that case is rare, so listing the keys is not worthwhile.
         """
         number = self._next_number
         self._next_number += 1
@@ -300,7 +325,7 @@ class NearTracker:
         return number
 
     def _start_quiet_period(self, key: str, now_ms: int) -> None:
-        """Grant `key` to no client for a while, because it is likely to be written again soon."""
+        """Keep `key` out of near caches for a while, as it is likely to be written again soon."""
         quiet = self._quiet
         quiet.pop(key, None)
         while quiet:
@@ -330,14 +355,14 @@ class NearTracker:
         return True
 
     def _end(self, client: NearClient) -> None:
-        """End the client's lease, and queue its copies for cleanup."""
+        """End the client's near-cache lease, and queue its tracking records to be freed."""
         del self.clients[client.ref]
         client.until_ms = client.end_ms = 0
         client.unacked.clear()
         self._ended.append(client)
 
     def _sweep(self) -> None:
-        """Clean up a bounded number of copies of clients whose lease has ended."""
+        """Free a bounded number of the tracking records of clients whose lease has ended."""
         left = SWEEP_COPIES_MAX
         while self._ended and left > 0:
             client = self._ended[-1]

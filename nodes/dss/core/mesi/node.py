@@ -1,7 +1,8 @@
-"""The entry point of the coherence core: routes one node's events to the parts that handle them.
+"""The entry point of the cache's coherence protocol: routes one node's events to their handlers.
 
-`CacheNode.step` takes a batch of events and returns the resulting effects. Messages between the
-node's own agent and its own directory are delivered within the same step.
+`CacheNode.step` takes a batch of events and returns the resulting effects: the messages to send,
+the backing store operations to run and the results for clients. Messages that the node sends to
+itself, for keys whose home it is, are delivered within the same step.
 """
 
 from __future__ import annotations
@@ -79,13 +80,16 @@ class CacheNode:
     Args:
         me: this node's id.
         boot: a random id that is new for each process.
-        home_of: maps a key to the node id of its home under `epoch`.
-        slot_of: maps a key to its slot. All keys of a slot share a home and a version sequence.
-        lease_ms: the length of a copy lease. It should be the same on all nodes.
-        capacity_bytes: the limit on the total size of this node's copies.
+        home_of: maps a key to the id of its home, the node that orders its writes and tracks its
+            cached copies.
+        slot_of: maps a key to its hash slot. All keys of a slot share a home and a version
+            sequence.
+        lease_ms: how long a node may read cached copies without renewing its lease with their home.
+            It should be the same on all nodes.
+        capacity_bytes: the limit on the total size of this node's cached copies.
         started_ms: the current time on CLOCK_BOOTTIME.
-        peers: the ids of all other cache nodes, if known. With them, a starting home rarely has to
-            wait for a full lease.
+        peers: the ids of all other cache nodes, if known. A restarted node can serve as soon as
+            they have all dropped its old copies, instead of waiting for their leases to expire.
         takeover_enabled: whether nodes take over the keys of a failed peer. Requires `peers`.
     """
 
@@ -139,7 +143,9 @@ class CacheNode:
         self.takeovers: TakeoverMonitor | None = None
         self.audit: Audit | None = None
         self._background_effects: list[Effect] = []
-        """The effects emitted by the ownership lease, the takeover monitor and the audit."""
+        """The messages and backing store operations that `ownership`, `takeovers` and `audit` have
+        requested, and that `step` has not returned yet.
+        """
         if takeover_enabled:
             others = tuple(peers or ())
             self.ownership = OwnershipLease(
@@ -153,7 +159,7 @@ class CacheNode:
         """True while `handover` has no work, which lets the hot path skip it."""
 
     def step(self, events: Sequence[Event], now_ms: int) -> list[Effect]:
-        """Process `events` in order, and return the effects that the driver must execute."""
+        """Process `events` in order, and return the effects (I/O) that the caller must execute."""
         effects: list[Effect] = []
         if self.ownership is not None:
             self.ownership.expire_if_due(now_ms)
@@ -172,7 +178,7 @@ class CacheNode:
         return effects
 
     def next_deadline_ms(self) -> int:
-        """Return the time at which the driver must send the next Tick."""
+        """Return the time at which the caller must pass the next Tick event to `step`."""
         due = min(
             self.agent.next_deadline_ms(),
             self.loads.next_deadline_ms(),
@@ -187,7 +193,7 @@ class CacheNode:
         return due if self._handover_idle else min(due, self.handover.next_deadline_ms())
 
     def close(self, reason: str, now_ms: int) -> None:
-        """Refuse new requests in every directory on this node. Open transactions still complete."""
+        """Refuse new requests for all keys that this node serves. Open transactions complete."""
         self.directory.withdraw(reason, now_ms)
         for failover_home in self.handover.failover_homes.values():
             failover_home.end()
@@ -249,7 +255,7 @@ class CacheNode:
             self._dispatch_control(event, now_ms)
 
     def _dispatch_takeover(self, event: Receive, now_ms: int) -> None:
-        """Pass a peer's message about ownership or takeover to the part that handles it."""
+        """Handle a peer's message about failure detection or the takeover of a node's keys."""
         if self.ownership is None or self.takeovers is None:
             return
         message = event.message
@@ -270,7 +276,10 @@ class CacheNode:
             self.ownership.on_replaced(now_ms)
 
     def _dispatch_audit(self, event: Receive, now_ms: int) -> None:
-        """Pass an audit message to the audit, and drop any copy that it finds to be faulty."""
+        """Handle a message of the background audit of cached copies.
+
+        If a home node reports that it does not know of one of this node's copies, drop that copy.
+        """
         message = event.message
         if self.audit is None:
             return
@@ -321,7 +330,11 @@ class CacheNode:
             self.directory.on_slots_acquired(event)
 
     def _on_slots_taken_over(self, event: SlotsTakenOver, now_ms: int) -> None:
-        """Serve the slots at once after a handover, or start the safety wait after a takeover."""
+        """Handle this node's acquisition of another node's hash slots.
+
+        If that node handed them over in a graceful shutdown, serve them at once. If it failed,
+        first wait until its leases and the cached copies that it granted have expired.
+        """
         home, boot = event.home, event.home_boot
         if self.takeovers is not None and self.takeovers.has_begun(home, boot):
             waits = self.takeovers.on_slots_taken_over(event, now_ms)
@@ -335,10 +348,11 @@ class CacheNode:
             self.handover.start_failover(home, boot, event.sequences, now_ms)
 
     def _collect(self, effects: list[Effect], now_ms: int) -> None:
-        """Append all parts' effects to `effects`, and deliver local messages immediately, in order.
+        """Append all pending effects (I/O requests) to `effects`.
 
-        The loop terminates because a local request causes a bounded exchange of messages, and every
-        queue is bounded.
+        Messages from this node to itself are delivered immediately instead, in order. The loop
+        terminates because a local request causes a bounded exchange of messages, and every queue is
+        bounded.
         """
         local: deque[Effect] = deque()
         self._take(local)

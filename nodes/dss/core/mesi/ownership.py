@@ -1,24 +1,25 @@
-"""The ownership lease: how long a home may assume that no other node serves its keys.
+"""The ownership lease: how long a cache node may assume that no other node serves its keys.
 
 Theory of operation
 -------------------
 
-A partitioned home can be replaced without noticing (takeover.py). It therefore grants copies,
-extends copy leases and reads its own copies only while it holds its ownership lease. Either of two
-confirmations renews the lease, counted from the time at which the request was *sent*:
+Each node is the *home* of some keys. A partitioned home can be replaced without noticing
+(takeover.py). It therefore grants cached copies, extends the leases on them and reads its own
+copies only while it holds its ownership lease. Either of two confirmations renews the lease,
+counted from the time at which the request was *sent*:
 
 * Every other cache node replies to an OwnershipCheck that it has not started a takeover.
-* A heartbeat succeeds. This is a write to the home's first slot in the backing store, which fails
-  if another process owns the slot. The home sends heartbeats when a peer does not reply. They also
-  show that peer that the home is alive.
+* A heartbeat succeeds. This is a write to the home's first hash slot in the backing store, which
+  fails if another process owns the slot. The home sends heartbeats when a peer does not reply. They
+  also show that peer that the home is alive.
 
 A home thus keeps caching if it loses a peer or the backing store, but not if it loses both. Without
-the lease, the home keeps serving in uncached mode (directory.py). Only a heartbeat can restore an
-expired lease, because a node that took over may have restarted and forgotten that.
+the lease, the home keeps serving, but lets no node cache its keys (directory.py). Only a heartbeat
+can restore an expired lease, because a node that took over may have restarted and forgotten that.
 
 The backing store may lose the record of a takeover too. The home therefore distrusts everything
 that it has read when the lease expires, and again after every lease period without one. That is
-often enough, because a successor waits for one lease before its first write.
+often enough, because a node that takes over waits for one lease period before its first write.
 """
 
 from __future__ import annotations
@@ -35,13 +36,16 @@ NEVER_MS = -FOREVER_MS
 
 
 class OwnershipLease:
-    """Renews one home's ownership lease, and switches its directory to uncached when it expires.
+    """Renews a node's ownership lease, which guarantees that no other node serves its keys.
+
+    While the lease is expired, the node still serves its keys, but lets no node cache them.
 
     Args:
-        own: the directory of this node's own keys.
+        own: the coherence directory of the keys whose home is this node.
         peers: the ids of all other cache nodes.
-        lease_ms: the length of the ownership lease, which equals that of a copy lease.
-        out: the list to which outgoing effects are appended.
+        lease_ms: the length of the ownership lease, which equals that of the leases on cached
+            copies.
+        out: the list to which messages and heartbeats to send are appended.
     """
 
     def __init__(
@@ -62,7 +66,9 @@ class OwnershipLease:
         self._ended_ms = NEVER_MS
         """The time at which the ownership lease last expired."""
         self._distrust_at_ms = now_ms
-        """While there is no lease, the next time at which the directory's entries are distrusted.
+        """While the ownership lease is expired, the next time at which the directory must stop
+        relying on what it has read from the backing store, because another node may have written
+        it.
         """
         self._replaced = False
         self._links: dict[str, None] = {}
@@ -96,7 +102,7 @@ class OwnershipLease:
             self._recompute(now_ms)
 
     def on_heartbeat_result(self, event: HeartbeatResult, now_ms: int) -> None:
-        """Extend the lease after a heartbeat, or withdraw if this home has been replaced."""
+        """Extend the lease after a heartbeat, or stop serving if another process has these keys."""
         if event.lost or (self._replaced and not self._own.left):
             self._own.withdraw("another process serves these keys", now_ms)
             self._agent.expire_own_copies()
@@ -105,19 +111,24 @@ class OwnershipLease:
             self._recompute(now_ms)
 
     def on_replaced(self, now_ms: int) -> None:
-        """Prepare to withdraw, because another node has announced that it serves this home's keys.
+        """Prepare to stop serving, because a peer has announced that it took over this node's keys.
 
-        Peers route to that node until this home rejoins with a new boot id. The home must therefore
-        withdraw even if the backing store has lost the record of the takeover.
+        The other nodes route to that peer until this node rejoins with a new boot id. This node
+        must therefore stop even if the backing store has lost the record of the takeover.
 
-        A heartbeat goes first. A rolled-back store may name an earlier process of this node as the
-        owner, and the service would mistake that for a duplicate process that is still running.
+        It sends a heartbeat first, and stops when the result arrives. The heartbeat repairs a
+        rolled-back store that names an earlier process of this node as the keys' owner. The cache
+        service would otherwise mistake that process for a duplicate that is still running.
         """
         self._replaced = True
         self._send_heartbeat(now_ms)
 
     def on_tick(self, now_ms: int) -> None:
-        """Check all peers three times per lease period, and send a heartbeat if needed."""
+        """Ask all peers to confirm that they are not taking over this node's keys.
+
+        This happens three times per lease period. If the confirmations cannot renew the lease, also
+        write a heartbeat to the backing store.
+        """
         if now_ms < self._due_ms:
             return
         for peer in self._links:
@@ -130,7 +141,7 @@ class OwnershipLease:
         self._due_ms = now_ms + max(1, self._lease_ms // 3) if self._confirmed_ms else FOREVER_MS
 
     def expire_if_due(self, now_ms: int) -> None:
-        """Disable caching if the lease has expired. This must run before any event of a step."""
+        """Disable caching if the lease has expired. Call this before each batch of events."""
         if now_ms < self.until_ms:
             return
         if not self._own.uncached:

@@ -1,7 +1,7 @@
-"""The agent's routing table: which node serves a home's keys, the home or its successor.
+"""A cache node's routing table: whether a key is served by its home node or by a replacement.
 
 The table may be out of date without harm. A node that does not serve a key refuses the request
-without effect (`Refuse.should_retry`), and the agent sends it again.
+without effect (`Refuse.should_retry`), and the requester sends it again.
 """
 
 from __future__ import annotations
@@ -10,12 +10,12 @@ from dss.core.mesi.effects import LinkUp
 
 
 class Routes:
-    """One node's view of which peers are reachable and which peer serves each home's keys.
+    """One node's view of which peers are reachable, and of who serves each peer's keys.
 
     Args:
         me: this node's id.
         boot: this process's boot id.
-        discovery_until_ms: until this time, requests wait for homes that have not connected yet.
+        discovery_until_ms: until this time, requests wait for nodes that have not connected yet.
     """
 
     def __init__(self, me: str, boot: str, discovery_until_ms: int) -> None:
@@ -23,14 +23,17 @@ class Routes:
         self.reachable: dict[str, bool] = {me: True}
         self._discovery_until_ms = discovery_until_ms
         self._level_3_nodes: dict[str, None] = {me: None}
-        """Nodes whose feature level is at least 3."""
+        """The nodes whose release supports failover and load leases (feature level 3 or above)."""
         self._successors: dict[str, str] = {}
-        """Maps a home that is down to its successor."""
+        """Maps each node that is down to the node that has taken over its keys."""
         self._serving: dict[str, str] = {}
-        """Maps a home to the boot id of its last process that announced Serving."""
+        """Maps each node to the boot id of its last process that announced it was ready to
+        serve.
+        """
         self._failover_until_ms: dict[str, int] = {}
         self._left: dict[str, str] = {}
-        """Maps a home to the boot id of its process that left or failed. Its copies are not kept.
+        """Maps each node to the boot id of its last process that shut down or failed. Values that
+        arrive from that process are not cached.
         """
 
     def node_of(self, home: str) -> str:
@@ -38,17 +41,20 @@ class Routes:
         return self._successors.get(home, home)
 
     def is_expected(self, home: str, now_ms: int) -> bool:
-        """Return True if an unreachable home is expected to connect or to be replaced soon."""
+        """Return True if the unreachable node `home` should soon connect or be failed over."""
         if home in self.reachable:
             return now_ms < self._failover_until_ms.get(home, 0)
         return now_ms < self._discovery_until_ms
 
     def expect_failover(self, home: str, until_ms: int) -> None:
-        """Note that `home` may have failed, and that a successor may replace it by `until_ms`."""
+        """Note that `home` may have failed, and a peer may take over its keys by `until_ms`."""
         self._failover_until_ms[home] = until_ms
 
     def is_legacy(self, node: str) -> bool:
-        """Return True if `node` is below feature level 3: no load leases, TOUCH or `keep_ttl`."""
+        """Return True if `node` runs an older release, below feature level 3.
+
+        Such a node does not support load leases, TTL updates (TOUCH) or increments with `keep_ttl`.
+        """
         return node not in self._level_3_nodes
 
     def has_left(self, home: str) -> bool:
@@ -63,7 +69,7 @@ class Routes:
             self._level_3_nodes.pop(event.peer, None)
 
     def on_lost(self, node: str) -> None:
-        """Mark `node` unreachable, and forget that it was the successor of any home."""
+        """Mark `node` unreachable, and stop routing other nodes' keys to it."""
         self.reachable[node] = False
         self._successors = {home: at for home, at in self._successors.items() if at != node}
 
@@ -71,12 +77,18 @@ class Routes:
         self._left[home] = self.boots[home]
 
     def may_fail_over(self, home: str, home_boot: str) -> bool:
-        """Return True unless a process of `home` other than `home_boot` is known to be serving."""
+        """Return True if a failover from process `home_boot` of node `home` is still valid.
+
+        It is stale once a different process of that node has announced that it is serving.
+        """
         boot = self.boots.get(home, "")
         return boot == home_boot or self._serving.get(home) != boot
 
     def on_failover(self, home: str, home_boot: str, node: str) -> bool:
-        """Route the keys of `home` to `node`. Return False if the announcement is stale."""
+        """Route the keys of `home` to `node`, which has announced that it took them over.
+
+        Return False, and change nothing, if the announcement is stale.
+        """
         if not self.may_fail_over(home, home_boot):
             return False
         self._successors[home] = node

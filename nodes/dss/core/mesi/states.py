@@ -14,9 +14,10 @@ from typing import Final
 
 
 class State(IntEnum):
-    """The MESI state of a line on this node.
+    """The MESI state of a cache line on this node.
 
-    A line is readable exactly when `0 < state <= M` and neither its lease nor its TTL has expired.
+    A line is readable exactly when its state is S, E or M, and neither its lease nor its TTL has
+    expired.
     """
 
     I = 0  # noqa: E741 (the field's own name)
@@ -28,11 +29,13 @@ class State(IntEnum):
     M = 3
     """Modified: this node wrote the value and has the only copy. The backing store has it too."""
     I_S = 4
-    """A read request is pending at the home."""
+    """A read request is pending at the key's home node."""
     I_M = 5
-    """A write request is pending at the home, and this node has no copy."""
+    """A write request is pending at the key's home node, and this node has no cached copy."""
     S_M = 6
-    """A write request is pending. The old copy is not served, but is kept in case of a refusal."""
+    """A write is pending. The old cached value is not served, but is kept in case the write is
+    refused.
+    """
 
 
 STABLE_MAX: Final = State.M
@@ -45,16 +48,20 @@ class Phase(IntEnum):
     READING = 1
     """Waiting for a read from the backing store."""
     FETCHING = 2
-    """Waiting for a sharer to send its value. An exclusive owner also downgrades to S."""
+    """Waiting for a node that caches the key to send its value. In state E or M, that node also
+    downgrades to S.
+    """
     INVALIDATING = 3
-    """Waiting for the other sharers to acknowledge that they dropped their copies."""
+    """Waiting for the other nodes that cache the key to confirm that they dropped their copies."""
     WRITING = 4
     EXPIRING = 5
     """Waiting for the backing store to delete a value whose TTL has expired."""
     RESOLVING = 6
     """A write's outcome is unknown. Waiting for the backing store to fence it and read the key."""
     GRANTED = 7
-    """Waiting for the requester's GrantAck, or for its lease to expire."""
+    """The response has been sent. Waiting for the requester to acknowledge it (GrantAck), or for
+    the requester's lease on its cached copies to expire.
+    """
 
 
 class IllegalTransition(AssertionError):

@@ -1,13 +1,13 @@
-"""Unplanned failover: a successor takes over the keys of a home that crashed or is partitioned.
+"""Unplanned failover: a peer takes over the keys of a cache node that crashed or is partitioned.
 
 Theory of operation
 -------------------
 
-Successor G replaces home H in these steps:
+The failed node H is the *home* of those keys. Its *successor* G replaces it in these steps:
 
 1. G suspects H, because the link is down or H has sent no OwnershipCheck for one lease.
-2. G probes H's first slot in the backing store. If the sequence number keeps changing, H is alive
-   and sending heartbeats, and keeps its keys.
+2. G probes H's first hash slot in the backing store. If the sequence number keeps changing, H is
+   alive and sending heartbeats, and keeps its keys.
 3. Otherwise G takes over H's slots. The backing store refuses H from then on.
 4. G broadcasts HomeFailed, and the other nodes drop their copies from H.
 5. G waits until H's ownership lease has expired (ownership.py) and no copy from H is readable.
@@ -49,11 +49,13 @@ from dss.core.mesi.leases import with_margin_ms
 from dss.core.mesi.messages import HomeFailed, HomeFailedAck, OwnershipAck, OwnershipCheck
 
 FAILOVER_WAIT_LEASES: Final = 4
-"""How long requests wait for a successor to take over, as a multiple of the lease length."""
+"""How long requests for a failed node's keys wait for another node to take them over, as a multiple
+of the lease length.
+"""
 
 
 class WatchedHome:
-    """What this node knows about the liveness of one peer's process, and about its takeover."""
+    """What this node knows about a peer's liveness, and how far a takeover of its keys has got."""
 
     __slots__ = (
         "acquired_ms",
@@ -73,36 +75,49 @@ class WatchedHome:
         self.boot = boot
         self.lease_ms = lease_ms
         self.due_ms = now_ms + lease_ms
-        """The time of the next probe, or FOREVER_MS if this home no longer needs to be watched."""
+        """The time at which to next check the peer's heartbeat in the backing store, or FOREVER_MS
+        if the peer no longer needs to be watched.
+        """
         self.suspected = False
         self.sequence = 0
         self.since_ms = 0
-        """The time at which a probe first returned the current `sequence`."""
+        """The time at which the peer's heartbeat counter, `sequence`, was last seen to change."""
         self.probed_ms = 0
-        """The time at which the last probe result arrived."""
+        """The time at which the last check of the peer's heartbeat returned."""
         self.taking_over = False
-        """True once this node has started to take over. It then confirms no OwnershipCheck."""
+        """True once this node has started to take over the peer's keys. It then no longer confirms
+        the peer's OwnershipChecks, so that the peer's ownership lease expires.
+        """
         self.acquired_ms = 0
-        """The time at which this node acquired the home's slots, which starts the safety wait."""
+        """The time at which this node acquired the peer's hash slots. The wait for the peer's
+        leases to expire is counted from then.
+        """
         self.sequences: dict[int, int] = {}
-        """The acquired slots and their sequence numbers. Empty except during the safety wait."""
+        """The hash slots acquired from the peer, with their sequence numbers. Empty except while
+        this node waits for the peer's leases to expire.
+        """
         self.readers: dict[str, None] = {}
-        """The nodes that may still read copies from this home, as they have not acked HomeFailed.
+        """The nodes that may still read cached copies granted by the failed peer, because they have
+        not acknowledged the HomeFailed announcement.
         """
 
     @property
     def is_watched(self) -> bool:
-        """True if probes are still useful: before a takeover starts, and during its safety wait."""
+        """True while this node must keep checking the peer's first hash slot in the backing store.
+
+        That is before it starts to take over the peer's keys, and while it waits for the peer's
+        leases to expire.
+        """
         return not self.taking_over or bool(self.sequences)
 
 
 class TakeoverMonitor:
-    """Watches the other homes, and takes over the keys of one that has failed.
+    """Watches the other cache nodes, and takes over the keys of one that has failed.
 
     Args:
         peers: the ids of all other cache nodes.
         lease_ms: this node's configured lease length.
-        out: the list to which outgoing effects are appended.
+        out: the list to which messages and backing store operations are appended.
     """
 
     def __init__(
@@ -115,9 +130,11 @@ class TakeoverMonitor:
         self._homes: dict[str, WatchedHome] = {}
         self._linked: dict[str, None] = {}
         self._slots: dict[str, int] = {}
-        """The first slot of each home that is being taken over, which receives its heartbeats."""
+        """For each node whose keys are being taken over, the hash slot that it writes heartbeats to
+        (its first slot).
+        """
         self._begun: dict[str, str] = {}
-        """Maps each home that is being taken over to the boot id of its failed process."""
+        """Maps each node whose keys are being taken over to the boot id of its failed process."""
         self._stopped = False
         self._out = out
 
@@ -133,13 +150,20 @@ class TakeoverMonitor:
         return due_ms
 
     def has_begun(self, home: str, boot: str) -> bool:
-        """Return True if this node started a takeover of that process, as opposed to a handover."""
+        """Return True if this node began to take over the keys of `home` because it had failed.
+
+        `boot` identifies the failed process. A handover during a graceful shutdown does not count.
+        """
         return self._begun.get(home) == boot
 
     # --- events -----------------------------------------------------------------------------
 
     def on_slots_taken_over(self, event: SlotsTakenOver, now_ms: int) -> bool:
-        """Start the safety wait once the slots are acquired. Return False if it was not started."""
+        """Start waiting for a failed node's leases to expire, now that its hash slots are acquired.
+
+        Return False if the wait was not started, because that node has restarted or its first slot
+        was not acquired.
+        """
         home = self._homes.get(event.home)
         if home is None or home.boot != event.home_boot:
             return False  # the home has restarted and will acquire its slots again
@@ -177,7 +201,7 @@ class TakeoverMonitor:
             home.suspected, home.due_ms = True, now_ms
 
     def on_lease_length(self, peer: str, lease_ms: int) -> None:
-        """Record the lease length that `peer` uses for its copy leases and its ownership lease."""
+        """Record the length of the leases that `peer` uses, which a takeover must wait out."""
         home = self._homes.get(peer)
         if home is not None:
             home.lease_ms = lease_ms
@@ -192,7 +216,7 @@ class TakeoverMonitor:
         self._out.append(Send(peer, OwnershipAck(self._epoch, boot, message.sent_ms)))
 
     def on_probe_result(self, event: ProbeResult, now_ms: int) -> None:
-        """Start a takeover if the suspected home's heartbeat has stalled for long enough."""
+        """Start taking over a suspected node's keys if its heartbeat has stalled long enough."""
         home = self._homes.get(event.home)
         if home is None or home.boot != event.home_boot or home.taking_over or not home.suspected:
             return
@@ -211,11 +235,14 @@ class TakeoverMonitor:
             self._out.append(TakeOverSlots(event.home, event.home_boot))
 
     def on_final_probe(self, event: ProbeResult, now_ms: int) -> dict[int, int] | None:
-        """Return the slots to serve if this probe ends the safety wait, and None otherwise.
+        """Return the failed node's hash slots if this node may now serve them, and None otherwise.
 
-        If this node no longer owns the first slot, the result is empty. It must still announce the
-        failover: peers treat the home as failed until it rejoins, and only that announcement makes
-        it rejoin.
+        It may do so after a probe of the backing store that was sent once the failed node's leases
+        had expired. The probe confirms that this node still owns the first of those slots.
+
+        If it no longer does, the result is empty, and the caller must still announce the failover.
+        Peers treat the other node as failed until it rejoins, and only that announcement makes it
+        rejoin.
         """
         home = self._homes.get(event.home)
         if home is None or home.boot != event.home_boot or not home.sequences:
@@ -233,11 +260,14 @@ class TakeoverMonitor:
         return sequences if event.own_sequence else {}
 
     def stop(self) -> None:
-        """Stop probing, because this node is shutting down."""
+        """Stop checking the other nodes' heartbeats, because this node is shutting down."""
         self._stopped = True
 
     def on_home_failed_ack(self, peer: str, message: HomeFailedAck) -> None:
-        """Record that `peer` dropped its copies from the failed home. The wait may get shorter."""
+        """Record that `peer` has dropped the cached copies that the failed node granted.
+
+        Once all peers have, this node can serve the failed node's keys one lease period sooner.
+        """
         home = self._homes.get(message.home)
         if home is None or home.boot != message.home_boot or not home.sequences:
             return
@@ -254,7 +284,7 @@ class TakeoverMonitor:
     # --- steps ------------------------------------------------------------------------------
 
     def _mark_alive(self, home: WatchedHome, now_ms: int) -> None:
-        """Stop suspecting `home`, until one lease passes without an OwnershipCheck from it."""
+        """Stop suspecting `home`, until it sends no OwnershipCheck for one lease period."""
         home.suspected, home.sequence = False, 0
         home.due_ms = now_ms + max(home.lease_ms, self._lease_ms)
 
@@ -263,9 +293,10 @@ class TakeoverMonitor:
         return home.acquired_ms + leases * with_margin_ms(home.lease_ms)
 
     def _stall_timeout_ms(self, home: str) -> int:
-        """Return how long the home's heartbeat must stall before this node takes over.
+        """Return how long the heartbeat of `home` must stall before this node takes over its keys.
 
-        The first candidate waits for two missed heartbeats, and each later one a lease longer.
+        The nodes that could take over are ranked by name, so that they do not race. The first waits
+        for two missed heartbeats, and each later one waits one lease period longer.
         """
         others = [peer for peer in (self._me, *self._linked) if peer != home]
         rank = sorted(others, key=lambda peer: (peer < home, peer)).index(self._me)

@@ -1,8 +1,8 @@
-"""The cache service: runs the coherence core (core/mesi) and builds the client operations on it.
+"""The cache service: client operations, built on the coherence state machine (core/mesi).
 
-* `process.py`: the event loop around the core; startup, graceful shutdown and restart
+* `process.py`: the event loop around the state machine; startup, graceful shutdown and restart
 * `agreement.py`: waits until all cache nodes have the same peer list
-* `backing_store.py`: executes the core's effects on the backing store
+* `backing_store.py`: runs the state machine's operations on the backing store
 * `near.py`: the streams of clients that have a near cache
 * `service.py`: the primitive reads and writes, and the node's status
 * `tags.py`: tag-based invalidation

@@ -1,10 +1,10 @@
 """Ensures that all serving cache nodes have the same CACHE_PEERS.
 
-Each node computes a key's home from that list. With different lists, two nodes could both act as
-the home of one key and serve stale values. A node therefore starts serving only when every cache
-node that it can reach has the same list, whether or not that node is on the list. A node that is
-already serving ignores a newcomer with a different list. A node whose own list changes restarts its
-core.
+Each node computes a key's home, the node that orders its writes, from that list. With different
+lists, two nodes could both act as the home of one key and serve stale values. A node therefore
+starts serving only when every cache node that it can reach has the same list, whether or not that
+node is on the list. A node that is already serving ignores a newcomer with a different list. A node
+whose own list changes empties and restarts its cache.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ POLL_INTERVAL_S: Final = 0.02
 
 
 def make_peer_list(nodes: Iterable[str]) -> CacheList:
-    """Return the peer list that this node announces to other nodes, stamped with the time."""
+    """Return the list of cache nodes to announce to peers, timestamped with the current time."""
     return CacheList(",".join(sorted(nodes)), time.time_ns() // 1_000_000)
 
 
@@ -54,7 +54,9 @@ class PeerListAgreement:
         self._lease_s = lease_ms / 1_000
         self._start_without_peers_at = now + self._lease_s
         self._changed = dict.fromkeys(node for node in previous_nodes if node != node_id)
-        """The nodes that have had a different list, and may have handed out copies under it."""
+        """The nodes that have had a different CACHE_PEERS list. Cached copies that they granted
+        under that list may still be readable.
+        """
         self._old_copies_expire_at = now + 2 * self._lease_s if self._changed else now
 
     def conflicting_list(self, node_id: str) -> CacheList | None:
@@ -80,9 +82,10 @@ class PeerListAgreement:
     def can_start(self) -> bool:
         """Return True if this node may start serving now.
 
-        All copies that were granted under a different list must have expired first. A connected
-        node that announces our list confirms this for itself. If such a node is unreachable, this
-        node waits for two leases. It waits one lease for any other unreachable node.
+        All cached copies that were granted under a different CACHE_PEERS list must have expired
+        first. A connected node that announces our list confirms that its old copies are gone. If a
+        node that had a different list is unreachable, this node waits for two lease periods. It
+        waits one lease period for any other unreachable node.
         """
         now = time.monotonic()
         if self.problem():
@@ -98,9 +101,10 @@ class PeerListAgreement:
         )
 
     def must_stop_for(self, node_id: str) -> bool:
-        """Return True if this node is serving although `node_id` has an older, different list.
+        """Return True if this node must stop serving because `node_id` has a conflicting peer list.
 
-        This happens if this node started while the other one was unreachable.
+        The older of two different lists wins. The conflict arises if this node started while the
+        other one was unreachable.
         """
         peer_list = self.conflicting_list(node_id)
         return (

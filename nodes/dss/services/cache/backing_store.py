@@ -1,4 +1,7 @@
-"""Executes the coherence core's effects on the backing store, and returns the results as events."""
+"""Runs the backing store operations that the cache's coherence state machine requests.
+
+The backing store is Redis or SQLite. Each result is returned to the state machine as an event.
+"""
 
 from __future__ import annotations
 
@@ -47,13 +50,14 @@ log = logging.getLogger("dss.cache")
 RETRY_DELAY_S: Final = 0.5
 SLOT_REFRESH_INTERVAL_S: Final = 1.0
 SLOTS_PER_REFRESH: Final = 64
-"""The number of slots refreshed at once, kept small because client requests queue behind them. With
-two homes, a full pass takes about 8 s.
+"""The number of hash slots whose ownership records in the backing store are refreshed at once. It
+is small because client requests queue behind the refresh. With two cache nodes, a pass over all of
+a node's slots takes about 8 s.
 """
 
 
 class BackingStoreDriver:
-    """Runs the backing store operations of one coherence core.
+    """Runs backing store operations for one cache node's coherence state machine (the core).
 
     Args:
         memory: the backing store. The caller starts and stops it.
@@ -74,9 +78,11 @@ class BackingStoreDriver:
         clock_ms: Callable[[], int],
     ) -> None:
         self.problem = ""
-        """The error of the last attempt to acquire this node's slots, or "" after a success."""
+        """The error of the last attempt to acquire this node's hash slots, or "" after a
+        success.
+        """
         self._last_takeover_error = ""
-        """The last takeover failure that was logged, kept to avoid logging it repeatedly."""
+        """The last logged failure to take over another node's keys, to avoid logging it again."""
         self._memory = memory
         self._ring = ring
         self._node_id = node_id
@@ -88,19 +94,19 @@ class BackingStoreDriver:
         self._refresh_order = cycle(self._slots_of(node_id))
 
     async def stop(self) -> None:
-        """Stop trying to acquire this node's slots."""
+        """Stop trying to acquire this node's hash slots in the backing store."""
         if self._acquire_task is not None:
             self._acquire_task.cancel()
             await asyncio.gather(self._acquire_task, return_exceptions=True)
 
     def retire(self) -> None:
-        """Discard all future results, because the core that requested them has been replaced."""
+        """Discard all future results, because the state machine that awaits them was replaced."""
         self._emit = lambda event: None
         if self._acquire_task is not None:
             self._acquire_task.cancel()
 
     def execute(self, effect: Any, now_ms: int) -> None:
-        """Start one backing store effect. Its result is emitted later, as an event."""
+        """Start the backing store operation `effect`. Its result is emitted later, as an event."""
         kind = type(effect)
         if kind is AcquireSlots:
             self._acquire_task = asyncio.create_task(self._acquire_slots(), name="cache-claim")
@@ -135,7 +141,7 @@ class BackingStoreDriver:
         future.add_done_callback(partial(self._on_written, effect))
 
     async def _acquire_slots(self) -> None:
-        """Acquire ownership of this home's slots in the backing store, retrying until done."""
+        """Acquire ownership of this node's hash slots in the backing store, retrying until done."""
         slots = self._slots_of(self._node_id)
         while True:
             try:
@@ -153,9 +159,10 @@ class BackingStoreDriver:
             return
 
     async def renew_slots(self) -> None:
-        """Rewrite any ownership records of this home's slots that the backing store has lost.
+        """Rewrite any ownership records of this node's hash slots that the backing store has lost.
 
-        A failover home can take over only slots that are recorded as belonging to this home.
+        This precedes a graceful shutdown, because another node can take over only the slots that
+        are recorded as belonging to this node.
         """
         fences = [self._memory.fence(slot, "", 0) for slot in self._slots_of(self._node_id)]
         with suppress(TimeoutError):
@@ -163,10 +170,12 @@ class BackingStoreDriver:
                 await asyncio.gather(*fences, return_exceptions=True)
 
     async def refresh_next_slots(self) -> None:
-        """Restore lost ownership records for the next few slots, in case this home crashes.
+        """Restore any lost ownership records of this node's next few hash slots.
 
-        A read causes a write only if the slot's record is missing. It also marks the record as
-        recently used, so that Redis does not evict it. A failed slot is retried in the next pass.
+        If this node crashes, another node can take over only the slots that have such a record in
+        the backing store. Each record is read, and is rewritten only if it was lost. The read also
+        marks the record as recently used, so that Redis does not evict it. A failed slot is retried
+        in the next pass.
         """
         reads = [
             self._memory.read(slot, "") for slot in islice(self._refresh_order, SLOTS_PER_REFRESH)
@@ -177,7 +186,7 @@ class BackingStoreDriver:
         return [slot for slot in range(SLOTS) if self._ring.owner(slot) == home]
 
     def _take_over_slots(self, effect: TakeOverSlots) -> None:
-        """Take over the slots of a home that is shutting down or has failed."""
+        """Take over the hash slots of a cache node that is shutting down or has failed."""
         home, boot = effect.home, effect.home_boot
 
         def done(future: asyncio.Future[dict[int, int]]) -> None:
@@ -207,8 +216,10 @@ class BackingStoreDriver:
         takeover.add_done_callback(done)
 
     async def owner(self) -> str:
-        """Return the node that owns this home's first slot, or "" if none does or this process
-        does.
+        """Return the id of the node that the backing store lists as the owner of this node's keys.
+
+        Only the first hash slot is checked. Return "" if it has no owner, or if this process owns
+        it.
         """
         while True:
             try:
@@ -226,9 +237,10 @@ class BackingStoreDriver:
             self._emit(HeartbeatResult(effect.sent_ms, lost))
 
     def _probe_owner(self, effect: ProbeSlot) -> None:
-        """Read the owner of another home's first slot, and emit its heartbeat sequence number.
+        """Check another node's heartbeat in the backing store, and emit a ProbeResult.
 
-        The event also reports whether this process has become that slot's owner.
+        The heartbeat is the sequence number of that node's first hash slot. The result also reports
+        whether this process has become that slot's owner.
         """
         home, boot = effect.home, effect.home_boot
         slots = self._slots_of(home)
@@ -283,5 +295,5 @@ class BackingStoreDriver:
 
 
 def _owner_name(node_id: str, boot_id: str) -> str:
-    """Return the name under which the backing store records a process as a slot's owner."""
+    """Return the name under which the backing store records a process as a hash slot's owner."""
     return f"{node_id}/{boot_id}"

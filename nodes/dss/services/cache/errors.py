@@ -1,4 +1,4 @@
-"""Conversion of the coherence core's failed results into exceptions."""
+"""Conversion of the failed results of cache operations into exceptions."""
 
 from __future__ import annotations
 

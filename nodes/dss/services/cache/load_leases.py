@@ -1,12 +1,13 @@
 """Load leases: single-flight loading of a missing value across the cluster.
 
-When several clients miss the same key, the key's home grants one of them a lease to load the value,
-and the others wait for it. The public API calls a load lease a *claim*. The coherence core keeps
-the leases; this module combines them with tags.
+When several clients miss the same key, the key's home node grants one of them a lease to load the
+value, and the others wait for it. The public API calls a load lease a *claim*. core/mesi keeps the
+leases; this module combines them with tag-based invalidation (tags.py).
 
-A client receives its lease as a token. The token holds the lease number and the generations that
-the value's tags had when the lease was granted. The value is stored with those generations, so an
-invalidation during the load also applies to the loaded value.
+A client receives its lease as a token. The token holds the lease number, and the generation of each
+of the value's tags when the lease was granted. A generation is a version number that changes
+whenever the tag is invalidated. The value is stored with those generations, so an invalidation
+during the load also applies to the loaded value.
 """
 
 from __future__ import annotations
@@ -94,7 +95,10 @@ def _encode_token(lease: int, generations: tags.Generations) -> str:
 
 
 def decode_token(token: str) -> tuple[int, tags.Generations]:
-    """Return the lease number and the tag generations in a token. Raise Invalid if malformed."""
+    """Return the load lease number in a token, and the tag versions recorded when it was granted.
+
+    Raise Invalid if the token is malformed.
+    """
     number, _, encoded = token.partition(".")
     try:
         lease, generations = int(number), tags.decode_generations(encoded)

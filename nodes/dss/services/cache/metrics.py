@@ -1,4 +1,4 @@
-"""The `dss_cache_*` metrics. The core keeps plain integer counters, which are read on scrape."""
+"""The `dss_cache_*` metrics. The cache keeps plain integer counters, which are read on scrape."""
 
 from __future__ import annotations
 

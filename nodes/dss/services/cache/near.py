@@ -1,7 +1,7 @@
-"""Connects the streams of near-cache clients to the core.
+"""Connects clients that have a near cache (an in-process cache) to the node's coherence protocol.
 
-The core (core/mesi/near.py) decides which client may keep which copy. This module gives each stream
-an id and routes the core's invalidations to it. The wire ops are in api/cache_near.py.
+core/mesi/near.py decides which client may cache which key. This module gives each client's stream
+connection an id, and routes invalidations to it. The wire ops are in api/cache_near.py.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ client acknowledges it with `number`.
 
 
 class NearStreams:
-    """The near-cache streams that are connected to this node.
+    """The stream connections of this node's clients that have a near cache (an in-process cache).
 
     Args:
-        near: the core's record of the clients' copies.
-        is_enabled: returns True while clients are allowed to keep copies.
-        schedule_step: schedules a step of the core.
+        near: tracks which client caches which key.
+        is_enabled: returns True while clients are allowed to cache values.
+        schedule_step: schedules a run of the node's coherence state machine.
         clock_ms: CLOCK_BOOTTIME in ms.
     """
 
@@ -43,7 +43,10 @@ class NearStreams:
         self._next_id = 1
 
     def attach(self, near: NearTracker) -> None:
-        """Switch to a new core's tracker. Call this only after all clients' copies have expired."""
+        """Switch to a new tracker, after the node's coherence state machine has been replaced.
+
+        Call this only after all copies in clients' near caches have expired.
+        """
         self._near = near
 
     def register(self, notify: Notify) -> int:
@@ -56,12 +59,13 @@ class NearStreams:
     def unregister(self, stream: int) -> None:
         """Unregister a closed stream.
 
-        Its client may not have noticed the disconnect, so its copies count until its lease expires.
+        Its client may not have noticed the disconnect and may still read its near cache. The
+        client's copies therefore stay tracked until its lease expires.
         """
         self._streams.pop(stream, None)
 
     def renew(self, stream: int, *, fresh: bool, gone: Sequence[str]) -> int:
-        """Renew a client's lease and return its length in ms, or 0 if near caching is disabled."""
+        """Renew a client's near-cache lease. Return its length in ms, or 0 if not renewed."""
         if not self._is_enabled():
             return 0
         length_ms = self._near.renew(stream, self._clock_ms(), fresh=fresh, gone=gone)
@@ -69,7 +73,10 @@ class NearStreams:
         return length_ms
 
     def grant(self, stream: int, line: Line) -> bool:
-        """Return True if the client may keep a copy of a line that `lookup` has just found."""
+        """Return True if the client may keep `line` in its near cache, and track that copy.
+
+        `line` must be a cache line that `CacheService.lookup` has just returned.
+        """
         return self._near.grant(stream, line, self._clock_ms())
 
     def dropped(self, stream: int, number: int) -> None:

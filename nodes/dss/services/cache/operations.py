@@ -1,13 +1,13 @@
 """Reads and writes as clients see them, built on the primitives of CacheService.
 
-These functions add two rules that the coherence core does not know:
+These functions add two rules that the primitives do not know:
 
-* A value with an invalidated tag counts as missing (see tags.py). The core still holds that value,
-  so a conditional write or an increment deletes it and tries again.
-* For clients, `ttl_ms` 0 means "expire immediately" and None means "never expire". For the core,
-  0 means "never expire".
+* A value with an invalidated tag counts as missing (see tags.py). That value is still stored, so a
+  conditional write or an increment deletes it and tries again.
+* For clients, `ttl_ms` 0 means "expire immediately" and None means "never expire". For the
+  primitives, 0 means "never expire".
 
-A failure on the key itself is reported in the result's status, not raised.
+A failed read or write of the key itself is reported in the result's status, not raised.
 """
 
 from __future__ import annotations
@@ -29,7 +29,9 @@ RETRY_AFTER_MS: Final = 100
 Versions = tuple[int, ...] | None
 """The versions that a precondition lists. ANY_VERSION matches any; None means no precondition."""
 PendingRead = CacheResult | asyncio.Future[CacheResult]
-"""A local hit, or a read in progress at the key's home. Its tags have not been verified yet."""
+"""A local cache hit, or a read in progress at the key's home node. The value has not yet been
+checked for invalidated tags.
+"""
 _StartWrite = Callable[[], asyncio.Future[CacheResult]]
 
 
@@ -44,17 +46,17 @@ class Item(Protocol):
 
 
 def start_read(service: CacheService, key: str) -> PendingRead:
-    """Return the local copy of `key` if there is one, or start a read from the key's home."""
+    """Return this node's cached copy of `key`, or else start a read from the key's home node."""
     return service.read_local(key) or service.read(key)
 
 
 async def finish_read(service: CacheService, read: PendingRead) -> CacheResult:
-    """Wait for a read and verify the value's tags."""
+    """Wait for a read. A value with an invalidated tag is reported as missing."""
     return await tags.verify(service, read if isinstance(read, CacheResult) else await read)
 
 
 async def finish_reads(service: CacheService, reads: Sequence[PendingRead]) -> list[CacheResult]:
-    """Wait for several reads and verify the values' tags."""
+    """Wait for several reads. A value with an invalidated tag is reported as missing."""
     results = [read if isinstance(read, CacheResult) else await read for read in reads]
     return await tags.verify_many(service, results)
 
@@ -66,7 +68,10 @@ def put(
     if_none_match: Versions = None,
     lease_token: str = "",
 ) -> asyncio.Future[CacheResult]:
-    """Store a value with its own tags and those recorded in its load lease, if it has one.
+    """Store a value with the cache tags in `item.tags`.
+
+    `lease_token` is given by a client that was granted the right to load the value (a load lease).
+    The tags that the client named when it requested the lease are then added.
 
     Raises:
         Invalid: `lease_token` is malformed.
@@ -87,7 +92,7 @@ async def put_many(service: CacheService, items: Sequence[Item]) -> list[CacheRe
     """Store several values. Each write succeeds or fails independently.
 
     Raises:
-        DssError: a tag's generation could not be read. No value has been written.
+        DssError: the current version of a cache tag could not be read. No value has been written.
     """
     current = await tags.current_generations(service, (tag for item in items for tag in item.tags))
     writes = []
@@ -125,7 +130,7 @@ async def _store_if(
     if_match: Versions,
     if_none_match: Versions,
 ) -> CacheResult:
-    """Run a conditional write so that its preconditions treat an invalidated value as missing."""
+    """Run a conditional write, treating a value with an invalidated tag as missing."""
     if if_match is not None:
         await tags.delete_if_invalidated(service, item.key)
     result = await write()
@@ -172,7 +177,7 @@ async def _finish_increment(
     *,
     expire_now: bool,
 ) -> CacheResult:
-    """Wait for an increment. If it hit an invalidated counter, delete that counter and retry."""
+    """Wait for an increment. If the counter had an invalidated tag, delete it and retry."""
     result = await first_attempt
     for retries in range(tags.RETRIES_MAX + 1):
         visible = await tags.verify(service, result)

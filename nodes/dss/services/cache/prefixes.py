@@ -1,11 +1,13 @@
-"""Listing and deleting keys by prefix, one page at a time.
+"""Listing and deleting cache keys by prefix, one page at a time.
 
-Each key is deleted through its home, like any other deletion. The keys are found in three phases:
+Each key is deleted through its home node, like any other deletion. The keys are found in three
+phases:
 
-1. Keys that are being loaded. This comes first, because a load that was still running could store
-   its old value behind the scan of the second phase.
+1. Keys whose value a client is loading from its source. These come first, because such a client
+   could otherwise store an outdated value after the scan in phase 2 has passed its key.
 2. Keys in the backing store.
-3. Keys that nodes have copies of, because a copy can outlive an eviction from the backing store.
+3. Keys that nodes have cached, because a cached copy can outlive an eviction from the backing
+   store.
 """
 
 from __future__ import annotations
@@ -22,7 +24,9 @@ from dss.services.cache.service import CacheService
 from dss.services.cache.views import DeletedPage, Keys
 
 COPIES_CURSOR_PREFIX: Final = f"{TAG_KEY_PREFIX}\0"
-"""Marks a `delete_prefix` cursor that points into the third phase, the nodes' copies."""
+"""The prefix of a `delete_prefix` cursor whose scan of the backing store has finished. The
+remaining pages list the keys that are still cached on nodes.
+"""
 
 
 async def list_keys(service: CacheService, prefix: str, after: str, limit: int) -> Keys:
@@ -55,7 +59,11 @@ async def delete_prefix(service: CacheService, prefix: str, after: str) -> Delet
 
 
 async def _delete_loading_keys(service: CacheService, prefix: str) -> int:
-    """Delete the keys that are being loaded. CACHE_LOAD_LEASES_MAX bounds them per home."""
+    """Delete the keys whose value a client is loading, and return the number deleted.
+
+    All pages are handled in one call, because each node has at most CACHE_LOAD_LEASES_MAX such
+    keys.
+    """
     deleted, after = 0, ""
     while True:
         page = await service.loading_keys(prefix, after)
@@ -65,7 +73,7 @@ async def _delete_loading_keys(service: CacheService, prefix: str) -> int:
 
 
 async def _delete_page(service: CacheService, page: KeyPage) -> int:
-    """Delete a page of keys and return their number. Invalidated values are not counted."""
+    """Delete a page of keys, and return their number, not counting values with invalidated tags."""
     page = _without_tag_keys(page)
     visible = set(await _visible_keys(service, page))
     deleted = 0

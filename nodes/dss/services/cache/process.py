@@ -1,11 +1,12 @@
-"""Runs a cache node's coherence core on asyncio: startup, event processing, shutdown and restart.
+"""Runs a cache node's coherence state machine (the *core*) on asyncio, from startup to shutdown.
 
 Events (client misses and writes, peer messages, backing store results) collect in an inbox. The
-first event schedules a cycle, which steps the core once with all of them. All messages that a cycle
-produces for one peer are sent as one batch.
+first event schedules a callback, `_cycle`, which passes all of them to the core at once. All
+resulting messages for one peer are sent as one batch.
 
-A *restart* here replaces the core inside the running process, under a new boot id. It happens when
-the peer list changes, or when another node has taken over this node's keys.
+A *restart* here replaces the core inside the running process. The new core has a new boot id, so
+peers treat it as a new process. A restart happens when the peer list changes, or when another node
+has taken over this node's keys.
 """
 
 from __future__ import annotations
@@ -71,7 +72,7 @@ _decoder: msgspec.msgpack.Decoder[list[CacheMessage]] = msgspec.msgpack.Decoder(
 
 
 class CacheProcess:
-    """Owns a cache node's coherence core and connects it to peers, timers and the backing store.
+    """Runs a cache node's coherence state machine, and connects it to peers, timers and storage.
 
     Args:
         transport: the links to the other cache nodes.
@@ -100,7 +101,9 @@ class CacheProcess:
         self._level = config.feature_level_max
         self._lease_ms = config.cache_lease_ms
         self._older_nodes: dict[str, None] = {}
-        """The cache nodes that were below feature level 3 when their link last came up."""
+        """The cache nodes that ran a release without tags and load leases (below feature level 3)
+        when their link last came up.
+        """
         self._peers: dict[str, None] = {}
         self._target_nodes = frozenset(peer.id for peer in config.cache_peers)
         self._configured_nodes = self._target_nodes
@@ -164,8 +167,9 @@ class CacheProcess:
     # --- lifecycle --------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Start without waiting for peers or the backing store. `readiness` reports what is
-        missing.
+        """Start without waiting for peers or the backing store.
+
+        `readiness` reports what the node is still waiting for.
         """
         self._transport.on_cast(CAST, self._on_cast)
         self._transport.on_link(self._on_link)
@@ -178,9 +182,10 @@ class CacheProcess:
             self._refresh_task = self._loop.create_task(self._refresh_slots(), name="cache-tend")
 
     async def _refresh_slots(self) -> None:
-        """Periodically refresh this home's slot records while it holds the ownership lease.
+        """Periodically restore any ownership records of this node's hash slots that were lost.
 
-        The lease guarantees that no other node owns the slots in the meantime.
+        The records are in the backing store. They are restored only while this node holds its
+        ownership lease, which guarantees that no other node has taken over the slots.
         """
         while True:
             await asyncio.sleep(SLOT_REFRESH_INTERVAL_S)
@@ -259,10 +264,11 @@ class CacheProcess:
         await self.memory.stop()
 
     async def _recover_from_failover(self) -> None:
-        """React to the loss of this home's slots to another process.
+        """React to another process having taken over this node's keys in the backing store.
 
-        If another node took them over because this node was silent, restart the core, which
-        acquires them again. If a process with the same node id has them, only log an error.
+        If another node took them because this node was unresponsive, restart the coherence state
+        machine, which acquires them again. If a second process with this node's id took them, only
+        log an error.
         """
         reason = self.core.directory.withdrawal_reason
         owner = await self._store_driver.owner()
@@ -276,7 +282,7 @@ class CacheProcess:
         await self._restart()
 
     def set_nodes(self, nodes: Collection[str]) -> None:
-        """Change the peer list. The new list is served once all its nodes have it.
+        """Change the list of cache nodes. It takes effect once all nodes on it have the same list.
 
         Until then, the nodes that still have the old list serve all keys. If this node is not in
         `nodes`, it stops serving.
@@ -307,9 +313,10 @@ class CacheProcess:
         await self._restart(nodes)
 
     async def _restart(self, nodes: Collection[str] | None = None) -> None:
-        """Replace the core, as if the process had restarted.
+        """Replace the coherence state machine with an empty one, as if the process had restarted.
 
-        With `nodes`, the new core starts only after all cache nodes agree on that list.
+        If a new peer list is given in `nodes`, serving resumes only after all cache nodes agree on
+        that list.
         """
         await asyncio.sleep(NEAR_EXPIRY_S)  # let the clients' near-cache copies expire
         boot_id = secrets.token_hex(16)
@@ -337,7 +344,7 @@ class CacheProcess:
             self._start_task = self._loop.create_task(self._start_when_agreed(), name="cache-begin")
 
     async def _cancel_background_tasks(self) -> None:
-        """Cancel the startup, restart and slot refresh tasks, in preparation for shutdown."""
+        """Cancel the tasks for startup, restart and hash slot refresh, before a shutdown."""
         for task in (self._start_task, self._restart_task, self._refresh_task):
             if task is not None:
                 task.cancel()
@@ -351,18 +358,19 @@ class CacheProcess:
 
     @property
     def supports_tags_and_leases(self) -> bool:
-        """True if all known cache nodes have feature level 3, which adds load leases, tags and
-        TOUCH.
+        """True if all known cache nodes support tags, load leases and TTL updates (TOUCH).
+
+        These were added in feature level 3.
         """
         return self._level >= CACHE_HAND_OVER_LEVEL and not self._older_nodes
 
     # --- events in --------------------------------------------------------------------------
 
     def _new_request(self) -> tuple[int, asyncio.Future[CacheResult]]:
-        """Register a request, and return its reference number and the future for its result.
+        """Register a client request, and return its id and the future for its result.
 
-        If the request is rejected, the number is 0 and the future is already complete. The caller
-        must not enqueue the request in that case.
+        If the request is rejected, the id is 0 and the future is already complete. The caller must
+        not enqueue the request in that case.
         """
         future: asyncio.Future[CacheResult] = self._loop.create_future()
         if self._stopped or self._failure or self._rejecting:
@@ -416,7 +424,7 @@ class CacheProcess:
     # --- the cycle --------------------------------------------------------------------------
 
     def _cycle(self) -> None:
-        """Step the core with all queued events, and execute its effects."""
+        """Pass all queued events to the coherence state machine, and run the I/O it requests."""
         self._scheduled = False
         if self._stopped or self._failure:
             self._inbox.clear()  # peers keep sending, so the inbox would grow without bound
@@ -458,7 +466,7 @@ class CacheProcess:
                 self._transport.cast(peer, CAST, body)
 
     def _set_timer(self, now_ms: int) -> None:
-        """Set the single timer to the core's next deadline. Firing early is harmless."""
+        """Set the timer to the state machine's next deadline. Firing early is harmless."""
         due_ms = self.core.next_deadline_ms()
         if due_ms >= self._timer_ms or due_ms >= FOREVER_MS:
             return
@@ -474,15 +482,17 @@ class CacheProcess:
         self._schedule()
 
     def _fail(self, error: Exception) -> None:
-        """Stop serving after an internal error, because the cycle's events and effects are partly
-        lost.
+        """Stop serving after an internal error in the coherence state machine.
+
+        Some events or their resulting messages have been lost, so its state can no longer be
+        trusted.
         """
         log.critical("coherence core: %s", error, exc_info=error)
         cause = f"{type(error).__name__}: {error}".split("\n")[0]
         self._stop_serving(f"the cache has stopped after an internal error: {cause}")
 
     def _stop_serving(self, reason: str) -> None:
-        """Fail all open requests and drop all copies, so that no stale value can be served."""
+        """Fail all open requests and drop all cached values, so that nothing stale is served."""
         self._failure = reason
         self._complete_all(INTERRUPTED)
         self._agent.drop_all()

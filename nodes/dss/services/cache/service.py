@@ -1,7 +1,8 @@
 """The primitive reads and writes of a cache node. Any node accepts any key.
 
-A local hit is a plain function call, with no task, await or processing cycle (see process.py).
-These primitives ignore tags: operations.py builds the operations that clients see on top of them.
+A local hit is a plain function call, which creates no task and does not wait for the event loop.
+These primitives ignore tag-based invalidation: operations.py adds it to build the operations that
+clients see.
 """
 
 from __future__ import annotations
@@ -73,7 +74,7 @@ class CacheService(CacheProcess):
         }
 
     def lookup(self, key: str) -> Line | None:
-        """Return this node's valid copy of `key`, or None.
+        """Return the cache line of `key` if this node has a valid cached copy, or else None.
 
         The caller must read the line's fields before its next await, because the line can be
         invalidated at any await.
@@ -81,20 +82,20 @@ class CacheService(CacheProcess):
         return self._agent.lookup(key, self._clock_ms())
 
     def ttl_left_ms(self, line: Line) -> int:
-        """Return the remaining TTL of a line that `lookup` just found, or 0 if it has none."""
+        """Return the remaining TTL of a cache line that `lookup` just returned, or 0 if none."""
         return line.ttl_left_ms(self._clock_ms())
 
     def result_from(self, line: Line) -> CacheResult:
-        """Return a line that `lookup` has just found as the result of a successful read."""
+        """Convert a cache line that `lookup` has just returned into a successful read result."""
         return self._result_at(line, self._clock_ms())
 
     def read_local(self, key: str) -> CacheResult | None:
-        """Read `key` from this node's copy. Return None if this node has no valid copy."""
+        """Read `key` from this node's own cache. Return None if it has no valid copy."""
         line = self.lookup(key)
         return None if line is None else self.result_from(line)
 
     def read(self, key: str) -> asyncio.Future[CacheResult]:
-        """Read `key` through its home. A failure is reported in the result's status."""
+        """Read `key` through its home node. A failure is reported in the result's status."""
         ref, future = self._new_request()
         if ref:
             self._enqueue(Read(ref, key))
@@ -103,7 +104,9 @@ class CacheService(CacheProcess):
     def claim(
         self, key: str, *, load_ms: int, wait_ms: int, stale_ms: int = 0
     ) -> asyncio.Future[CacheResult]:
-        """Read `key`, or acquire its load lease. The result's `claim` is the lease number, or 0.
+        """Read `key`, or acquire its load lease: the exclusive right to load the missing value.
+
+        The result's `claim` is the lease number, or 0 if no lease was granted.
 
         Args:
             load_ms: how long the lease lasts.
@@ -143,9 +146,10 @@ class CacheService(CacheProcess):
 
         Args:
             op: PUT, DELETE, INCR or TOUCH, from core/mesi/messages.py.
-            keep_end: apply `ttl_ms` only if this write creates the counter.
-            claim: a load lease number. A PUT fails with 412 `claim_ended` if that lease has ended.
-                A DELETE releases the lease and deletes nothing.
+            keep_end: for INCR, apply `ttl_ms` only if this write creates the counter.
+            claim: the number of the client's load lease (its right to load this value). A PUT fails
+                with 412 `claim_ended` if that lease has ended. A DELETE releases the lease and
+                deletes nothing.
             failed: the lease is released because its load produced no value to store.
         """
         if claim and op == DELETE:
@@ -172,7 +176,7 @@ class CacheService(CacheProcess):
         return future
 
     async def line(self, key: str) -> LineView:
-        """Describe `key` for diagnostics: this node's copy and its home's directory entry."""
+        """Describe `key` for diagnostics: its state on this node, and which nodes cache it."""
         home = self._ring.home(key)
         view: HomeView | None
         if home == self.node_id:
@@ -200,10 +204,10 @@ class CacheService(CacheProcess):
         )
 
     async def cached_keys(self, prefix: str, after: str) -> KeyPage:
-        """Return the next sorted page of the keys that any node has a copy of.
+        """Return the next sorted page of the keys that any node has cached.
 
-        The backing store may have evicted these keys already. Nodes that have been replaced by a
-        failover home, and nodes of an older release, are skipped.
+        The backing store may have evicted these keys already. Nodes that are down and whose keys
+        another node serves are skipped, and so are nodes of an older release.
 
         Raises:
             Unavailable: a node did not respond.
@@ -224,7 +228,7 @@ class CacheService(CacheProcess):
         return KeyPage([ListedKey(key, content_types[key]) for key in keys], last)
 
     async def loading_keys(self, prefix: str, after: str) -> KeyPage:
-        """Return the next sorted page of the keys that are being loaded, on any node.
+        """Return the next sorted page of the keys whose value a client is loading, on any node.
 
         Raises:
             Unavailable: a node did not respond.
@@ -232,7 +236,7 @@ class CacheService(CacheProcess):
         return await self.cached_keys(prefix, _LOADING_CURSOR_PREFIX + after)
 
     def stats(self) -> CacheStats:
-        """Return this node's statistics. This scans all lines, so do not call it per request."""
+        """Return this node's statistics. This scans the whole cache, so call it rarely."""
         counters, agent = self._agent.counters, self._agent
         reads = counters.hits + counters.misses
         return CacheStats(
@@ -270,7 +274,11 @@ class CacheService(CacheProcess):
         reply(200, _encode(self._local_keys(*msgspec.msgpack.decode(body, type=tuple[str, str]))))
 
     def _local_keys(self, prefix: str, after: str) -> dict[str, str]:
-        """Return one page of this node's keys with their content types. This scans all lines."""
+        """Return one page of this node's cached keys, with their content types.
+
+        If `after` starts with `_LOADING_CURSOR_PREFIX`, list the keys that clients are loading
+        instead. Each call scans all keys.
+        """
         keys: Iterable[str] = self._agent.keys()
         if after.startswith(_LOADING_CURSOR_PREFIX):
             after = after.removeprefix(_LOADING_CURSOR_PREFIX)

@@ -1,13 +1,13 @@
 """Tag-based invalidation: one write invalidates every cached value that has a tag.
 
-Each tag is a cache line of its own, under a reserved key. The version of that line is the tag's
-*generation*. A tagged value is stored with the generations that its tags had at the time, appended
-to its content type after the separator TAGS. The value counts as missing as soon as any of its
-tags has a different generation, or no line at all.
+Each tag is stored in the cache under a reserved key of its own. The version of that key is the
+tag's *generation*. A tagged value is stored with the generations that its tags had at the time,
+appended to its content type after the separator TAGS. The value counts as missing as soon as any of
+its tags has a different generation, or no longer exists.
 
-`invalidate` overwrites the tag's line. The coherence protocol invalidates every copy of that line
-before it acknowledges the write. From then on no node serves a value with the old generation, no
-matter which nodes still hold copies of the value. The public API calls this operation `forget`.
+`invalidate` overwrites the tag's key. The coherence protocol invalidates every cached copy of that
+key before it acknowledges the write. From then on no node serves a value with the old generation,
+no matter which nodes still hold copies of the value. The public API calls this operation `forget`.
 
 Every value must pass through one of the `verify` functions before a client sees it.
 """
@@ -32,11 +32,17 @@ from dss.services.cache.service import CacheService
 INVALIDATED: Final = CacheResult(0, 404, "not_found", "no such key")
 """The result that replaces a value with an invalidated tag. Callers compare it by identity."""
 RETRIES_MAX: Final = 8
-"""How many times an operation deletes an invalidated value and retries. More than one retry is
-needed only if another client increments, touches or stores an invalidated value in between."""
+"""How many times an operation may delete a value whose tag was invalidated, and then retry.
+
+One retry is normally enough. The deletion is conditional on the value's version, so it fails if
+another client increments or touches the value first. Another client may also store a new value
+whose tag is already invalidated.
+"""
 
 Generations = dict[str, int]
-"""The generation of each tag, by tag name."""
+"""Maps each tag's name to its generation: a version number that changes whenever the tag is
+invalidated.
+"""
 
 _encode = msgspec.msgpack.Encoder().encode
 _decoder: Final = msgspec.msgpack.Decoder(Generations)
@@ -46,7 +52,7 @@ _decoder: Final = msgspec.msgpack.Decoder(Generations)
 
 
 def encode_generations(generations: Generations) -> str:
-    """Encode generations as URL-safe text."""
+    """Encode a mapping from tag names to their version numbers as URL-safe text."""
     return base64.urlsafe_b64encode(_encode(generations)).decode()
 
 
@@ -56,13 +62,17 @@ def decode_generations(text: str) -> Generations:
 
 
 def tagged_content_type(content_type: str, generations: Generations) -> str:
-    """Return the content type to store: the client's, followed by the tags' generations."""
+    """Return the content type to store: the client's, followed by the value's tags.
+
+    Each tag is stored with its generation (its current version number), so that a later
+    invalidation can be detected.
+    """
     return f"{content_type}{TAGS}{encode_generations(generations)}" if generations else content_type
 
 
 @functools.lru_cache(maxsize=4_096)
 def _split_content_type(stored: str) -> tuple[str, Generations]:
-    """Split a stored content type into the client's content type and the tags' generations."""
+    """Split a stored content type into the client's content type and the tags' version numbers."""
     content_type, _, encoded = stored.partition(TAGS)
     return content_type, decode_generations(encoded)
 
@@ -71,11 +81,11 @@ def _split_content_type(stored: str) -> tuple[str, Generations]:
 
 
 async def verify(service: CacheService, result: CacheResult) -> CacheResult:
-    """Check a value's tags against their current generations, and return what a client may see.
+    """Check that none of a value's tags was invalidated, and return what a client may see.
 
     Returns:
-        The value with the generations removed from its content type; INVALIDATED if a tag has been
-        invalidated; or the failed result of reading a tag.
+        The value, without the tag data that is stored in its content type; INVALIDATED if a tag has
+        been invalidated; or the failed result of reading a tag.
     """
     if TAGS not in result.content_type:
         return result
@@ -83,7 +93,10 @@ async def verify(service: CacheService, result: CacheResult) -> CacheResult:
 
 
 def verify_locally(service: CacheService, result: CacheResult) -> CacheResult | None:
-    """Do what `verify` does, using only local copies. Return None if a tag is not cached here."""
+    """Check a value for invalidated tags, as `verify` does, without contacting another node.
+
+    Return None if the current version of a tag is not cached on this node.
+    """
     content_type, generations = _split_content_type(result.content_type)
     for tag, generation in generations.items():
         line = service.lookup(TAG_KEY_PREFIX + tag)
@@ -148,10 +161,10 @@ async def delete_if_invalidated(service: CacheService, key: str) -> bool:
 
 
 async def current_generations(service: CacheService, tags: Iterable[str]) -> Generations:
-    """Return the current generation of each tag, creating the tags that do not exist yet.
+    """Return each tag's current generation (version number), creating tags that do not exist.
 
-    A loader must get the generations before it reads the value from its source. An invalidation
-    during the load then applies to the loaded value too.
+    A client that loads a value must get the generations before it reads the value from its source.
+    An invalidation during the load then applies to the loaded value too.
 
     Raises:
         Conflict: `feature_level`; a cache node of an older release would ignore the tags.

@@ -6,7 +6,7 @@ import msgspec
 
 
 class HomeView(msgspec.Struct, frozen=True, array_like=True):
-    """A key's directory entry at its home, as sent between nodes."""
+    """What a key's home node knows about who caches the key, as sent to a node that asks."""
 
     owner: str | None
     sharers: list[str]
@@ -14,31 +14,34 @@ class HomeView(msgspec.Struct, frozen=True, array_like=True):
 
 
 class LineView(msgspec.Struct, frozen=True):
-    """The coherence state of one key. `state` describes the responding node's copy."""
+    """The cache coherence state of one key. `state` describes the responding node's cached copy."""
 
     key: str
     """The key that was looked up."""
     state: str
-    """The MESI state: `M` (modified), `E` (exclusive), `S` (shared) or `I` (invalid: no copy).
-    `I_S`, `I_M` and `S_M` mean that the copy is changing from the first state to the second.
+    """The MESI state: `M` (modified), `E` (exclusive), `S` (shared) or `I` (invalid: not cached).
+
+    `I_S`, `I_M` and `S_M` mean that the cached copy is changing from the first state to the second.
     """
     version: int
-    """The version of the responding node's copy, or 0 if it has none."""
+    """The version of the responding node's cached copy, or 0 if it has none."""
     home: str
-    """The id of the key's home: the node that orders its writes and tracks its copies."""
+    """The id of the key's home: the node that orders its writes and tracks its cached copies."""
     owner: str | None
-    """The node that holds the only copy. Null if no node does, or if the home did not respond."""
+    """The node that holds the key exclusively (state `E` or `M`). Null if no node does, or if the
+    key's home node did not respond.
+    """
     sharers: list[str] | None
-    """The nodes that hold a copy, or null if the home did not respond."""
+    """The nodes that have the key cached, or null if the key's home node did not respond."""
     phase: str | None
-    """The phase of the home's open transaction for this key, or "" if there is none. Null if the
-    home did not respond.
+    """The step that the key's home node has reached in its current request for this key, such as
+    `INVALIDATING`. It is "" if there is no such request, and null if the home node did not respond.
     """
     epoch: int
-    """The version of the assignment of keys to homes. It is always 1 in this release."""
+    """The version of the assignment of keys to cache nodes. It is always 1 in this release."""
     lease_ms_left: int | None
-    """The time left on this copy's lease, in ms. Null if there is no copy, or if this node is the
-    key's home and needs no lease.
+    """How much longer the responding node may serve its cached copy without renewing its lease with
+    the key's home node, in ms. Null if there is no copy, or if the lease never expires.
     """
     node: str
     """The id of the responding node."""
@@ -50,29 +53,33 @@ class CacheStats(msgspec.Struct, frozen=True):
     node: str
     """The id of the responding node."""
     hits: int
-    """The total number of reads that were served from this node's own copy."""
+    """The total number of reads that were served from this node's own cache."""
     misses: int
-    """The total number of reads for which this node had no valid copy."""
+    """The total number of reads for which this node had no valid cached copy."""
     writes: int
-    """The total number of writes that this node has sent to the keys' homes."""
+    """The total number of writes that this node has sent to the keys' home nodes."""
     invalidations: int
-    """The total number of copies that this node dropped at the request of a key's home."""
+    """The total number of cached values that this node dropped because their key was written
+    through another node.
+    """
     evictions: int
-    """The total number of copies that this node dropped to stay within `capacity_bytes`."""
+    """The total number of cached values that this node dropped to stay within `capacity_bytes`."""
     lapsed: int
-    """The total number of copies that became invalid because their lease from the home expired."""
+    """The total number of cached values that became invalid because this node could not renew its
+    lease with their key's home node in time.
+    """
     hit_ratio: float
     """`hits` divided by all reads, from 0 to 1. It is 0 before the first read."""
     lines: int
     """The number of cache lines (one per key) on this node."""
     bytes: int
-    """The memory that these lines use, in bytes."""
+    """The memory that this node's cached keys and values use, in bytes."""
     capacity_bytes: int
-    """The limit on `bytes`, beyond which this node evicts copies."""
+    """The limit on `bytes`, beyond which this node evicts cached values."""
     states: dict[str, int]
-    """The number of lines in each MESI state, by the state's name."""
+    """The number of this node's cached keys in each MESI state, by the state's name."""
     directory_lines: int
-    """The number of keys whose copies this node tracks as their home."""
+    """The number of keys for which this node, as their home, tracks which nodes cache them."""
     open_requests: int
     """The number of requests that are in progress on this node."""
     memory: str
@@ -80,7 +87,7 @@ class CacheStats(msgspec.Struct, frozen=True):
     warnings: list[str]
     """One message for each way in which the backing store could lose acknowledged writes."""
     stands_in_for: list[str]
-    """The unavailable nodes whose keys this node serves as their failover home."""
+    """The unavailable cache nodes whose keys this node serves until they return."""
     homes: list[str]
     """The nodes that the keys are distributed over. Excludes a node that is still being added."""
 
