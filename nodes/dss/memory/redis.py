@@ -1,9 +1,9 @@
 """A backing store in one Redis server.
 
 There is one connection, with one pipeline in flight at a time: pending operations are sent together
-and in order. Each operation is a Lua script, which also checks atomically that this process owns
-the key's hash slot. A write is acknowledged when Redis replies. With `appendfsync always`, that is
-after its fsync.
+and in order. Each operation on a key is a Lua script, which also checks atomically that this
+process owns the key's hash slot. A write is acknowledged when Redis replies. With `appendfsync
+always`, that is after its fsync.
 
 Under the prefix `dss:{cluster_id}:`, `slot:<n>` holds a hash slot's ownership record and
 `line:<key>` holds a value. redis_scripts.py describes their fields. A value with a TTL also gets a

@@ -233,8 +233,8 @@ ALERTS: Final = (
         severity="critical",
         summary="sends are refused because a queue node lacks {{ $labels.resource }}",
         meaning="Producers get 429 `queue_full`. No message is lost, and consumers still work.",
-        action="The error and the node's log name the node and its largest queue. Drain or purge "
-        "that queue, or give the queue nodes more memory or disk.",
+        action="Find the full node and its largest queue in the `queue_full` error message. Drain "
+        "or purge that queue, or give the queue nodes more memory or disk.",
     ),
     Alert(
         name="DssPartitionsShort",

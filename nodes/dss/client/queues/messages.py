@@ -14,6 +14,7 @@ class _Content(msgspec.Struct, frozen=True, kw_only=True):
     """The fields that received, peeked and dead messages share."""
 
     id: str
+    """The id that `send` returned."""
     body: Any = None
     """The JSON value that was sent; None for bytes."""
     body_bytes: bytes | None = None
@@ -21,7 +22,9 @@ class _Content(msgspec.Struct, frozen=True, kw_only=True):
     Python cannot represent, such as 1e400.
     """
     headers: dict[str, str] = {}
+    """The headers that the producer sent."""
     key: str | None = None
+    """The ordering key that the producer gave, if any."""
     deliveries: int = 1
     """How often the message has been delivered, starting at 1."""
     tries: int = 1
@@ -46,6 +49,7 @@ class Message(_Content, frozen=True, kw_only=True):
     """
 
     receipt: str
+    """Identifies this delivery in an ack, nack, reject, release or extend."""
     token: int | None = None
     """A fencing token that increases with each delivery of this message, and from each message to
     the next with the same key. Store it with the data that you change, and reject smaller ones. It
@@ -68,6 +72,7 @@ class PeekedMessage(_Content, frozen=True, kw_only=True):
     due: float | None = None
     """Seconds until the message's lease or delay ends."""
     priority: int = 0
+    """The priority that the producer gave, from 0 to 9."""
 
 
 class DeadLetter(_Content, frozen=True, kw_only=True):
@@ -87,6 +92,7 @@ class DeadLetter(_Content, frozen=True, kw_only=True):
     dead: float | None = None
     """Seconds since the message became a dead letter."""
     priority: int = 0
+    """The priority that the producer gave, from 0 to 9."""
 
 
 class _CompactMessage(msgspec.Struct, array_like=True, gc=False):

@@ -21,6 +21,7 @@ _FRAME_BYTES: Final = 128
 
 class _Body(msgspec.Struct, frozen=True):
     body: Any
+    """The message's content: bytes, or any JSON value."""
 
 
 class NewMessage(_Body, frozen=True, kw_only=True):
@@ -32,12 +33,19 @@ class NewMessage(_Body, frozen=True, kw_only=True):
     """
 
     key: str | None = None
+    """The ordering key. Messages with the same key go to the same partition, in FIFO order."""
     delay: float = 0.0
+    """Seconds before the message can be received."""
     at: datetime | float | None = None
+    """The earliest delivery time, as a datetime or Unix seconds, instead of `delay`."""
     ttl: float | None = None
+    """Seconds after which the message expires if it has not been delivered."""
     priority: int = 0
+    """From 0 to 9. Messages with a higher priority are delivered first."""
     dedup_id: str | None = None
+    """Further messages with this id are ignored within the queue's `dedup_window`."""
     headers: dict[str, str] | None = None
+    """Up to 32 string headers, which are delivered with the message."""
 
     def arguments(self) -> dict[str, Any]:
         """Return the message as request arguments. Raise what `Queue.send` raises for bad input."""
