@@ -71,7 +71,9 @@ class CacheRequests:
         """Read a key. The response has status 200, or 404 for a miss."""
         if self._near is not None:
             return self._read_near(self._near, key)
-        return self.call("get", {"key": key}, _MISS)
+        if self.limits.wait_s is not None:
+            return self.call("get", {"key": key}, _MISS)
+        return self.channel.call("get", {"key": key}, should_retry=self._should_retry, accept=_MISS)
 
     async def _read_near(self, near: NearCache, key: str) -> Response:
         copy = near.find(key)
