@@ -1,0 +1,39 @@
+"""The README's headline figures are those of the performance page."""
+
+from __future__ import annotations
+
+import re
+
+from manual import ROOT
+
+NUMBER = re.compile(r"\d[\d,]*")
+NATS = ("Queues", "NATS JetStream", "64")
+SOURCES = {
+    "Lock cycles": [("Locks", "DSS SDK", "64"), ("Locks", "etcd", "64")],
+    "Queue messages without keys": [("Queues", "DSS SDK", "64"), NATS],
+    "Queue messages with keys": [("Queues", "DSS SDK", "64, with keys"), NATS],
+    "Cache hits": [("Cache", "DSS SDK", "reads, 64"), ("Cache", "redis-py", "reads, 64")],
+}
+"""For each README row, the (section, row, column) of its DSS figure and of its peer's figure."""
+
+
+def table(page: str, section: str) -> list[dict[str, str]]:
+    """Return the rows of a section's table, each by column name. "" names the first column."""
+    text = (ROOT / page).read_text().split(f"\n## {section}\n")[1].split("\n## ")[0]
+    lines = [line.strip("|").split("|") for line in text.splitlines() if line.startswith("|")]
+    columns = ["", *(name.strip() for name in lines[0][1:])]
+    return [dict(zip(columns, map(str.strip, cells), strict=True)) for cells in lines[2:]]
+
+
+def measured(section: str, system: str, column: str) -> str:
+    rows = table("docs/reference/performance.md", section)
+    return NUMBER.search(next(row for row in rows if row[""].startswith(system))[column])[0]
+
+
+def test_readme__repeats_the_figures_of_the_performance_page() -> None:
+    rows = table("README.md", "Performance")
+    assert len(rows) == len(SOURCES)
+    for row, (title, sources) in zip(rows, SOURCES.items(), strict=True):
+        assert row[""].startswith(title)
+        shown = [NUMBER.search(row[column])[0] for column in ("DSS", "Compared with")]
+        assert shown == [measured(*source) for source in sources], title
