@@ -11,6 +11,7 @@ TESTS = Path(__file__).parent
 ROOT = TESTS.parent
 HELPERS = TESTS / "helpers"
 OUTSIDE_DSS = {
+    "benchmarks": ROOT / "bench",
     "operator": ROOT / "operator/dss_operator",
     "docs": ROOT / "docs",
     "generate": ROOT / "tools/generate",
