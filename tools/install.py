@@ -1,10 +1,11 @@
 """`python3 tools/install.py VENV [EXTRA…]`: install this checkout and the named extras into VENV.
 
-The Makefile runs this script before every target, so it returns immediately if the installation is
-up to date. It also repairs an interrupted installation (kill -9, a full disk, a power loss):
+The script returns immediately if the installation is up to date, because the Makefile runs it
+before every target. It also repairs an interrupted installation (kill -9, a full disk, a power
+loss):
 
 * The stamp file `VENV/.installed-EXTRA` is deleted before any change and written last. It holds a
-  fingerprint of the source, and a different fingerprint triggers a reinstall.
+  hash of the installation's inputs, such as pyproject.toml. A changed hash triggers a reinstall.
 * A package is partially installed if its RECORD is missing, or lists a file that is missing or has
   the wrong size. Its metadata is deleted, so that pip reinstalls it.
 * A lock on pyproject.toml allows one installation at a time. pip inherits the lock, and keeps it if

@@ -171,9 +171,9 @@ def chart_values(container: Schema, pod: Schema, settings: dict[str, str]) -> tu
 
 
 def _groups(values: tuple[Value, ...]) -> dict[str, dict[str, Value]]:
-    """Index Helm values by the two parts of their `group.name` path.
+    """Index Helm values by the two parts of their `group.name` path: by group, then by name.
 
-    A top-level value is stored as a group of its own, under the name ''.
+    A top-level value such as `x` has no second part, and is stored at `['x']['']`.
     """
     found: dict[str, dict[str, Value]] = {}
     for value in values:

@@ -119,9 +119,10 @@ _WATCH: Final = """\
 """
 """The Helm template for the operator's WATCH_NAMESPACE environment variable.
 
-If the operator watches only its own namespace, the template uses `valueFrom`, as
-manifests/namespaced does. This lets Helm adopt an installation made from those manifests. Otherwise
-the merged variable would have both `value` and `valueFrom`, which the API server rejects.
+If the operator watches only its own namespace, the template uses `valueFrom`, as the manifests in
+manifests/namespaced do. This lets Helm adopt an installation made from those manifests. If the
+template used `value`, Helm would merge it with the installed `valueFrom`, and the API server
+rejects a variable that has both.
 """
 
 

@@ -20,8 +20,8 @@ _HEAD: Final = """\
 # Command line
 
 The package installs two programs: `dss`, and the kubectl plugin `kubectl dss`. Both accept
-`--version`, and every command accepts `--help`. Options follow the command. Put `--` before an
-argument that starts with a dash. See also the [exit codes](compatibility.md#exit-codes).
+`--version`, and every command accepts `--help`. Write options after the command's name. Put `--`
+before an argument that starts with a dash. See also the [exit codes](compatibility.md#exit-codes).
 """
 _DSS: Final = """
 The `dss` command reads three environment variables: `DSS_ENDPOINTS` is the default for
@@ -31,9 +31,10 @@ _OBVIOUS: Final = ("lock name", "queue name", "cache key", "cache keys")
 """Argument help texts that the CLI reference omits, because they add nothing to the usage line."""
 _NOTES: Final = {
     "dss queue send": """
-On standard input, blank lines are skipped in JSON Lines and sent in text. With `auto`, the first
-line that is not blank decides which of the two the input is. With `json`, the first invalid line
-stops the command with exit code 2.
+Standard input is read either as JSON Lines or as plain text. In JSON Lines, a blank line is
+skipped; in plain text, it is sent as a message. With `--format auto`, the input counts as JSON
+Lines if its first non-blank line is JSON. With `--format json`, the first invalid line stops the
+command with exit code 2.
 """
 }
 

@@ -1,8 +1,8 @@
 """Builds and serves a node's HTTP application.
 
-There is no middleware. Each route's handler is wrapped once, when the application is built, with
-its access check and its own metric series, so that a request needs no lookup for either. A
-catch-all route handles the requests that match no route (404, 405, 421, 422).
+There is no middleware. Instead, each route's handler is wrapped once, when the application is
+built. The wrapper holds the route's access check and latency metrics, so neither is looked up per
+request. A catch-all route handles the requests that match no route (404, 405, 421, 422).
 """
 
 from __future__ import annotations
@@ -75,10 +75,10 @@ _log = logging.getLogger("dss.http")
 
 
 class ShutdownFlag:
-    """Set when the node starts to shut down.
+    """A flag that is set when the node starts to shut down.
 
-    From then on every response closes its connection. Clients thus move to another node between two
-    requests, instead of losing a request.
+    From then on, the node closes each HTTP connection after its response. Clients thus move to
+    another node between two requests, instead of losing a request.
     """
 
     def __init__(self) -> None:
@@ -105,7 +105,10 @@ class _MethodNotAllowed(DssError):
 
 
 class _UnknownRoute(DssError):
-    """No route matches the path. The code is not `not_found`, which would read as a cache miss."""
+    """The error for a path that matches no route.
+
+    Its error code is not `not_found`, which a client would take for a cache miss.
+    """
 
     code = "unknown_route"
     status = 404
@@ -383,8 +386,8 @@ def _node_routes(
 def _unmatched(config: NodeConfig, routes: Sequence[Route]) -> Handler:
     """Return the handler for requests that match no route.
 
-    Its error says what is wrong: the node's role (lock, queue or cache), a name in the path, the
-    method, or the path itself.
+    The handler's error says what is wrong: the request is for another kind of node (lock, queue or
+    cache), a name in the path is invalid, the method is not allowed, or the path is unknown.
     """
     patterns = [
         (re.compile(re.sub(r"{\w+}", "[^/]+", route.path)), route.method) for route in routes

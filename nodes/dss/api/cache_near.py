@@ -1,4 +1,4 @@
-"""The stream ops for clients with a near cache, which keep copies of values in their own memory.
+"""The WebSocket operations for near caches: copies of values that clients keep in their memory.
 
 | op | args | response |
 |---|---|---|
@@ -28,7 +28,7 @@ from dss.services.cache.service import CacheService
 
 
 class RenewArgs(msgspec.Struct, forbid_unknown_fields=True):
-    """A client's request to renew the lease that lets it keep values in its near cache.
+    """A client's request to renew the lease that lets it cache values locally (a near cache).
 
     `fresh` is true if the near cache is empty. `gone` lists the keys that the client has evicted.
     """
@@ -61,8 +61,8 @@ class NearCacheOps:
     """Handles the near-cache (client-side caching) operations of one WebSocket connection.
 
     Args:
-        read: the connection's handler for an ordinary `get`. It serves misses and tagged values,
-            which a near cache must not keep.
+        read: the connection's handler for an ordinary `get`. It serves the reads whose result a
+            client must not cache: misses on this node, and values with invalidation tags.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""The table of cache operations that HTTP and the stream share.
+"""The table of cache operations that HTTP and the WebSocket stream share.
 
 Each operation has a request schema, a function that validates the request and starts the work in
 services/cache/, and a function that renders the result. A transport only decodes the request and
@@ -36,8 +36,8 @@ class Operation(msgspec.Struct, frozen=True):
     schema: Any
     """The struct type of the request."""
     start: Callable[[CacheService, Any], Awaitable[Any]]
-    """Validates the request and starts the operation in the cache service. A plain write returns a
-    future rather than a coroutine, so that the WebSocket handler need not create a task for it.
+    """Validates the request and starts the operation in the cache service. For a plain write, it
+    returns a future rather than a coroutine, so that the WebSocket handler need not create a task.
     """
     render: Callable[[Any, Any], Response]
     """Builds the response from the request and the result of `start`, or raises the result's

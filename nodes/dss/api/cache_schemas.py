@@ -1,7 +1,8 @@
 """Request and response schemas of the cache API, and their validation.
 
-Over HTTP, a single value is the raw body and everything else is JSON. On the stream, everything is
-msgpack and values are bytes. A schema is used by both transports unless it says otherwise.
+Over HTTP, a single value is the raw body and everything else is JSON. On the WebSocket stream,
+everything is msgpack and values are bytes. Both transports use a schema unless its docstring says
+otherwise.
 """
 
 from __future__ import annotations
@@ -44,7 +45,9 @@ Condition = (
     ]
     | None
 )
-"""An `if_match` or `if_none_match` precondition: any version, a list of versions, or none."""
+"""The type of an `if_match` or `if_none_match` precondition: `"*"` for any version of the value, a
+list of versions, or None for no precondition.
+"""
 
 
 # --- requests -----------------------------------------------------------------------------
@@ -63,7 +66,7 @@ class DeleteArgs(GetArgs, forbid_unknown_fields=True):
 
 
 class Put(msgspec.Struct, forbid_unknown_fields=True):
-    """A value to store. `check_put` enforces the limits that the field types cannot express."""
+    """A cache value to store. `check_put` enforces the limits that field types cannot express."""
 
     key: str
     value: bytes

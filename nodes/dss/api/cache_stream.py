@@ -1,4 +1,4 @@
-"""`/v1/cache:stream`: the cache operations over the stream protocol.
+"""`/v1/cache:stream`: the cache operations over the WebSocket stream protocol.
 
 | op | args | response |
 |---|---|---|
@@ -19,8 +19,9 @@
 Values are msgpack bytes. The conditions are `if_match` and `if_none_match`: `"*"` or a list of
 versions. The ops for near caches are in cache_near.py.
 
-A local hit is served synchronously, in the call that read the request, without a task or an await.
-A request that needs the key's home is completed by a callback on its future.
+A read of a value in this node's memory is served synchronously, without a task or an await. Other
+requests go to the key's home node, which coordinates its reads and writes. A callback sends their
+responses.
 """
 
 from __future__ import annotations
@@ -121,7 +122,11 @@ class CacheStream(StreamDispatcher):
         return self._get(request_id, GetArgs(key), size)
 
     def _get_many(self, request_id: int, args: GetMany, size: int) -> bool:
-        """Handle `get_many`. Respond synchronously if this node caches every key, without tags."""
+        """Handle `get_many`, a read of several cache keys.
+
+        Respond synchronously if all the values are in this node's memory and none has invalidation
+        tags. Otherwise respond when the reads finish.
+        """
         reads = start_reads(self._service, args)
         hits = [
             read

@@ -74,8 +74,8 @@ class RaftStatus(msgspec.Struct, kw_only=True):
     """The DSS release that the node runs."""
     feature_level: int
     """The highest feature level that this node is configured to support. A feature level is a
-    number that determines which features are enabled, and rises after an upgrade. Each Raft group
-    reports the level that it actually uses.
+    number that determines which features are enabled, and rises after an upgrade. The level that
+    each Raft group actually uses is in `groups`.
     """
     links: dict[str, LinkView]
     """The state of the peer link to each other node, by node id."""
@@ -143,19 +143,16 @@ class MemberView(msgspec.Struct):
     node_id: str
     """The id of the member's node."""
     incarnation: str
-    """The id of the node's data directory. A node that lost its disk returns with a different id.
-    """
+    """The id of the node's data directory. A node that lost its disk restarts with a new id."""
     role: str
     """`voter`, or `learner` for a member that is catching up and will be promoted automatically."""
     leader: bool
     """True if this member leads the group."""
     up: bool
-    """True if the leader is connected to this member, and the member still has the data directory
-    whose id is in `incarnation`.
-    """
+    """True if the leader is connected to this member, and the member has not lost its disk."""
     lost_disk: bool
-    """True if the node connected with a different data directory than the one whose id is in
-    `incarnation`. It has lost its data, and the member must be replaced.
+    """True if the node's data directory is not the one with which it joined the Raft group. The
+    node has lost its data, and the member must be replaced.
     """
     lag: int
     """The number of log entries that the member has not acknowledged yet."""

@@ -42,8 +42,9 @@ _log = logging.getLogger("dss.http")
 
 
 class _Malformed(DssError):
-    """A request that the HTTP parser rejected. The parser's message is not used: it can quote a
-    token.
+    """The error for a request that the HTTP parser rejected.
+
+    It omits the parser's message, which could quote a bearer token.
     """
 
     code = "malformed_request"
@@ -198,7 +199,7 @@ class _Connection(web.RequestHandler):
         self.tracker.mark_idle(self)
 
     def log_exception(self, *args: Any, **options: Any) -> None:
-        """Log an exception, except for a broken request body, whose message quotes the body."""
+        """Log an exception, unless a broken request body caused it: its message quotes the body."""
         if not isinstance(options.get("exc_info"), web.RequestPayloadError):
             super().log_exception(*args, **options)
 
@@ -211,7 +212,8 @@ class _Connection(web.RequestHandler):
     ) -> web.StreamResponse:
         """Respond to a request that is not valid HTTP.
 
-        app.py handles all other errors. They arrive here only if the client has disconnected.
+        app.py handles all other errors, which reach this method only if the client has
+        disconnected.
         """
         if not isinstance(exc, HttpProcessingError):
             raise ConnectionResetError("the client has disconnected") from exc

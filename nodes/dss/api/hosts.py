@@ -1,8 +1,8 @@
 """Protects a node without tokens against DNS rebinding, by checking the `Host` header.
 
-A web page can point its own host name at this node's address. The browser then treats the node as
-the page's own server, and lets the page read and write. Such a name must be in the public DNS, and
-it appears in the request's `Host`. The following names are therefore safe:
+A malicious web page can point its own host name at this node's address. The browser then treats the
+node as the page's own server, and lets the page read and write. The attacker's host name must be in
+the public DNS, and it appears in the request's `Host`. The following names are therefore safe:
 
 * IP addresses and `localhost`;
 * the cluster's own names: the ids and hosts in the peer lists, its Kubernetes Services, and
@@ -11,7 +11,7 @@ it appears in the request's `Host`. The following names are therefore safe:
   machines on a LAN), and names that end in `.local`, `.internal`, `.home.arpa`, `.lan`, `.svc` or
   `.localhost`.
 
-A node with tokens accepts any name, because the page has no token.
+A node that requires bearer tokens accepts any name, because the malicious page has no token.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """`GET /v1/locks:events`: a resumable stream of lock events, as server-sent events.
 
-An event's id is its number. To resume on any node, a client passes the last id that it saw as
-`since` or as `Last-Event-ID` (which browsers send automatically). A node that knows no leader may
-be missing events, so it rejects new streams and closes idle ones, and clients move to another node.
+Each event's id is its sequence number. To resume on any node, a client passes the last id that it
+saw as `since` or as `Last-Event-ID` (which browsers send automatically). A node that knows no Raft
+leader may be missing events. It therefore rejects new streams and closes idle ones, so that clients
+move to another node.
 
 Source: WHATWG HTML § Server-sent events.
 """

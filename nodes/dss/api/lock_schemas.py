@@ -212,7 +212,9 @@ class SessionDetail(msgspec.Struct):
     expires_in_ms: int
     """The time until the session expires unless it gets a keepalive, in ms."""
     held: int
-    """The number of holds that the session has on locks. A re-entrant acquire adds no hold."""
+    """The number of locks that the session holds. A shared lock or semaphore counts once for each
+    owner (task or thread) that holds it. Re-entrant acquires are not counted.
+    """
     waiting: int
     """The number of the session's requests that wait for a lock."""
     locks: list[dict[str, Any]]
@@ -271,35 +273,37 @@ class PastHold(msgspec.Struct):
     """One entry in a lock's history: a period in which one owner held or still holds the lock."""
 
     token: int
-    """The fencing token of the hold."""
+    """The fencing token with which the lock was granted."""
     mode: str
-    """The mode of the hold: `exclusive`, `shared` or `semaphore`."""
+    """The mode in which the lock was granted: `exclusive`, `shared` or `semaphore`."""
     holder: str
-    """The holder's name for display, made of the session's name and the owner."""
+    """The holder's name for display, made of its session's name and its owner (task or thread)."""
     granted_ago_ms: int
     """The time since the lock was granted, in ms."""
     held_ms: int
-    """How long the hold lasted, or has lasted so far, in ms."""
+    """How long the holder held the lock, or has held it so far, in ms."""
     ended_ago_ms: int | None
-    """The time since the hold ended, in ms. Null while the lock is held."""
+    """The time since the holder released or lost the lock, in ms. Null if it still holds it."""
     ended: str | None
-    """The reason the hold ended, such as `released` or `session_expired`. Null while it is held."""
+    """Why the holder no longer has the lock, such as `released` or `session_expired`. Null if it
+    still holds the lock.
+    """
 
 
 class LockHistoryAnswer(msgspec.Struct):
-    """A lock's recent holds."""
+    """The history of a lock's recent holders."""
 
     name: str
     """The name of the lock."""
     items: list[PastHold]
-    """The lock's current and past holds, newest first."""
+    """One entry for each recent grant of the lock, current or past, newest first."""
 
 
 class BreakAnswer(msgspec.Struct):
     """The result of force-releasing a lock."""
 
     broken: list[dict[str, Any]]
-    """The holds that were revoked, each as `{holder, token, held_ms}`."""
+    """The holders that lost the lock, each as `{holder, token, held_ms}`."""
 
 
 class LockPage(msgspec.Struct):

@@ -39,7 +39,7 @@ class LockStream:
         self._service.stream_ended(self, self._waits)
 
     def take(self, request_ids: Sequence[int]) -> int:
-        """Admit requests up to the stream's in-flight limit, and return how many were admitted."""
+        """Admit requests up to the WebSocket's in-flight limit. Return how many were admitted."""
         return self._connection.take(request_ids)
 
     def track_wait(self, request_id: int, command: Waiting) -> None:
@@ -49,8 +49,8 @@ class LockStream:
     def respond(self, request_id: int, status: int, body: Any) -> None:
         """Queue a response for the client.
 
-        If it grants a lock to a client that has disconnected, notify the lock service, which may
-        then release the lock.
+        If the response grants a lock and the client has disconnected, notify the lock service,
+        which may then release the lock.
         """
         if self._waits:
             wait = self._waits.pop(request_id, None)

@@ -164,7 +164,7 @@ class _Handlers:
     async def break_lock(self, request: web.Request) -> web.Response:
         """Force-release a lock (administrators only).
 
-        The node's log and the lock's history record who did so.
+        The node's log and the lock's history record which caller forced the release.
         """
         name = path_name(request)
         by = str(request.get(CALLER) or request.remote or "unknown")[:LABEL_CHARS_MAX]

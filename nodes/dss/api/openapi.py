@@ -1,8 +1,9 @@
-"""Generates `/openapi.json` (OpenAPI 3.1) from the routes, and the `/docs` page that renders it.
+"""Generates `/openapi.json` (OpenAPI 3.1) from the routes, and the HTML page at `/docs`.
 
-`/openapi.json` lists the node's own routes. The page, docs.html, embeds a second document with the
-routes of all roles. It makes no further requests, so it works behind any proxy and without a token.
-The descriptions and examples come from the `reference` package.
+`/openapi.json` lists the node's own routes. The `/docs` page (docs.html) embeds a second OpenAPI
+document, with the routes of lock, queue and cache nodes alike. The page makes no further requests,
+so it works behind any proxy and without a token. The descriptions and examples come from the
+`reference` package.
 
 The functions here read source files and import modules, so call them off the event loop.
 """
@@ -37,7 +38,9 @@ OPERATIONS: Final = locks.OPERATIONS | queues.OPERATIONS | cache.OPERATIONS | cl
 
 _UNDESCRIBED: Final = OperationDoc("", {})
 _PARAMETER: Final = re.compile(r"([^/]*/{(\w+)})")
-"""Matches a path parameter, with the segment before it. The second group is its name."""
+"""Matches a path parameter and the segment before it, such as `locks/{name}`. The second capture
+group is the parameter's name.
+"""
 _REF: Final = "#/components/schemas/{name}"
 _DOCUMENT_PLACEHOLDER: Final = b"{{document}}"
 

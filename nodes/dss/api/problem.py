@@ -33,8 +33,8 @@ _AT_FIELD: Final = re.compile(r" - at `(?:key in )?\$\.?(.*)`$")
 _MISSING_FIELD: Final = re.compile(r"missing required field `(.*?)`")
 _UNKNOWN_FIELD: Final = re.compile(r"unknown field `(.*?)`")
 _REASON_CHARS_MAX: Final = 300
-"""The length limit for a msgspec error message. It quotes unknown field names and values in full,
-so it can be as large as the body.
+"""The length limit for a msgspec error message. Such a message quotes unknown field names and
+values in full, so it could otherwise be as large as the request body.
 """
 
 

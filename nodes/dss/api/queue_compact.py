@@ -1,7 +1,8 @@
-"""Compact responses on the queue stream, which avoid a map and strings per message of a batch.
+"""Compact responses to batch requests on the queue WebSocket stream.
 
-A client requests them with the header `DSS-Answers: brief`. A batch that failed in part, or that
-went to several partitions, gets the regular response.
+They save the cost of encoding a map and strings for each message of a batch. A client requests them
+with the header `DSS-Answers: brief`. A batch that failed in part, or that went to several
+partitions, gets the regular response.
 """
 
 from __future__ import annotations

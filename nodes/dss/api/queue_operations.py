@@ -1,9 +1,9 @@
-"""The tables of queue operations that HTTP and the stream share.
+"""The tables of queue operations that HTTP and the WebSocket stream share.
 
 OPERATIONS holds the management operations, such as peek, purge and dead-letter handling.
-SETTLEMENTS holds ack, nack, reject, release and extend. On the stream, the op name is the table key
-and the args have the additional field `queue`. Send and receive are the hot path, so each transport
-has its own handlers for them.
+SETTLEMENTS holds ack, nack, reject, release and extend. A WebSocket request names an operation by
+its key in these tables, and has the additional argument `queue`. Send and receive are the hot path,
+so each transport has its own handlers for them.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ Ids = Annotated[list[Id], msgspec.Meta(max_length=BATCH_ITEMS_MAX)]
 PageSize = Annotated[int, msgspec.Meta(ge=1, le=LIST_ITEMS_MAX)]
 BodyRenderer = Callable[[bytes, bool], dict[str, Any]]
 """The type of `render_body(body, is_binary)`, which returns the response field that holds a
-message's body. HTTP and the WebSocket stream each have their own.
+message's body. HTTP and the WebSocket stream each have their own implementation.
 """
 
 
@@ -92,7 +92,7 @@ class Count(msgspec.Struct):
     """The result of an operation on many messages."""
 
     count: int
-    """The number of messages that were deleted or sent again."""
+    """The number of messages that were deleted, or of dead letters that were requeued."""
 
 
 class _MessageView(msgspec.Struct, omit_defaults=True, kw_only=True):
@@ -146,11 +146,12 @@ class DeadLetter(_MessageView, omit_defaults=True, kw_only=True):
 
     dead_ms: int | None = None
     """The time since the message was dead-lettered, in ms. This field and `cause` are absent if the
-    message was dead-lettered before the cluster was upgraded to feature level 3.
+    message was dead-lettered before the cluster was upgraded to feature level 3 (the version of its
+    feature set).
     """
     cause: str | None = None
-    """How the last attempt ended: `nacked`, `rejected`, `expired` if its lease ran out, or `ttl`
-    if the message's `ttl_ms` passed before the next attempt.
+    """How the last delivery attempt ended: `nacked`, `rejected`, `expired` (its visibility timeout
+    ran out) or `ttl` (the message's `ttl_ms` passed before the next attempt).
     """
     reason: str | None = None
     """The reason that the consumer gave with its nack or reject. Absent if it gave none."""

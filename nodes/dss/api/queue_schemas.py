@@ -1,7 +1,8 @@
 """Request and response schemas of the queue API, with their validation and rendering.
 
-Over HTTP, a message's body is a JSON value or base64 text. On the stream it is bytes, and the field
-name says whether they are JSON (see queue_stream_schemas.py). Everything else is the same on both.
+Over HTTP, a message's body is a JSON value or base64 text. On the WebSocket stream, the body is
+bytes, in the field `body_json` or `body_bytes` (see queue_stream_schemas.py). All other fields are
+the same on both transports.
 """
 
 from __future__ import annotations
@@ -54,9 +55,9 @@ class MessageFields(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     """The options that a producer can set on a message, besides its body."""
 
     headers: StoredHeaders | None = None
-    """Up to 32 headers with text values, or null for none. The four headers that DSS adds to
-    messages in a `dead_letter_queue` are accepted in addition, but not stored, so that such a
-    message can be forwarded unchanged.
+    """Up to 32 headers with text values, or null for none. DSS adds four headers of its own when it
+    moves a message to a dead-letter queue. A send may include those four beyond the limit, so that
+    a dead letter can be forwarded unchanged, but they are not stored.
     """
     key: Key | None = None
     """The ordering key, or null for none. Messages with the same key go to the same partition. An
@@ -75,8 +76,8 @@ class MessageFields(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     priority: Priority = 0
     """Messages with a higher priority are delivered first."""
     dedup_id: DedupId | None = None
-    """A deduplication id. Sending it again within the queue's `dedup_window_ms` adds no message and
-    returns the first message's id. If null, every send adds a message.
+    """A deduplication id. Another send with this id within the queue's `dedup_window_ms` adds no
+    message, and returns the first message's id. If null, every send adds a message.
     """
 
 
@@ -150,7 +151,8 @@ class SentMessage(msgspec.Struct, omit_defaults=True):
     id: str
     """The message's id. Use it to withdraw the message, or to select it among the dead letters."""
     duplicate: bool = False
-    """True if the `dedup_id` was already known. No message was added, and `id` is the original's.
+    """True if an earlier send had the same `dedup_id`. No message was added, and `id` is the id of
+    the earlier message.
     """
 
 
@@ -206,8 +208,9 @@ class ReceivedMessage(msgspec.Struct, omit_defaults=True):
     does not count if the consumer released (requeued) the message.
     """
     token: int | None = None
-    """A fencing token. It increases with every delivery, so it also increases from one message to
-    the next with the same ordering key. Absent until the cluster is upgraded to feature level 3.
+    """A fencing token, which increases with every delivery. Messages with the same ordering key
+    therefore get increasing tokens. Absent until the cluster is upgraded to feature level 3 (the
+    version of its feature set).
     """
     body: msgspec.Raw | msgspec.UnsetType = msgspec.UNSET
     """The JSON payload, exactly as it was sent. Absent if the payload is binary."""
@@ -491,8 +494,8 @@ def render_settled(outcomes: Sequence[Outcome], single: bool) -> Result:
 def _render_outcomes(outcomes: Sequence[Outcome], single: bool) -> Result:
     """Render one result per item, or a single error if every item failed with status 429 or above.
 
-    If any item failed with 504 (outcome unknown), that is the error returned, because the client
-    then cannot safely retry the whole batch.
+    A 504 (outcome unknown) takes precedence as the single error, because it tells the client that
+    retrying the whole batch is not safe.
     """
     if single or (outcomes and all(outcome.status >= 429 for outcome in outcomes)):
         worst = max(outcomes, key=lambda outcome: outcome.status == 504)

@@ -1,4 +1,4 @@
-"""`/v1/queues:stream`: the queue operations over the stream protocol.
+"""`/v1/queues:stream`: the queue operations over the WebSocket stream protocol.
 
 | op | args, besides `queue` | response |
 |---|---|---|
@@ -13,9 +13,9 @@
 Bodies are msgpack bytes: `body_json` holds JSON text (`body` over HTTP), and `body_bytes` holds
 binary data (`body_base64` over HTTP). A received message has the field that it was sent with.
 
-Requests in one WebSocket message that have the same op, queue and options go to the service as one
-batch, so 64 producers in one process cost one log entry instead of 64. Each request still gets the
-response that it would have got alone.
+Requests in one WebSocket message that have the same op, queue and options go to the queue service
+as one batch. For example, 64 concurrent sends from one process cost one Raft log entry instead of
+64. Each request still gets the same response as it would without batching.
 """
 
 from __future__ import annotations
@@ -95,8 +95,8 @@ class QueueStream(StreamDispatcher):
         self._render_received = queue_compact.render_received if compact else render_received
         self._batches: dict[_BatchKey, _Batch] = {}
         self._batched_receives: dict[int, bool] = {}
-        """The ids of the receive requests that have not started a long poll yet, each mapped to
-        True if the client has cancelled it.
+        """Tracks the receive requests that have not started a long poll yet. Maps each request's id
+        to True if the client has cancelled the request.
         """
         self._polls: dict[int, asyncio.Task[None]] = {}
         """The task of each receive request that is long polling, by request id."""
@@ -280,7 +280,7 @@ class QueueStream(StreamDispatcher):
             self.finish(request.request_id, *self._render_settled(own, request.single))
 
     async def _run_piggybacked_ack(self, queue: str, request: _Request) -> None:
-        """Execute an ack that may wait briefly to share the next Raft log write."""
+        """Execute an ack that may wait briefly, to share a Raft log write with a later request."""
         outcomes = await self._service.ack(queue, request.items, immediate=False)
         self.finish(request.request_id, *self._render_settled(outcomes, request.single))
 
@@ -309,7 +309,7 @@ class QueueStream(StreamDispatcher):
             self._start_poll(queue, visibility_ms, request, skip=skip)
 
     def _distribute(self, queue: str, waiting: deque[_Request], taken: Sequence[Leased]) -> None:
-        """Distribute leased messages to the waiting receives in order, and release any surplus."""
+        """Distribute leased messages to the waiting receive requests, and requeue any surplus."""
         remaining = LeasedBuffer(taken)
         while waiting and remaining:
             request = waiting.popleft()
@@ -360,10 +360,10 @@ def stream_route(service: QueueService) -> Route:
 
 
 def _is_followed_by_poll(batches: Mapping[_BatchKey, _Batch]) -> bool:
-    """Return True if `batches` are one request followed by one long-poll receive on its queue.
+    """Return True if `batches` hold just one request and then a long-poll receive on its queue.
 
-    A consumer sends an ack and a receive in this pattern when it does not wait for the ack's
-    response. The ack can then wait to share a later Raft log write.
+    A consumer produces this pattern when it sends an ack and, without waiting for the response,
+    requests its next message. The node can then delay the ack to share a later Raft log write.
     """
     if len(batches) != 2:
         return False
@@ -385,8 +385,8 @@ def _items(requests: Sequence[_Request]) -> list[Any]:
 def _messages(requests: Sequence[_Request]) -> Sequence[AnyMessage]:
     """Concatenate the messages of several send requests.
 
-    If all are `Bodies` of one encoding (the compact form for messages without options), so is the
-    result.
+    `Bodies` is a compact list of messages that have no options. The result is a `Bodies` too if
+    every request holds one, and the bodies are all JSON or all binary.
     """
     first = requests[0].items
     if type(first) is not Bodies:

@@ -1,4 +1,4 @@
-"""The queue schemas that differ on the stream, where message bodies are msgpack bytes.
+"""The queue schemas for the WebSocket stream, where message bodies are msgpack bytes.
 
 Everything except the bodies is the same as over HTTP (queue_schemas.py).
 """
@@ -75,7 +75,7 @@ class CancelArgs(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class StreamReceived(msgspec.Struct, omit_defaults=True, gc=False):
-    """A received message on the stream. The fields match queue_schemas.ReceivedMessage."""
+    """A received message on the WebSocket stream, like queue_schemas.ReceivedMessage over HTTP."""
 
     id: str
     receipt: str

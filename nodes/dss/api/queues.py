@@ -1,7 +1,8 @@
 """The HTTP routes of queues.
 
 A message's JSON body is stored and returned as the exact bytes that were sent. `body_base64`
-carries binary data. The operations that HTTP shares with the stream are in queue_operations.py.
+carries binary data. The operations that HTTP shares with the WebSocket stream are in
+queue_operations.py.
 """
 
 from __future__ import annotations
@@ -156,7 +157,7 @@ def _render_http_body(body: bytes, base64: bool) -> dict[str, Any]:
 
 
 def _ring(partitions: Sequence[dict[str, Any]]) -> dict[str, Any]:
-    """Summarize per node how many partitions it hosts, should lead, and currently leads."""
+    """Count, per queue node, the partitions that it hosts, should lead, and currently leads."""
     held = Counter(node for row in partitions for node in row["replicas"])
     preferred = Counter(row["preferred_leader"] for row in partitions)
     leads = Counter(row["leader"] for row in partitions)

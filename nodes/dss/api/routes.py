@@ -1,4 +1,4 @@
-"""The description of an HTTP route. Each role's module returns a list of these to app.py."""
+"""The description of an HTTP route. Each service's API module gives app.py a list of routes."""
 
 from __future__ import annotations
 

@@ -1,12 +1,14 @@
 """The stream protocol: multiplexed requests over a WebSocket (RFC 6455).
 
 A client message is a msgpack array of `[request_id, op, args]`. The node responds with arrays of
-`[request_id, status, result]`, one WebSocket message per flush. Request id 0 marks a push. This
-layer is the same for every service; a StreamSession gives the ops their meaning.
+`[request_id, status, result]`, and batches several responses into one WebSocket message. Request id
+0 marks an unsolicited message from the node (a push). This layer is the same for the lock, queue
+and cache services. Each service implements its operations in a StreamSession.
 
 Close codes:
 
-* 1001: the node is shutting down or is isolated. Requests without a response were not accepted.
+* 1001: the node is shutting down or is cut off from the cluster. Requests without a response were
+  not accepted.
 * 1002: a violation of RFC 6455.
 * 1003: a text message.
 * 1007: a message that does not follow this protocol.
@@ -62,8 +64,9 @@ INTERNAL_ERROR: Final = 1011
 _SHUTDOWN_REASON: Final = "this node is shutting down"
 _ISOLATED_REASON: Final = "this node is cut off from the other nodes"
 ISOLATION_GRACE_S: Final = 0.1
-"""How long a node that is cut off from the cluster lets accepted requests finish before it reports
-their outcome as unknown. Most finish in this time, with a definite "not executed" error.
+"""How long a node that is cut off from the cluster lets accepted requests finish. After that, the
+node reports their outcome as unknown. Most requests fail within this time with a definite "not
+executed" error.
 """
 ADMISSION_CHECK: Final = web.AppKey[Callable[[], DssError | None]]("refusal")
 """The aiohttp application key for a function that decides whether to accept a new WebSocket. It

@@ -1,4 +1,4 @@
-"""Request dispatch for the queue and cache streams: decoding, backpressure and response batching.
+"""Request dispatch for the queue and cache WebSockets: decoding, backpressure and batching.
 
 The requests of one connection run concurrently, in no guaranteed order. Responses that are
 available immediately are sent before the next message is read. All other responses that become
@@ -46,7 +46,10 @@ RETRY_MS: Final = 100
 
 
 class StreamDispatcher:
-    """A StreamSession that dispatches each request to its op's handler. Subclasses define `ops`."""
+    """Dispatches each request of a WebSocket connection to the handler of its operation.
+
+    It implements StreamSession. Subclasses list their operations in `ops`.
+    """
 
     def __init__(self, connection: StreamConnection) -> None:
         self.connection = connection
@@ -139,8 +142,8 @@ class StreamDispatcher:
     ) -> bool:
         """Respond with `render(result)`, or with the error, once `future` completes.
 
-        This uses a callback instead of a task. It always returns True, which an operation's handler
-        returns in turn to signal that the response comes later.
+        This method uses a callback instead of a task. It always returns True, so that an
+        operation's handler can return that value to signal that the response comes later.
         """
         future.add_done_callback(partial(self._on_done, request_id, render))
         return True

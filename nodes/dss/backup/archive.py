@@ -44,8 +44,9 @@ _STAMP = r"-\d{8}T\d{6}Z-[0-9a-f]{6}"
 class Backup(Manifest, frozen=True, kw_only=True):
     """A backup's manifest, plus the ids of the data directories that the backup was taken from.
 
-    Pruning uses the ids to tell a cluster from a recreated one with the same cluster id. Nodes and
-    earlier releases ignore these fields, and backups of earlier releases lack them.
+    When old backups are deleted, these ids distinguish a cluster from a recreated one that has the
+    same cluster id. Nodes and earlier releases ignore the id fields, and backups made by earlier
+    releases lack them.
     """
 
     lock_disks: tuple[str, ...] = ()
@@ -70,7 +71,7 @@ class _Contents(msgspec.Struct):
     queue_disks: tuple[str, ...] = ()
 
     def add(self, group: int, data: bytes) -> None:
-        """Load a group's state as a node would, check its invariants, and add it to the totals.
+        """Load a Raft group's state as a node would, check its invariants, and update the totals.
 
         Raises:
             CorruptData: the state cannot be loaded.

@@ -1,4 +1,4 @@
-"""Copies a backup into a node's data directory as its seed: the state to bootstrap from.
+"""Copies a backup into a node's data directory, as the state from which the node bootstraps.
 
 The copy is staged in a temporary folder and then renamed, so a crash at any point is safe.
 """

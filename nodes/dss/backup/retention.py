@@ -1,10 +1,12 @@
 """Retention: which older backups may be deleted.
 
-A cluster that is recreated empty has the same `CLUSTER_ID` as its predecessor, and must not delete
-the predecessor's backups. So backups are grouped by cluster incarnation first. Every data directory
-has a random id, and a backup records those of the lock nodes and of the queue nodes. Two backups
-belong to one incarnation if they share a disk of each role, directly or through the backups between
-them. A role that loses all its disks at once loses its data, and so begins a new incarnation.
+A cluster that is recreated empty has the same `CLUSTER_ID` as its predecessor, but must not delete
+the predecessor's backups. To tell the two apart, every data directory has a random id, and each
+backup records the directory ids of all lock and queue nodes.
+
+Two backups come from the same cluster if they have both a lock node's id and a queue node's id in
+common, or if a chain of such backups connects them. A cluster whose lock nodes or queue nodes all
+lose their disks at once has lost that data, and counts as a new cluster from then on.
 """
 
 from __future__ import annotations

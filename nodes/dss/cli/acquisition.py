@@ -1,7 +1,7 @@
 """Acquires a lock over HTTP for `dss lock acquire`, whose session outlives the command.
 
 A node waits at most WAIT_MS_MAX per request, so a longer wait is a series of overlapping long
-polls. Each request supersedes the previous one and inherits its position in the wait queue.
+polls. Each request supersedes the previous one and inherits its position in the lock's wait queue.
 """
 
 from __future__ import annotations

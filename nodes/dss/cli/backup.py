@@ -123,7 +123,7 @@ def _restore_node(source: str, config: NodeConfig) -> str:
 
 
 def _is_bootstrapped(config: NodeConfig) -> bool:
-    """Return True if another lock node is ready, so the cluster no longer needs the backup."""
+    """Return True if another lock node is ready, so this node can get its data without a backup."""
     from dss.api.cluster import node_url
 
     urls = [node_url(peer) for peer in config.raft_peers if peer.id != config.node_id]

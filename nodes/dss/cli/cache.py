@@ -60,7 +60,8 @@ def get_many(args: argparse.Namespace) -> int:
 def _cell(result: dict[str, Any]) -> str:
     """Return the value in one result of a batch read as text for a table cell.
 
-    The value is decoded here with the charset of its content type, which the batch route ignores.
+    The value is decoded here with the charset of its content type, because the node ignores the
+    charset in a batch read.
     """
     is_utf8 = "value" in result
     data = result["value"].encode() if is_utf8 else base64.b64decode(result["value_base64"])

@@ -27,7 +27,8 @@ _COMMANDS = {
              "A counter that does not exist starts at 0."),
     "touch": ("touch", "set a new TTL without changing the value", ""),
     "line": ("line", "show a key's coherence state on each cache node",
-             "The table has the MESI state, and the key's home, owner and sharers."),
+             "The output shows the key's MESI state, its home (the node that coordinates its reads "
+             "and writes), and the nodes that hold it exclusively (owner) or share it (sharers)."),
     "stats": ("stats", "show each cache node's hits, misses and other counters", ""),
 }  # fmt: skip
 """For each command: its function in `cache.py`, its summary, and further help text."""

@@ -45,8 +45,8 @@ _STATUS_TIMEOUT_S: Final = 2.0
 _SAMPLES_PER_WINDOW: Final = 10
 _INTERVAL_S_MIN: Final = 0.2
 _RECOVERY_S: Final = 60.0
-"""The time allowed for a node's container to restart after a fix. It is added to twice the time for
-which the doctor observes the nodes before a diagnosis.
+"""The time allowed for a node's container to restart after a fix. After a fix, `dss doctor` waits
+for recovery for this long plus twice its observation period (--window).
 """
 _GROUPS: Final[dict[int, str]] = {META_GROUP: "metadata", LOCK_GROUP: "locks"}
 

@@ -1,11 +1,11 @@
-"""A small blocking HTTP client that finds a node of the required role among the endpoints.
+"""A small blocking HTTP client that finds a node of the required role (lock, queue or cache).
 
 An endpoint can be a node of any role, or an ingress. The client tries the endpoints in order, and
-skips those that are unreachable or respond with 421 `wrong_role`. If none has the role, it
-discovers more nodes through `GET /v1/cluster`.
+skips those that are unreachable or respond with 421 `wrong_role`. If no endpoint has the role, the
+client discovers more nodes through `GET /v1/cluster`.
 
-A write is retried on another endpoint only if the previous one cannot have executed it. The module
-avoids aiohttp, which takes longer to import than most commands take to run.
+A write is retried on another endpoint only if the previous endpoint cannot have executed it. The
+module avoids aiohttp, which takes longer to import than most commands take to run.
 """
 
 from __future__ import annotations
@@ -215,7 +215,8 @@ class HttpClient:
         """GET `path` from every reachable node of `role`, and return the JSON bodies.
 
         Both the configured endpoints and the nodes' advertised URLs are tried, because either set
-        may be unreachable from this machine. A node that is reachable at two URLs appears twice.
+        may be unreachable from this machine. A node that is reachable at two URLs appears twice in
+        the result.
         """
         urls = [*self.endpoints, *self._discover(role)]
 

@@ -1,7 +1,7 @@
 """Runs the child process of `dss lock run`, and stops it if the lock is lost.
 
-The SDK holds the lock. It reports the loss no later than the moment when the session could expire
-on the lock nodes.
+The Python SDK holds the lock. The SDK reports the lock as lost no later than the moment when the
+client's session could expire on the lock nodes.
 """
 
 from __future__ import annotations

@@ -253,8 +253,8 @@ def _add_up(commands: Commands) -> None:
     _add_counts(up)
     up.add_argument(
         "--base-port", type=_base_port, default=8_000, metavar="PORT",
-        help="lock nodes listen from PORT+1, queue nodes from PORT+11 and cache nodes from "
-        "PORT+21; each node's peer port is 1000 higher (default: 8000)",
+        help="the HTTP ports of lock nodes start at PORT+1, of queue nodes at PORT+11 and of cache "
+        "nodes at PORT+21; each node's port for peer traffic is 1000 higher (default: 8000)",
     )  # fmt: skip
     up.add_argument("--data-dir", type=Path, default=Path(".dss"),
                     help="directory for the cluster's data (default: .dss)")  # fmt: skip
@@ -299,8 +299,8 @@ def _add_doctor(commands: Commands) -> None:
     doctor = add_command(
         commands, "doctor", "dss.cli.doctor:doctor",
         "diagnose and repair stuck elections among the lock nodes",
-        "Exits with 0 if they are healthy, 1 if an election is stuck or a node is down, 69 if no "
-        "lock node responds, and 75 if there is no leader yet.",
+        "Exits with 0 if the lock nodes are healthy, 1 if an election is stuck or a node is down, "
+        "69 if no lock node responds, and 75 if there is no leader yet.",
     )  # fmt: skip
     doctor.add_argument(
         "--fix", action="store_true",
@@ -358,7 +358,7 @@ def _add_backup(commands: Commands) -> None:
     backup = add_command(
         commands, "backup", "dss.cli.backup:backup", "back up a running cluster",
         "The backup contains the queues, their messages and the lock history, but not the cache. "
-        "It is read back and verified before the command succeeds.",
+        "The backup is read back and verified before the command succeeds.",
     )  # fmt: skip
     backup.add_argument("--to", required=True, metavar="LOCATION",
                         help="destination: a folder, or s3://bucket/prefix")  # fmt: skip
@@ -387,7 +387,8 @@ def _add_restore(commands: Commands) -> None:
     )  # fmt: skip
     target.add_argument(
         "--data-dir", type=Path,
-        help="create this data directory for dss up, sized by --lock, --queue and --cache",
+        help="create this data directory for dss up; --lock, --queue and --cache give the "
+        "numbers of nodes",
     )  # fmt: skip
     target.add_argument("--check", action="store_true", help="only verify the backup")
     _add_counts(restore)

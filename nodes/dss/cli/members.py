@@ -25,7 +25,9 @@ _POLL_INTERVAL_S: Final = 0.2
 _LINK_WAIT_S: Final = 10.0
 """How long to wait for the lock nodes to reconnect to a node. They retry every second or two."""
 _CHANGE_WAIT_MS: Final = 30_000
-"""The extra timeout for a membership request, which may wait for a leader in each group."""
+"""The extra timeout for a request that changes the membership. The request may have to wait for
+each Raft group to elect a leader.
+"""
 
 
 def list_(args: argparse.Namespace) -> int:
@@ -42,8 +44,8 @@ def list_(args: argparse.Namespace) -> int:
 def _is_interactive() -> bool:
     """Return True if standard output is a terminal.
 
-    `dss members list` adds its second table, of queue nodes, only there, so that scripts can parse
-    piped output.
+    `dss members list` prints a second table, of queue nodes, only on a terminal. Piped output has a
+    single table, so that scripts can parse it.
     """
     return sys.stdout.isatty()
 

@@ -117,10 +117,11 @@ def add_group(commands: Commands, name: str, summary: str) -> Commands:
 
 
 def add_aliases(group: Commands) -> None:
-    """Add the ALIASES of a group's commands. Call this after all their arguments have been added.
+    """Add the old command names in ALIASES to a command group, such as `dss cache`.
 
-    Each alias gets its own line in the help, rather than argparse's `list (ls)`, so that programs
-    that discover commands from the help still find it.
+    Call this after the group's commands have all their arguments. Each alias gets its own line in
+    the help, rather than argparse's `list (ls)`, so that programs that discover commands from the
+    help still find the alias.
     """
     for alias, name in ALIASES.items():
         if parser := group.choices.get(name):

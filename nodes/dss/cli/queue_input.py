@@ -39,9 +39,9 @@ class BodyParser:
         self._as_json: bool = args.json
         self._warnings = 0
         self._first_text = ""
-        """The location, such as "line 7", of the first body that was not JSON and drew no warning.
-        It is reported if a later body is a JSON object or array, since mixed input is likely a
-        mistake.
+        """The location, such as "line 7", of the first message body that was plain text instead of
+        JSON. If a later body is a JSON object or array, a warning names this location, because
+        mixed input is likely a mistake.
         """
         self._has_records = False
 

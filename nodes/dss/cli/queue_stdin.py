@@ -149,7 +149,8 @@ def _send(queue: sync.Queue, messages: list[NewMessage]) -> list[Result]:
 
 
 def _batch_error(numbers: Sequence[int], results: Sequence[Result], before: int) -> DssError:
-    """Return the batch's first error, extended by the numbers of the lines that were not sent.
+    """Return the batch's first error, extended by the numbers of the input lines that were not
+    sent.
 
     Args:
         before: the number of messages in earlier batches.

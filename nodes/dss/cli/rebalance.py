@@ -19,7 +19,9 @@ _PATH: Final = "/v1/queue-nodes"
 _POLL_INTERVAL_S: Final = 0.3
 _LINK_WAIT_S: Final = 10.0
 _MOVE_OVERHEAD_S: Final = 0.1
-"""The estimated fixed cost of moving one replica: join, catch up, promote, remove the old one."""
+"""The estimated fixed cost of moving one partition replica: the new replica joins the Raft group,
+catches up and becomes a voter, and the old replica is removed.
+"""
 _BYTES_PER_S: Final = 20_000_000
 """The estimated transfer rate for replica data, with two moves running at a time."""
 
@@ -111,9 +113,10 @@ def _wait_for_plan(
 def _is_in_place(row: dict[str, Any], plan: dict[str, Any]) -> bool:
     """Return True if a partition's Raft voters match its assigned replicas, so its move is done.
 
-    The new replicas in `plan` are also checked on their own, for two reasons. The leader may not
-    have seen the new assignment yet. And a node with a new disk has the same name as the voter that
-    it replaces.
+    Each new replica in `plan` must also be a voter, and must not be reported as missing. Comparing
+    the voters with the assignment is not enough, for two reasons. The partition's leader may still
+    report the old assignment. And a node with a new disk has the same name as the voter that it
+    replaces.
     """
     voters = row.get("voters", ())
     new = [move["to"] for move in plan["new_copies"] if move["partition"] == row["partition"]]

@@ -1,9 +1,11 @@
 """Executes the actions of `dss doctor --fix`: an election backoff, or a local node restart.
 
-A restart must only hit the process that was diagnosed, so the node's boot id is compared just
-beforehand. Only nodes on this machine can be restarted. They are found by the port in their URL:
-either a process whose NODE_ID matches (`dss up`, `dss node`), or else the Compose container that
-publishes the port.
+A restart must only hit the process that was diagnosed. So just before the restart, the node's boot
+id, which changes at every start, is compared with the one seen in the diagnosis.
+
+Only nodes on this machine can be restarted. A node is found by the port in its URL. It is either
+the process that listens on that port and has the node's NODE_ID (`dss up`, `dss node`), or the
+Compose container that publishes the port.
 """
 
 from __future__ import annotations
@@ -32,7 +34,9 @@ _STOP_TIMEOUT_S: Final = limits.STOP_GRACE_MS / 1000 + 5
 _RESTART_TIMEOUT_S: Final = limits.RESTART_DELAY_MS_MAX / 1000 + 30
 """How long to wait for a restarted node to respond: the longest restart backoff, plus startup."""
 _OTHER_SUPERVISOR_S: Final = 5.0
-"""How long to wait for an external supervisor, such as systemd, before starting the node here."""
+"""How long to wait for an external supervisor, such as systemd, to restart a stopped node. After
+that, `dss doctor` starts the node itself.
+"""
 _LOOPBACK: Final = ("127.0.0.1", "localhost", "::1")
 
 

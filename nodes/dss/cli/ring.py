@@ -25,8 +25,8 @@ the terminal's encoding cannot represent `_MARKS`.
 """
 _GROUP: Final = 8
 _ROW: Final = 32
-"""The number of partitions per row of the partition map that fits in 80 columns, along with the
-node names and counts.
+"""The number of partitions in each row of the partition map. A row of this length, with the node's
+name and its counts, fits in 80 columns.
 """
 _WIDE_ROW: Final = 64
 """The number of partitions per row of the partition map on a wide terminal. Each node's leader and

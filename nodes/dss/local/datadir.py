@@ -33,7 +33,7 @@ _SECRET_BYTES = 32
 class NodeCounts(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The contents of `cluster.json`: the numbers of lock, queue and cache nodes.
 
-    After the first start, only `queue` may change, and only upwards.
+    After the cluster's first start, the only change allowed is an increase of `queue`.
     """
 
     lock: int

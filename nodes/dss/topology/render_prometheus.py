@@ -131,8 +131,9 @@ ALERTS: Final = (
         severity="warning",
         summary="{{ $labels.node }} is down",
         meaning="Prometheus cannot scrape the node: it is stopped, unreachable or overloaded.",
-        action="Check the node's log. No data is lost while a quorum of its role is up. A lock or "
-        "queue node catches up automatically when it restarts with its data.",
+        action="Check the node's log. No data is lost while a quorum of the nodes with the same "
+        "role (such as the lock nodes) is up. A lock or queue node catches up automatically when "
+        "it restarts with its data.",
     ),
     Alert(
         name="DssLockQuorumLost",
@@ -156,8 +157,9 @@ ALERTS: Final = (
         pending_for="15s",
         severity="critical",
         summary="Raft group {{ $labels.group }} has no leader",
-        meaning="No member of the group won an election for 15 s: its requests get 503. Group "
-        "0 is metadata, 1 is locks, 16 and up are queue partitions.",
+        meaning="No member of the Raft group has won an election for 15 s, so requests to the "
+        "group get 503. Group 0 holds the metadata, group 1 the locks, and groups 16 and up the "
+        "queue partitions.",
         action="Check that a quorum of the group's nodes is up and that they can reach each other "
         "on the peer port. `GET /v1/raft/status` shows connections and terms.",
     ),
@@ -202,7 +204,8 @@ ALERTS: Final = (
         pending_for="2m",
         severity="warning",
         summary="{{ $labels.node }} responds with 500 or 504",
-        meaning="500 indicates a bug or corrupt data. 504 is a write whose outcome is unknown.",
+        meaning="HTTP status 500 indicates a bug or corrupt data. 504 means that the outcome of a "
+        "write is unknown.",
         action="Find the failed request's error in the node's log.",
     ),
     Alert(
@@ -223,8 +226,8 @@ ALERTS: Final = (
         summary="{{ $labels.node }} has used 60% of its {{ $labels.resource }} for messages",
         meaning="A backlog is growing, or the node's disk is filling up. At about 90% the node "
         "refuses sends to the largest queue with 429 `queue_full`.",
-        action="Find the queue with `dss queue list`. Start more consumers, purge it, or give the "
-        "queue nodes more memory or disk.",
+        action="Find the largest queue with `dss queue list`. Start more consumers for that "
+        "queue, purge it, or give the queue nodes more memory or disk.",
     ),
     Alert(
         name="DssQueueSendsRefused",
@@ -233,7 +236,7 @@ ALERTS: Final = (
         severity="critical",
         summary="sends are refused because a queue node lacks {{ $labels.resource }}",
         meaning="Producers get 429 `queue_full`. No message is lost, and consumers still work.",
-        action="Find the full node and its largest queue in the `queue_full` error message. Drain "
+        action="The `queue_full` error message names the full node and its largest queue. Drain "
         "or purge that queue, or give the queue nodes more memory or disk.",
     ),
     Alert(
@@ -247,8 +250,9 @@ ALERTS: Final = (
         meaning="A queue node is down, lost its disk, or is still receiving data. The partitions "
         "stay available while a majority of their replicas is up, but tolerate fewer failures.",
         action="`dss status` shows which node is missing replicas. Start that node with its data. "
-        "If its disk is lost, start it with an empty one and run `dss members replace NODE`. "
-        "While partitions are moving to a node, the count falls without intervention.",
+        "If its disk is lost, start the node with an empty disk and run `dss members replace "
+        "NODE`. If partitions are still being copied to a node, wait: the alert clears when the "
+        "copying ends.",
     ),
     Alert(
         name="DssDiskReplaced",
@@ -256,11 +260,12 @@ ALERTS: Final = (
         pending_for="0s",
         severity="critical",
         summary="{{ $labels.node }} rejects a member whose disk was replaced",
-        meaning="A node restarted with a known id, but with an empty or different DATA_DIR. It "
-        "must not vote, so the group has one voter fewer.",
-        action="Restore the node's previous DATA_DIR. If that is lost, "
-        "[replace the member](../operations/troubleshooting.md#a-lost-disk) with "
-        "`dss members replace NODE`.",
+        meaning="A member of a Raft group restarted under its usual node id, but its DATA_DIR is "
+        "empty or is not the one that it used before. That member must not vote, so the Raft "
+        "group has one voter fewer.",
+        action="Restore the previous DATA_DIR of the node whose disk was replaced. If that "
+        "directory is lost, [replace the member](../operations/troubleshooting.md#a-lost-disk) "
+        "with `dss members replace NODE`.",
     ),
     Alert(
         name="DssElectionStuck",
@@ -269,8 +274,8 @@ ALERTS: Final = (
         pending_for="1m",
         severity="critical",
         summary="an election of the lock nodes is stuck",
-        meaning="Candidates keep splitting the vote. The operator is resolving this, unless "
-        "`spec.remediation.mode` prevents it.",
+        meaning="Raft candidates keep splitting the vote. The operator tries to resolve the "
+        "election, unless `spec.remediation.mode` is `DryRun` or `Off`.",
         action="Run `kubectl describe dss`. The ElectionStuck condition and the Events show what "
         "the operator detected and did.",
         operator=True,
@@ -285,10 +290,11 @@ ALERTS: Final = (
         pending_for="0s",
         severity="critical",
         summary="the operator cannot resolve a stuck election",
-        meaning="All remediation steps failed, or the hourly limit was reached. The operator "
-        "takes no further action.",
+        meaning="All of the operator's remediation steps failed, or it reached its limit of "
+        "actions per hour. The operator takes no further action.",
         action="Check the lock nodes' logs, and the clocks, disks and CPU of their machines. "
-        "Restart one candidate at a time, but never the one with the most up-to-date log.",
+        "Restart one Raft candidate at a time, but never the one with the most up-to-date Raft "
+        "log.",
         operator=True,
     ),
     Alert(
@@ -311,7 +317,8 @@ ALERTS: Final = (
         summary="the DSSBackup {{ $labels.backup }} has no recent backup",
         meaning="The schedule has had no successful backup for longer than `spec.maxAgeHours`.",
         action="Run `kubectl describe dssbackup`. The Ready condition and `lastFailure` show the "
-        "cause. Raise `maxAgeHours` if the schedule's interval is longer than that.",
+        "cause. If the interval between scheduled backups is longer than `maxAgeHours`, raise "
+        "`maxAgeHours`.",
         operator=True,
         only_shared=True,
     ),

@@ -1,6 +1,6 @@
-"""Lists the routes of all roles without starting their services, so that any node can show them.
+"""Lists the HTTP routes of lock, queue and cache nodes, so that any node's `/docs` can show them.
 
-Importing this module imports the code of all three services.
+No service is started, but importing this module imports the code of all three services.
 """
 
 from __future__ import annotations

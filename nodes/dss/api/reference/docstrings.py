@@ -3,8 +3,9 @@
 Python discards attribute docstrings when it compiles a module, so they are read from the source. If
 the source is not installed, the fields have no descriptions and the schemas are otherwise complete.
 
-A field without its own docstring takes that of a base class, or else that of the same field in the
-struct that the class variable `described_by` names.
+A field without its own docstring inherits the docstring from a base class. Failing that, the
+docstring comes from the field of the same name in another struct, which the class variable
+`described_by` identifies.
 """
 
 from __future__ import annotations

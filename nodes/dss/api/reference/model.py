@@ -1,4 +1,4 @@
-"""The description of an operation, and the texts that all operations share."""
+"""The structs that document an API operation in OpenAPI, and the texts that operations share."""
 
 from __future__ import annotations
 

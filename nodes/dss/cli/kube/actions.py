@@ -79,9 +79,10 @@ def backup(cluster: Cluster, args: argparse.Namespace) -> int:
 
 
 def _copy_spec(cluster: Cluster, name: str | None) -> Object:
-    """Return the destination, resources and timeout to copy from an existing DSSBackup.
+    """Return the destination, resources and timeout to copy from the DSSBackup called `name`.
 
-    Without a `name`, use the cluster's scheduled backups, which must share one destination.
+    Without a `name`, copy them from the cluster's scheduled DSSBackups, which must all have the
+    same destination.
     """
     specs = {each["metadata"]["name"]: each["spec"] for each in cluster.backups()}
     chosen = [spec for each, spec in specs.items() if (each == name if name else spec["schedule"])]

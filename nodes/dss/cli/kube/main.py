@@ -90,7 +90,7 @@ def _add_command(
 
 
 def _add_logs(commands: Commands) -> None:
-    logs = _add_command(commands, views.logs, "print the logs of a role or a member")
+    logs = _add_command(commands, views.logs, "print the logs of one node or a set of pods")
     logs.add_argument("target", nargs="?", default="", metavar="TARGET",
                       help="lock, queue, cache, redis, backup, leader, or a member such as lock-2 "
                       "(default: all nodes)")  # fmt: skip
@@ -111,7 +111,8 @@ def _add_hand_over(commands: Commands) -> None:
         "Exits with 1 if any transfer fails.",
     )  # fmt: skip
     hand_over.add_argument("member", nargs="?", metavar="MEMBER",
-                           help="the current leader (default: the lock leader)")  # fmt: skip
+                           help="the current leader (default: the leader of the lock "
+                           "nodes)")  # fmt: skip
     hand_over.add_argument("--to", metavar="MEMBER",
                            help="the new leader (default: the most up-to-date voter)")  # fmt: skip
 
