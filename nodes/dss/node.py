@@ -66,9 +66,9 @@ if TYPE_CHECKING:
 log = logging.getLogger("dss.node")
 
 QUIESCE_AFTER: Final = 20
-"""A queue partition's Raft group suspends its heartbeats after this many idle ones in a row.
+"""A queue partition's Raft group suspends its heartbeats after this many idle heartbeats in a row.
 
-That takes 1 s, or 2 s on Kubernetes.
+That many heartbeats take 1 s, or 2 s on Kubernetes.
 """
 SWITCH_INTERVAL_S: Final = 0.0005
 

@@ -1,9 +1,9 @@
 """The clock that measures leases.
 
-A lease expires on other machines while this one is suspended, so its clock must keep running. These
-clocks do: CLOCK_BOOTTIME on Linux, CLOCK_MONOTONIC on macOS, and the performance counter on
-Windows. (`time.monotonic` on Windows ticks only every 16 ms before Python 3.13, which is too coarse
-for the near cache's leases.)
+While this machine is suspended, its leases still expire on other machines, so the clock must keep
+running during a suspend. The clocks that keep running are CLOCK_BOOTTIME on Linux, CLOCK_MONOTONIC
+on macOS, and the performance counter on Windows. (`time.monotonic` on Windows ticks only every 16
+ms before Python 3.13, which is too coarse for the leases of a client's in-process cache.)
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The phrases in a node's error messages that clients match.
 
-Programs branch on an error's `code`. Released nodes give some errors no code of their own, so the
-SDK and the CLI recognize those by their text, and only through this module. Released clients match
-the same phrases, so nodes must keep sending them.
+Programs normally branch on an error's `code`. But in released versions of the node, some errors
+have no distinct code. The SDK and the CLI recognize those errors by their text, using only this
+module. Released clients match the same phrases, so nodes must keep sending them.
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ from typing import Final
 NEW_SESSION_ADVICE: Final = ": create a new one"
 """The end of a node's `session_expired` message. The SDK replaces it with its own advice."""
 RAISE_ACK_ADVICE: Final = ": raise `ack`"
-"""The end of a node's error message when a session has too many unacknowledged results.
+"""The end of the error message for a session with too many unacknowledged lock command results.
 
-The SDK replaces it with its own advice.
+The SDK replaces this text with its own advice.
 """
 CREATE_QUEUE_ADVICE: Final = ": create it with PUT "
 """The part of a node's `unknown_queue` message that precedes the queue's URL path.
@@ -58,7 +58,7 @@ def is_about_item(message: str, field: str) -> bool:
 
 
 def with_item_index(message: str, field: str, index: int) -> str:
-    """Return the error message with its first list reference, like `x[3]`, as `field[index]`."""
+    """Replace the first list reference in the message, such as `x[3]`, with `field[index]`."""
     return _ITEM_PATH.sub(f"{field}[{index}]", message, count=1)
 
 

@@ -1,9 +1,10 @@
 """Feature levels, which keep replicas of different releases consistent during a rolling upgrade.
 
-A state machine changes its behaviour only when it applies a LEVEL entry from its group's log, so
-all replicas switch at the same index (docs/internals/decisions.md#feature-levels). A group starts
-at BASE_LEVEL. Any change to the behaviour of `apply`, the fields of a command or the bytes of a
-snapshot requires a new level. The meaning of a released level never changes.
+A feature level is a version of the state machines' behaviour. A state machine changes its feature
+level only when it applies a LEVEL entry from its Raft log, so all replicas switch at the same index
+(docs/internals/decisions.md#feature-levels). A Raft group starts at BASE_LEVEL. Any change to the
+behaviour of `apply`, the fields of a command or the bytes of a snapshot requires a new feature
+level. The meaning of a released feature level never changes.
 """
 
 from __future__ import annotations

@@ -11,8 +11,8 @@ MIB: Final = 1024 * KIB
 
 # --- requests (exceeding a limit returns 413 or 422, and the error states the limit) ---
 NAME_BYTES_MAX: Final = 256
-"""A lock name, queue name or cache key is long enough for a path, yet short enough for a node to
-hold millions in memory.
+"""The length of a lock name, queue name or cache key. It is long enough for a path, yet short
+enough for a node to hold millions of names in memory.
 """
 BODY_BYTES_MAX: Final = 1 * MIB
 """Request bodies and queue messages are held in memory. Put larger data in an object store and send
@@ -86,8 +86,8 @@ immediately. In measurements, 5 ms gave half the benefit and 20 ms gave no more.
 INFLIGHT_APPENDS_MAX: Final = 64
 """Unacknowledged append messages per follower: enough to cover a round trip at full throughput."""
 INFLIGHT_BYTES_MAX: Final = 16 * MIB
-"""Unacknowledged entry bytes per follower. This is a quarter of the peer's send buffer, which all
-groups share.
+"""Unacknowledged log entry bytes per follower. This is a quarter of the send buffer for one peer,
+which all Raft groups share.
 """
 APPLY_ENTRIES_MAX: Final = 4_096
 """Committed entries that may be queued for the state machine. The limit makes log replay after a
@@ -137,8 +137,8 @@ A follower that is slow or briefly disconnected can then resume the transfer.
 TRANSFER_LOG_BYTES_MAX: Final = 128 * MIB
 """How much log a leader retains in memory for a follower that is receiving a snapshot.
 
-The follower can then catch up from the log, without a second snapshot. This is four times the log
-growth that triggers a snapshot.
+The follower can then catch up from the log, without a second snapshot. The limit is four times the
+amount of new log after which a snapshot is taken.
 """
 SNAPSHOT_PIECE_ROWS: Final = 500
 """How many rows of state machine data are encoded in one step of a snapshot: about 0.5 ms of work.
@@ -146,8 +146,8 @@ SNAPSHOT_PIECE_ROWS: Final = 500
 SNAPSHOT_PIECE_BYTES: Final = 1 * MIB
 """A snapshot encoding step ends early once it contains this many bytes of message bodies."""
 SNAPSHOT_INLINE_ROWS: Final = 2_000
-"""A state machine with at most this many rows is snapshotted inline on the event loop, which takes
-less time than pausing apply for a background snapshot.
+"""A state machine with at most this many rows is snapshotted directly on the event loop. For so few
+rows, that is faster than a snapshot in a thread, during which no entries can be applied.
 """
 TRACE_LINES_MAX: Final = 64
 """How many recent events a state machine keeps in its debug trace, which is printed on a
@@ -262,9 +262,9 @@ TOKEN_MAX: Final = 2**53 - 1
 """Fencing tokens stay within the integers that a JSON number (an IEEE double) represents exactly.
 """
 TOKEN_FLOOR_MAX: Final = 2**52
-"""The highest value at which a restored cluster may start its fencing tokens. They start at the
-current Unix time in microseconds, which reaches this limit in the year 2112. Half of the token
-range then remains.
+"""The highest value at which a restored cluster may start its fencing tokens. After a restore,
+tokens start at the current Unix time in microseconds, which reaches this limit in the year 2112.
+Half of the token range then remains.
 """
 LABEL_CHARS_MAX: Final = 128
 """Session ids, session names and owners are labels for identification, not a place to store data.
@@ -303,17 +303,19 @@ DEADLOCK_EDGES_MAX: Final = 10_000
 about 10 ms. A larger deadlock is resolved by the waiters' timeouts.
 """
 DEADLOCK_EDGES_ENTRY_MAX: Final = 50_000
-"""The deadlock detection budget for all waits in one log entry, so that one client cannot stall the
-others. A wait that is skipped is checked when its client retries.
+"""How many edges of the wait-for graph deadlock detection examines for all lock waits in one log
+entry, so that one client cannot stall the others. Waits beyond the limit are checked for deadlock
+when their clients retry.
 """
 SAVED_POSITIONS_MAX: Final = 64
-"""When a wait is aborted by a deadlock or a node shutdown, its position in the wait queue is saved
-for the retry. At this limit the session's oldest saved position is dropped.
+"""How many wait queue positions are saved per session. When a lock wait is aborted by a deadlock or
+a node shutdown, its position is saved for the client's retry. At this limit the session's oldest
+saved position is dropped.
 """
 SAVED_POSITION_TTL_MS: Final = 30_000
 """A client whose lock wait was aborted must retry within this time to keep its position in the wait
-queue. That leaves time for one other wait of maximum length; a later retry would unfairly overtake
-newer waiters.
+queue. The time is long enough for the client to wait for another lock first. A later retry would
+unfairly overtake newer waiters.
 """
 WAITER_BYTES: Final = 512
 """The bytes accounted for one waiter or saved queue position, excluding its strings."""
@@ -321,42 +323,43 @@ WAITER_ITEM_BYTES: Final = 128
 """The bytes accounted for each lock that a waiter requests, excluding the lock's name."""
 WAITS_BYTES_MAX: Final = 128 * MIB
 """The memory for all lock waiters and their saved wait queue positions. Above this size, new waits
-get 429. It fits the maximum number of waiters with 600 bytes of lock name and owner each. One
-request for many locks with long names can take 40 KiB.
+get 429. The size allows for the maximum number of waiters, if each one's lock name and owner total
+600 bytes. One request for many locks with long names can take 40 KiB.
 """
 HOLDS_MAX: Final = 2 * LOCKS_MAX
 """The number of lock holders in the cluster. It is twice the limit on locks, because shared locks
 and semaphores have several holders each.
 """
 WAITER_REQUESTS_MAX: Final = 8
-"""How many retries of one waiting lock request (same sequence number or idempotency key, on any
-node) may be open at once. All of them receive the same result. At this limit, the oldest retry gets
-an error saying that it was superseded.
+"""How many retries of one waiting lock request may be open at once, across all nodes. A retry is a
+request with the same sequence number or idempotency key. All open retries receive the same result.
+At this limit, the oldest retry gets an error saying that it was superseded.
 """
 CONFIRM_MS_MAX: Final = 30_000
 """The longest `confirm_ms`, the time that a client has to confirm a granted lock. A grant that is
 never confirmed blocks the other waiters for that long.
 """
 SEQUENCE_WINDOW: Final = 1_024
-"""How many results of lock commands with sequence numbers one session may leave unacknowledged.
-Each result is stored until it is acknowledged, to deduplicate retries.
+"""How many lock command results one session may leave unacknowledged. When a client numbers its
+commands, the lock nodes store each result until the client acknowledges it, to deduplicate retries.
 """
 RESULT_BYTES: Final = 128
 """The bytes accounted for a typical lock command result that is stored to deduplicate retries. This
-is the size of a grant or a release in a snapshot, rounded up.
+is the size, rounded up, that the result of an acquire or a release has in a snapshot.
 """
 RESULT_ITEM_BYTES: Final = 48
 """The bytes accounted for each item, excluding its strings, when a result with several items (such
 as a grant of several locks) is stored to deduplicate retries.
 """
 SESSION_RESULTS_BYTES_MAX: Final = 1 * MIB
-"""The size of one session's unacknowledged results, which are stored to deduplicate retries. It
-fits the maximum number of typical results, or 30 grants of 100 locks with the longest names.
+"""The total size of one session's unacknowledged lock command results, which are stored to
+deduplicate retries. It allows for the maximum number of typical results, or for 30 results that
+each grant 100 locks with the longest names.
 """
 RESULTS_BYTES_MAX: Final = 128 * MIB
-"""The size of the results that all sessions together store to deduplicate retries. It fits ten
-typical results for each of the maximum number of sessions, and is a sixteenth of the largest
-snapshot.
+"""The total size of the lock command results that all sessions store to deduplicate retries. It
+allows for ten typical results per session at the maximum number of sessions. It is a sixteenth of
+the snapshot size limit.
 """
 IDEMPOTENCY_KEYS_BYTES_MAX: Final = 128 * MIB
 """The memory for all idempotency keys and their stored results. It fits the maximum number of keys
@@ -379,8 +382,8 @@ EVENTS_MAX: Final = 10_000
 reconnect.
 """
 STREAM_WATCHES_MAX: Final = 10_000
-"""A stream pushes lock-loss notifications for at most this many sessions. Other sessions learn of a
-loss from their next keepalive.
+"""One WebSocket stream notifies its client of lost locks for at most this many sessions. Further
+sessions learn of a lost lock from their next keepalive.
 """
 EVENT_STREAMS_MAX: Final = 1_000
 """The number of lock event subscriptions on a node (`locks:events`, or `events` on a stream). Each
@@ -416,9 +419,9 @@ STREAM_OUTBOX_BYTES_MAX: Final = 16 * MIB
 exhaust the node's memory.
 """
 STREAM_IN_FLIGHT_BYTES_MAX: Final = 64 * MIB
-"""The total size of the pending requests on one queue or cache stream. Above it, further requests
-get 429. It equals the amount of uncommitted data that a leader accepts; a client with small
-messages never gets near it.
+"""The total size of the pending requests on one WebSocket stream to a queue or cache node. Above
+it, further requests get 429. The limit equals the amount of uncommitted data that a Raft leader
+accepts. A client with small messages never gets near it.
 """
 STREAM_HEARTBEAT_S: Final = 10.0
 """The WebSocket ping interval. Pings detect clients that vanished without closing the connection,
@@ -431,8 +434,8 @@ STREAM_CLOSE_S: Final = 2.0
 CACHE_TTL_MS_MAX: Final = 366 * 24 * 3_600_000
 """The longest TTL is one leap year. For a value that never expires, omit `ttl_ms`."""
 CACHE_TTL_MS_MIN: Final = 100
-"""The shortest TTL of a cached value. Nodes serve their copies under time-limited leases, which
-cannot enforce a shorter TTL.
+"""The shortest TTL of a cached value. A node may serve its copy of a value for the length of a
+lease, so a shorter TTL could not be enforced.
 """
 CACHE_LOAD_MS_MIN: Final = 100
 CACHE_LOAD_MS_MAX: Final = 600_000
@@ -452,9 +455,9 @@ CACHE_REQUEST_MS: Final = 5_000
 long. That leaves ample time to wait for another node's lease to expire and for one fsync.
 """
 CACHE_HAND_OVER_MS: Final = 2_000
-"""In a graceful shutdown, a cache node has this long to pass its keys to another node, and requests
-wait this long to learn which node that is. It is enough for existing leases to expire and for the
-other node to take ownership.
+"""In a graceful shutdown, a cache node has this long to pass its keys to a successor node. Requests
+for those keys wait up to this long to learn which node is the successor. The time is enough for
+existing leases to expire and for the successor to take ownership.
 """
 CACHE_LINE_QUEUE_MAX: Final = 1_024
 """The number of requests for one cache key that may be queued on a node. When that queue is full,
@@ -469,8 +472,9 @@ CACHE_PENDING_MAX: Final = 16_384
 Each uses memory, so further requests get 429.
 """
 CACHE_LOAD_LEASES_MAX: Final = 16_384
-"""A cache node tracks this many load leases, each of which lets one client load a missing value
-while others wait. Further values are loaded by their clients, but not cached.
+"""How many load leases a cache node tracks. A load lease lets one client load a missing value while
+other clients wait. Above the limit, clients still load missing values, but those values are not
+cached.
 """
 CACHE_LOAD_WAITERS_MAX: Final = 65_536
 """A cache node lets this many reads in total wait for values that other clients are loading.
@@ -481,16 +485,16 @@ CACHE_LOAD_KEY_WAITERS_MAX: Final = 16_384
 themselves.
 """
 CACHE_DIRECTORY_LINES_MAX: Final = 1_000_000
-"""For this many of the keys that it coordinates, a cache node tracks which nodes hold a copy.
-Further keys are still served, but nodes do not cache them.
+"""The number of keys for which a cache node, as their coordinator, tracks which nodes hold a copy.
+Further keys can still be read and written, but no node keeps a copy of them.
 """
 CACHE_LINE_OVERHEAD_BYTES: Final = 850
 """The bytes counted against a node's cache capacity for each cached value, besides its key and
 data.
 
-Measured: 350 bytes on the caching node, and 500 on the key's home node, which tracks the copies.
-Keys are spread evenly over home nodes, so each node can count both amounts against its own
-capacity.
+The measured overhead is 350 bytes on the caching node, plus 500 bytes on the key's home node, which
+tracks who has a copy. Every node is the home node for an equal share of the keys. Each node
+therefore counts the sum of both amounts for every value that it caches.
 """
 CACHE_CAST_BYTES_MAX: Final = 4 * MIB
 """The size of the coherence messages in one peer frame. Larger batches are split, so that they do
@@ -557,8 +561,8 @@ with `queue_full`.
 """
 PARTITION_SMALL_QUEUE_DIVISOR: Final = 32
 PARTITION_OVERDRAFT_DIVISOR: Final = 8
-"""A full partition still accepts messages for small queues, until it is 1/8 over its limit. A queue
-counts as small if it holds at most 1/32 of that limit.
+"""A full partition still accepts messages for small queues, until it is 1/8 over its size limit. A
+queue counts as small if it holds at most 1/32 of the partition's size limit.
 """
 QUEUE_BYTES_MAX: Final = 2**53 - 1
 """The largest `max_bytes` of a queue: the largest integer that a JSON number represents exactly."""
@@ -608,8 +612,8 @@ DUE_ITEMS_MAX: Final = 1_000
 due in the same millisecond are processed together, even above this limit.
 """
 LONG_POLLS_MAX: Final = 10_000
-"""The number of long polls waiting on one node. Each uses memory, so further receives get 429. The
-same limit applies to the number of queues for which one other node awaits messages from this node.
+"""The number of long polls waiting on one node. Each uses memory, so further receives get 429. A
+node also notifies other nodes' long polls of new messages, for at most this many queues.
 """
 RECEIVE_PARTITIONS_MAX: Final = 8
 """How many partitions one receive takes messages from. With one message of the largest size from
@@ -632,13 +636,15 @@ less than 512 MiB uses 1/8 of its memory instead, and takes snapshots more often
 LOG_ENTRY_BYTES: Final = 200
 """The memory of a log entry apart from its payload."""
 QUEUE_HEADROOM_RATIO: Final = 16
-"""A queue may grow until it is this many times as large as the node's remaining capacity. One queue
-can therefore use 16/17 of the capacity, and the rest stays available to the others."""
+"""A queue may grow until it is this many times as large as the node's remaining free capacity. One
+queue can therefore use 16/17 of the node's capacity, and the rest stays available to other queues.
+"""
 NODE_SMALL_QUEUE_DIVISOR: Final = 128
 NODE_OVERDRAFT_DIVISOR: Final = 16
 """A queue node at its memory capacity still accepts messages for small queues, until it is 1/16
-over. A queue counts as small if it takes at most 1/128 of the capacity. This is needed because
-sends in flight and a slow snapshot can use up the headroom that a large queue leaves.
+over capacity. A queue counts as small if it takes at most 1/128 of the capacity. A large queue
+normally leaves some memory free for small queues, but sends in flight and a slow snapshot can use
+up that memory.
 """
 DISK_RESERVE_BYTES: Final = 128 * MIB
 """The free disk space below which a queue node rejects sends, because receives, acks and purges

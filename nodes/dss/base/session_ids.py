@@ -23,5 +23,8 @@ def is_short_id(session: str) -> bool:
 
 
 def displayed_owner(session: str, owner: str) -> str:
-    """Return the owner to display: "" if it is the default owner, the secret session id."""
+    """Return the lock owner's name for display, or "" if it equals the secret session id.
+
+    The session id is the default owner name.
+    """
     return "" if owner == session else owner

@@ -17,10 +17,10 @@ from dss.consensus.host import Host
 from dss.transport.ports import Transport
 
 BACKOFF_ELECTIONS: Final = 2
-"""How long a member that is told to back off does not campaign, in maximum election timeouts.
+"""How long a member refrains from campaigning when told to back off, by default.
 
-This is the default. Every other voter campaigns within one such timeout, so the member sits out at
-least one election.
+The unit is the maximum election timeout. Every other voter campaigns within one such timeout, so
+the member misses at least one election.
 """
 TRANSFER_POLL_S: Final = 0.01
 

@@ -1,19 +1,19 @@
 """Bootstraps the lock nodes' Raft groups, exactly once, and lets other nodes join them later.
 
 The lock node with the smallest id is the bootstrap coordinator. It creates the groups once *every*
-listed lock node has responded and reported an empty data directory. The bootstrap record lists the
-initial members, each with its node id and its incarnation (the random id of its data directory).
-The record is durable on the coordinator before any other node sees it. Another node adopts the
-record only if its own data directory is empty and the record names its incarnation. As a result,
-two different bootstraps cannot both gain members, and a node that lost its disk never votes under
-its old identity.
+configured lock node has reported an empty data directory. The coordinator then writes a bootstrap
+record, which lists each initial member's node id and incarnation (the random id of its data
+directory). The record is durable on the coordinator before any other node sees it. Another node
+adopts the record only if its own data directory is empty and the record names its incarnation. As a
+result, two competing bootstraps cannot both succeed, and a node that lost its disk never votes
+under its old identity.
 
 A node that lost its disk, or a new node, waits until a leader invites it to join (members.py). It
-then creates groups with an empty configuration, and learns everything from the log.
+then creates groups with an empty configuration, and gets the members and the state from the leader.
 
-Restoring from a backup (seeding.py) has a stricter condition: every listed lock and queue node must
-be empty and have the same backup. This keeps lock nodes that have all lost their disks from rolling
-live queues back in time.
+Restoring from a backup (seeding.py) has a stricter condition: every configured lock and queue node
+must have no Raft groups yet, and must have the same backup. Otherwise, if all lock nodes lost their
+disks, they could restore an old backup while the queue nodes still hold newer data.
 """
 
 from __future__ import annotations
@@ -155,7 +155,7 @@ class Bootstrap:
         return f"catching up in group {lagging[0]}" if lagging else None
 
     def _non_member_reason(self) -> str | None:
-        """Return why this node is not a member of the groups that it has, or None if it is one."""
+        """Return why this node is not a member of one of its Raft groups, or None if it is."""
         for gid in GROUPS:
             raft = self._host.engine.groups[gid].raft
             membership = raft.membership

@@ -1,10 +1,10 @@
-"""Moves leadership to a bridge node during a partial network partition.
+"""Moves Raft leadership to a better-connected node during a partial network partition.
 
 Suppose that the leader and a follower cannot reach each other, but both can reach a third node, the
 bridge. Raft does not react, because the leader still has a quorum. But the follower cannot forward
-its clients' requests to the leader. So a leader that cannot reach one of its voters asks the others
-which nodes they can reach, and transfers leadership to a voter that reaches more voters than it
-does.
+its clients' requests to the leader. So a leader that cannot reach one of its voters asks the other
+voters which nodes they can reach. If one of them reaches more voters than the leader does, the
+leader transfers leadership to it.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ class BridgeMonitor(Monitor):
     ) -> None:
         """Transfer each group's leadership to the voter that can reach the most voters.
 
-        This node stays the leader if it can reach as many.
+        This node stays the leader if no other voter can reach more voters than this node can.
         """
         host = self._host
         requests = [

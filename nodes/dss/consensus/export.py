@@ -17,7 +17,7 @@ POLL_INTERVAL_S: Final = 0.5
 
 @asynccontextmanager
 async def export(host: Host, gid: int) -> AsyncIterator[Export]:
-    """Copy the state of a group that this node leads, after a ReadIndex round.
+    """Copy the state of a Raft group that this node leads, as a linearizable read.
 
     The copy is valid within the `async with` block.
 

@@ -46,8 +46,8 @@ decode_response = msgspec.msgpack.Decoder(ForwardResponse).decode
 class PeerSink(Relay):
     """Collects the responses to a forwarded batch, and sends them back to the forwarding node.
 
-    The responses are dropped if that node has restarted, because its new process reuses forward
-    ids.
+    The responses are dropped if the forwarding node has restarted, because its new process may use
+    the same id for a different batch.
     """
 
     __slots__ = ("_blocked", "_forward_id", "_links", "_peer", "_responses", "hops")

@@ -1,13 +1,14 @@
-"""Routes proposals to their group's leader, whether it is local, remote or not yet known.
+"""Routes proposals to their Raft group's leader, whether it is local, remote or not yet known.
 
-A batch for a remote leader is sent as the client's original bytes in a one-way message (a cast),
-and its responses come back in casts. The leader also reports which requests are blocked in the
-state machine. This node can respond to those from its own log, even if the leader fails (see
-engine/waits.py).
+A batch of commands for a remote leader is sent as the client's original bytes in a one-way message
+(a cast), and the responses come back in casts too. The leader also reports which requests are
+blocked in the state machine, such as acquires of a held lock. This node responds to a blocked
+request itself when it applies the log entry that unblocks the request, even if that leader has
+failed (see engine/waits.py).
 
-While no leader is known, or messages to it are being lost (see link_monitor.py), a batch is held
-for one election timeout and then fails with 503 `no_quorum`. A hop limit slows down forwarding
-loops between nodes that disagree about the leader.
+While no leader is known, or messages to the leader are being lost (see link_monitor.py), a batch is
+held for one election timeout and then fails with 503 `no_quorum`. Nodes that disagree about the
+leader could forward a batch in a loop, so a batch that exceeds a hop limit is delayed.
 """
 
 from __future__ import annotations
@@ -42,7 +43,10 @@ if TYPE_CHECKING:
     from dss.consensus.host import Host
 
 OUTGOING_MS_MAX: Final = limits.WAIT_MS_MAX + 5_000
-"""The deadline for all responses to a forwarded batch: a command's longest wait, plus a margin."""
+"""The time limit for all responses to a batch that was forwarded to the leader.
+
+It is the longest that a command may block, for example on a lock, plus a margin.
+"""
 SWEEP_EVERY_S: Final = 5.0
 HOP_BACKOFF_S: Final = 0.05
 """How long a batch that was forwarded too many times waits before it is routed again.
@@ -136,7 +140,7 @@ class Forwarder:
         return self._link_monitor.is_reachable(leader)
 
     def expect_leader(self, expected: bool) -> None:
-        """Set whether a leader is expected soon. If not, fail batches instead of holding them."""
+        """Set whether a leader is expected soon. If not, batches fail instead of awaiting one."""
         self._backlog.enabled = expected
         if not expected:
             for group in self._backlog.groups():
@@ -192,11 +196,12 @@ class Forwarder:
             self._sweep_timer = self._host.loop.call_later(SWEEP_EVERY_S, self._sweep)
 
     def role_changed(self, group: int, leader: str | None) -> None:
-        """Handle a change of the group's leader, and release held batches if a leader is known.
+        """Handle a change of the group's leader, and route waiting batches if a leader is known.
 
-        A deposed leader still responds to the requests that it accepted, once it learns what its
-        successor committed (see engine/applier.py). But it may also have stopped or be isolated, so
-        those requests fail after a grace period.
+        Requests that were already forwarded to the deposed leader do not fail immediately. That
+        node still responds to them once it learns what the new leader committed (see
+        engine/applier.py). But it may have stopped or be isolated, so the requests fail after a
+        grace period.
         """
         now_ms = self._host.now_ms()
         deposed = False
@@ -284,7 +289,8 @@ class Forwarder:
     def _fail_indeterminate(self, forward_id: int, reason: str) -> None:
         """Fail the outstanding requests of a forwarded batch with 504 `indeterminate`.
 
-        Requests known to be blocked are kept, because this node learns their outcome from the log.
+        Requests that are known to be blocked, such as lock waits, do not fail, because this node
+        learns their outcome from the Raft log.
         """
         out = self._outgoing[forward_id]
         waiting, out.waiting = out.waiting, {}
@@ -297,8 +303,8 @@ class Forwarder:
     def _expire_blocked(self, forward_id: int) -> None:
         """Forget a forwarded batch whose deadline has passed, and fail its blocked requests.
 
-        This is a safety net. Blocked requests, such as lock waits, have timed out by now unless
-        this node has stopped applying entries.
+        This is a safety net. Blocked requests, such as lock waits, normally time out earlier
+        through a Raft log entry. They remain only if this node has stopped applying entries.
         """
         out = self._outgoing.pop(forward_id, None)
         if out is None:

@@ -26,10 +26,10 @@ The new leader must commit this node's entries and respond to forwarded requests
 this long on a busy machine.
 """
 DRAIN_QUIET_MS: Final = 150
-"""A shutdown stops waiting for requests once none has been in flight for this long.
+"""A shutdown stops waiting for requests once no request has been in flight for this long.
 
-It does not stop waiting immediately, because peers keep forwarding requests to this node until they
-learn of the new leader.
+The quiet period is needed because peers keep forwarding requests to this node until they learn of
+the new leader.
 """
 
 
@@ -101,7 +101,10 @@ class GracefulShutdown:
         ]
 
     def _target(self, gid: int) -> str | None:
-        """Return the transfer target, or None to let Raft choose if all voters are eligible."""
+        """Return the voter to transfer leadership to, or None to let the Raft core choose.
+
+        The Raft core chooses if all other voters are connected and not shutting down.
+        """
         successors = self._successors(gid)
         return None if len(successors) == len(self._voters(gid)) - 1 else successors[0]
 

@@ -181,7 +181,7 @@ class GroupViews:
     def caught_up(self, group: int) -> bool:
         """Return True if this node has applied everything that was committed when it started.
 
-        The target is the first commit index that a leader sent to this node.
+        The node compares its applied index with the first commit index that a leader sent to it.
         """
         local = self.engine.groups[group]
         return local.applied_index >= (local.first_leader_commit or 0)

@@ -1,8 +1,8 @@
 """Runs the Raft engine of one process on an asyncio loop, and implements `ports.Consensus`.
 
-The host runs at most one group commit (an engine cycle) per loop iteration, and decides whether the
-fsync runs in a thread. It forwards proposals to leaders on other nodes, and holds them for up to
-one election timeout while there is no leader.
+The `Host` class runs at most one group commit (one WAL write and fsync for all Raft groups) per
+loop iteration, and decides whether the fsync runs in a thread. It forwards proposals to leaders on
+other nodes. While there is no leader, it holds proposals for up to one election timeout.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ from dss.transport.ports import Peer
 log = logging.getLogger("dss.raft")
 
 LINGER_FROM_SUBMISSIONS: Final = 4
-"""If a group commit completes at least this many client batches, the next one is delayed.
+"""A group commit that completes at least this many client batches delays the next group commit.
 
 The delay lets the next requests of those clients share one fsync.
 """
@@ -56,7 +56,7 @@ RECLAIM_EVERY_S: Final = 5.0
 SPARE_EVERY_BYTES: Final = limits.WAL_SEGMENT_BYTES // 2
 """Reclaim space and prepare a spare WAL segment each time this many bytes have been written.
 
-Under load a segment can fill up well before the periodic reclaim runs.
+A timer also does this work, but under load a segment can fill up long before the timer fires.
 """
 
 
@@ -105,7 +105,7 @@ class Host(GroupViews):
         """The event loop iterations that remain until the scheduled group commit starts."""
         self.linger_on_call = linger_on_call
         self._called = False
-        """True if `call` has already delayed the next group commit, which it may do only once."""
+        """True if the `call` method has used its one chance to delay the next group commit."""
         self._syncing = False
         self._stopped = False
         self._timer: asyncio.TimerHandle | None = None

@@ -1,9 +1,10 @@
 """Detects that this node is isolated: it can reach neither a leader nor a quorum to elect one.
 
-An isolated node sends its clients to other nodes, and does not hold requests for a leader. The
-absence of a leader is not enough evidence, because an election may be in progress, so the node also
-pings the other voters. A ping may take as long as the minimum election timeout. Two rounds must
-fail, because this node may itself have been paused during one.
+An isolated node tells its clients to use other nodes, and fails requests instead of holding them
+until a leader appears. The absence of a leader does not prove isolation, because an election may be
+in progress, so the node also pings the other voters. The timeout of a ping is the minimum election
+timeout. The pings must fail twice in a row, because a single failure may only mean that this node's
+own process was paused.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ log = logging.getLogger("dss.raft")
 MISSED_ROUNDS_MAX: Final = 2
 """The node counts as isolated after a quorum has failed to answer this many pings in a row."""
 STARTUP_GRACE_S: Final = 10.0
-"""How long a newly started node may take to reach its peers before isolation is detected."""
+"""How long a newly started node may take to reach its peers before it can count as isolated."""
 
 
 class IsolationMonitor(Monitor):

@@ -5,8 +5,8 @@ direction. Raft does not help either, because a follower only checks that it hea
 So this node pings each peer from which it awaits responses. If other traffic keeps arriving from
 the peer but the ping goes unanswered, the link is one-way.
 
-Two other cases are left alone: Raft handles a completely silent peer with an election, and TCP
-handles a peer that is only slow to read.
+This module ignores two other cases. Raft handles a completely silent peer with an election, and
+TCP handles a peer that is only slow to read.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ log = logging.getLogger("dss.transport")
 CHECKS: Final = 6
 """A link counts as one-way after this many checks saw traffic from the peer but no ping response.
 
-The checks are spread evenly over the time that a peer has to respond, so a long pause of either
-node counts as only one check.
+The checks are spread evenly over the time that a peer has to respond. Counting checks instead of
+elapsed time means that a long pause of either node's process counts as only one check.
 """
 PING_TIMEOUT_MS: Final = 10_000
 """The timeout of a ping, after which a new one is sent."""

@@ -1,9 +1,11 @@
 """Lists, adds and removes the members of the lock nodes' Raft groups. Runs on every lock node.
 
-The node that receives a request coordinates the change, one group after another. Each step runs on
-that group's leader, through the peer call `raft.members`. A new member does not have to be in the
-other nodes' RAFT_PEERS: it dials them, and once it belongs to the metadata Raft group, that group
-records its address (services/metadata/service.py).
+The node that receives a request coordinates the change, one Raft group after another. It asks each
+group's leader to make the change, through the peer call `raft.members`.
+
+A new member does not have to be in the other nodes' RAFT_PEERS setting, because it connects to them
+itself. Once the new member belongs to the metadata Raft group, that group records the member's
+address (services/metadata/service.py).
 """
 
 from __future__ import annotations

@@ -1,9 +1,10 @@
 """Bootstraps Raft groups from a backup instead of an empty state. Implements `ports.Seeds`.
 
 The seed is the copy of the backup that `dss restore` leaves in the data directory. Every initial
-member converts it into the same snapshot, at index 1 and term 1. As in any other cluster, the
-initial members are identified by the ids of their data directories. A node that joins later
-therefore starts empty and gets its state from the leader, whether or not it has a seed.
+member converts its seed into the same snapshot, at index 1 and term 1. As in any other cluster, the
+initial members are identified by the random ids of their data directories. A node with a new data
+directory is therefore never an initial member. It starts empty and gets its state from the leader,
+even if it has a seed.
 """
 
 from __future__ import annotations
@@ -57,14 +58,15 @@ def check_restorable(manifest: Manifest, config: NodeConfig) -> None:
 
 
 def origin_at(manifest: Manifest, now_us: int) -> Origin | None:
-    """Return the backup name and fencing token start for a restore at Unix time `now_us`.
+    """Return the backup's name and the starting value for fencing tokens in a restored cluster.
 
-    Return None if the clock is behind the backup, or far in the future.
+    `now_us` is the current Unix time in microseconds. Return None if it is earlier than the backup,
+    or far in the future.
 
-    The restored cluster's fencing tokens start above `now_us`. No Raft group issues a million
-    tokens per second over its lifetime, so this value exceeds the tokens of every earlier cluster,
-    even a restored one. A fixed offset from the backup's counters would give two restores of the
-    same backup the same tokens.
+    The restored cluster's fencing tokens start above `now_us`. No Raft group averages a million
+    tokens per second, so `now_us` exceeds the tokens of every earlier cluster, even a restored one.
+    Starting from the backup's last token plus a constant would be unsafe: two restores of the same
+    backup would issue the same tokens.
     """
     least = max(manifest.counter_max, int(manifest.created.timestamp() * 1_000_000))
     return Origin(manifest.name, now_us) if least < now_us <= TOKEN_FLOOR_MAX else None
@@ -95,7 +97,8 @@ def recover_interrupted_restore(
 def _log_bootstrap(wal: Wal, first: SnapshotMeta, logged: GroupState | None) -> GroupState:
     """Write the WAL records that create a group from its first snapshot, and return its state.
 
-    The members are in the last record, so a crash cannot leave a voter that has no state.
+    The member list is written last, so a crash cannot leave this node as a voter without the
+    snapshot.
     """
     if logged is None:
         wal.create_group(first.group, Configuration(()))
@@ -119,9 +122,9 @@ class Seeding:
         self.backup = seed.manifest.name
 
     def new_origin(self) -> Origin | None:
-        """Return the backup name and fencing token start for a restore that happens now.
+        """Return the backup's name and the starting value for fencing tokens, for a restore now.
 
-        Return None if the clock is behind the backup, or far in the future.
+        Return None if the current time is earlier than the backup, or far in the future.
         """
         return origin_at(self._seed.manifest, time.time_ns() // 1_000)
 

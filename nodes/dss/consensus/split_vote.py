@@ -1,10 +1,11 @@
-"""TEST_MODE=split-vote: forces every election to split, so that remediation can be tested.
+"""TEST_MODE=split-vote: makes every election end in a split vote, to test recovery from one.
 
 A real split vote persists when members keep campaigning at the same moment. This mode causes that
-deliberately. Every election deadline is the next multiple of the maximum election timeout on the
-wall clock. Pre-vote and fast failover are disabled, and vote requests are delayed until every
-member has voted for itself. The split ends as a real one does: one member backs off or restarts,
-misses a round, and votes for another.
+deliberately. Every election timer fires when the wall clock reaches the next multiple of the
+maximum election timeout. Pre-vote is disabled, and so is campaigning early when the link to the
+leader breaks. Vote requests are delayed until every member has voted for itself. The forced split
+vote ends like a real one: one member backs off or restarts, does not campaign in one election, and
+so votes for another member.
 
 The mode requires ALLOW_TEST_MODE=1 (topology/config.py). None of this code runs without TEST_MODE.
 """
@@ -19,16 +20,20 @@ import msgspec
 from dss.core.raft.settings import RaftSettings
 
 BOOTSTRAP_PHASE = 0.6
-"""When the Raft groups are bootstrapped, as a fraction of the wall-clock election period.
+"""The point within an election period at which the Raft groups are bootstrapped, as a fraction.
 
-In this test mode, all nodes campaign at multiples of that period. The first election is at the next
-multiple after 0.6 + 1.5 periods. All members round up to the same multiple even if they are
-bootstrapped a few hundred milliseconds apart.
+In this test mode, all nodes campaign whenever the wall clock reaches a multiple of the election
+period. A member first waits 1.5 periods after its bootstrap, and then until the next multiple.
+Because 0.6 + 1.5 is just past a multiple, all members wait for the same next multiple, even if they
+are bootstrapped a few hundred milliseconds apart.
 """
 
 
 def split_vote_settings(settings: RaftSettings) -> RaftSettings:
-    """Return `settings` with pre-vote and fast failover disabled: both end split votes early."""
+    """Return `settings` without pre-vote and link failover, which would both end split votes.
+
+    Link failover makes a follower campaign early when its link to the leader breaks.
+    """
     return msgspec.structs.replace(settings, pre_vote=False, link_failover=False)
 
 

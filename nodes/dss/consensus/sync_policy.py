@@ -11,19 +11,20 @@ SYNC_SLOW_NS: Final = 1_000_000
 SYNC_STALL_MEAN_NS: Final = 4_000_000
 """If the mean sync time exceeds this, syncs move to a thread even if most of them are fast."""
 THREADED_WINDOWS: Final = 16
-"""After this many times SYNC_WINDOW fsyncs in a thread, fsyncs run inline again.
+"""Fsyncs return to the event loop after a thread has run THREADED_WINDOWS * SYNC_WINDOW of them.
 
 That tests whether the disk has become fast again.
 """
 
 
 class SyncPolicy:
-    """Runs fdatasync inline, unless most syncs are slow or some stall for a long time.
+    """Runs fdatasync on the event loop, or in a thread if most syncs are slow or some stall.
 
-    A high percentile or a low threshold on the mean would be the wrong signal. On a busy machine
-    about one sync in twenty takes several milliseconds only because the process waits for a CPU,
-    and a thread would have to wait twice (docs/internals/decisions.md#inline-fsync). Only inline
-    syncs are measured, because the time in a thread includes waiting for the GIL.
+    A few moderately slow syncs deliberately do not cause a switch to a thread. On a busy machine,
+    about one sync in twenty takes several milliseconds only because the process waits for a CPU. A
+    thread would make that worse, because both the thread and the event loop would wait for a CPU
+    (docs/internals/decisions.md#inline-fsync). Only syncs on the event loop are timed, because the
+    time in a thread includes waiting for the GIL.
     """
 
     def __init__(self) -> None:

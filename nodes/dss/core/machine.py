@@ -57,10 +57,10 @@ class Machine(Protocol):
 
     @property
     def level(self) -> int:
-        """The machine's current feature level (see base/levels.py), initially BASE_LEVEL.
+        """The version of the machine's behaviour, its feature level (see base/levels.py).
 
-        Replicas may run different releases, so any change in behaviour must depend on this level
-        and on nothing else.
+        It starts at BASE_LEVEL. Replicas may run different releases, so any change in behaviour
+        must depend on the feature level and on nothing else.
         """
         ...
 
@@ -100,9 +100,10 @@ class Machine(Protocol):
     def due(self, log_ms: int) -> list[Any]:
         """Return up to 1,000 commands that the leader should propose for timers that have fired.
 
-        No command may need a feature level above the machine's, because other nodes might be unable
-        to decode it. Each command must be conditional (on a renewal count or a delivery id, for
-        example), so that a late or duplicate proposal has no effect.
+        The commands must not need a higher feature level than the machine has, because nodes of
+        older releases might be unable to decode them. A late or duplicate proposal must have no
+        effect. Each command must therefore carry a condition, such as the expected number of lease
+        renewals.
         """
         ...
 
@@ -152,10 +153,10 @@ class PreparedMachine(Protocol):
 
 
 def effort_of(machine: Machine) -> int:
-    """Return the state machine's `effort` counter, or 0 if it has none.
+    """Return the state machine's `effort` counter of items processed, or 0 if it has none.
 
-    One small command can touch many items, such as queue messages. The counter adds up those items,
-    so that the engine knows when to yield to the event loop. It is not replicated state.
+    One small command can touch many items, such as queue messages. The engine uses the counter to
+    decide when to yield to the event loop. The counter is not replicated state.
     """
     return getattr(machine, "effort", 0)
 

@@ -22,8 +22,9 @@ AnyMachine = MetaMachine | LockMachine | QueueMachine
 RESTORED_LEVEL: Final = 3
 """The minimum feature level of a Raft group that is restored from a backup.
 
-Below this level a queue partition does not store fencing tokens. It must store them, because the
-old cluster may have been upgraded after the backup was taken, and issued such tokens.
+Below this feature level, a queue partition does not store fencing tokens. A restored partition must
+store them even if its backup has a lower feature level. The old cluster may have been upgraded
+after the backup was taken, and its partitions may then have issued fencing tokens.
 """
 
 

@@ -47,9 +47,9 @@ class Applier:
     def apply(self, group: Group) -> None:
         """Apply a bounded amount of the group's committed entries, and schedule the rest.
 
-        After about BATCH_ITEMS_MAX commands, APPLY_STEP_BYTES or APPLY_STEP_EFFORT, the method
-        yields to the event loop so that heartbeats are not delayed. It resumes on the next loop
-        iteration, even during a sync.
+        The method yields to the event loop, so that heartbeats are not delayed, after about
+        BATCH_ITEMS_MAX commands, APPLY_STEP_BYTES of payload or APPLY_STEP_EFFORT queue messages.
+        It resumes on the next loop iteration, even while a thread is syncing the WAL.
         """
         if group.encoding_snapshot:
             return  # The snapshotter resumes applying when it has finished.
@@ -214,12 +214,13 @@ class Applier:
             done(None, False)
 
     def role_changed(self, group: Group, effect: fx.RoleChanged) -> None:
-        """Handle a role change: fail reads if this node is not the leader, and notify the host.
+        """Handle a Raft role change: fail reads unless this node leads, and call the role hook.
 
         A deposed leader does not fail its proposals yet, because the next leader usually commits
-        them. They get their results when this node applies an entry with the same index and term.
-        They fail only if their entries are overwritten or no leader is elected in time. Blocked
-        requests of this node's own clients also survive leader changes (see waits.py).
+        them. A proposal gets its result when this node applies an entry with the proposal's index
+        and term. It fails only if its entry is overwritten or no leader is elected in time. Blocked
+        requests of this node's own clients, such as lock waits, also survive leader changes (see
+        waits.py).
         """
         if effect.role != "leader":
             group.due_in_flight = False
@@ -243,7 +244,10 @@ class Applier:
         return group.leaderless_since_ms + after_ms
 
     def on_leaderless_timeout(self, group: Group, now_ms: int) -> None:
-        """Fail the group's proposals, and its blocked requests if their deadline has passed too."""
+        """Fail the proposals of a Raft group that has had no leader for too long.
+
+        Blocked requests, such as lock waits, fail only once their own deadline has passed too.
+        """
         self.fail_from(group, 0)
         if not group.waits or self.leaderless_deadline_ms(group) <= now_ms:
             self.fail_in_flight(group)

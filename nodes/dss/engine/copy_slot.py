@@ -1,8 +1,8 @@
 """A mutex for jobs that hold an in-memory copy of a large state machine.
 
 Saving a snapshot, exporting one for a backup and installing one from the leader each need about as
-much memory as the state itself. With one such job at a time, a node only has to reserve the size of
-its largest group.
+much memory as the state itself. Because only one such job runs at a time, a node needs spare memory
+for only one copy of its largest Raft group's state.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """The engine: performs the I/O of all Raft groups of one process, with group commit.
 
-One cycle serves everything that is pending in all groups:
+One group commit (a cycle) does all the work that is pending in all groups, in three calls:
 
     begin()   step every group that has events, send messages, write the WAL
-    sync()    one fdatasync for all groups, inline or in a thread as the host chooses
+    sync()    one fdatasync for all groups, on the event loop or in a thread
     finish()  send the messages that waited for the sync, apply committed entries, respond
 
 The engine does not use asyncio. `consensus/host.py` runs it on an event loop, and the simulator
@@ -60,7 +60,7 @@ class Engine:
     Args:
         node_id: this node's id.
         incarnation: the random id of this node's data directory. The node is not a member of
-            groups that list it with a different one.
+            a group that lists it with a different directory id.
         wal: the open write-ahead log.
         recovered: the group states that `Wal.open` returned, by group id.
         snapshots: the store for snapshot files.
@@ -472,8 +472,9 @@ class Engine:
     def _report_synced(self, group: Group, event: fx.Synced) -> None:
         """Tell the group's Raft core that its appended entries are durable.
 
-        If the quorum needs other nodes, nothing can commit until one of them responds. The event is
-        then delivered together with that response, which saves one call into the Raft core.
+        If the quorum needs other nodes, nothing can commit until one of them responds. In that case
+        `event` is delayed and delivered together with that response, which saves one call into the
+        Raft core.
         """
         if group.raft.membership.quorum > 1:
             group.defer(event)

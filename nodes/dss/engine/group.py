@@ -150,10 +150,10 @@ class Group:
         self.configuration = configuration  # As of `applied_index`.
         self.members = incarnations(raft.membership.configuration)
         self.level = raft.membership.configuration.feature_level
-        """The feature level at the end of the log, which may be ahead of the state machine's.
+        """The feature level as of the last log entry, which may be ahead of the state machine's.
 
-        A leader can safely admit commands at this level: they follow the LEVEL entry in the log, so
-        they commit only if that entry does.
+        A leader can safely accept commands that need this feature level. They follow the log entry
+        that raised the feature level, so they commit only if that entry commits.
         """
         self.changes_by_ref: dict[int, ChangeDone] = {}
         self.changes: dict[int, tuple[int, ChangeDone]] = {}

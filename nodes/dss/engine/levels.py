@@ -1,8 +1,9 @@
-"""Feature level checks for recovered data, proposed commands and group upgrades.
+"""Feature level checks for recovered data, proposed commands and Raft group upgrades.
 
-A leader raises its group's level once every member is connected and supports a higher one. A single
-entry raises it to the highest level that all members support. A quorum is not enough and there is
-no timeout: one member that is offline or capped at a lower level blocks the upgrade
+A feature level is a version of the state machines' behaviour. A leader raises its group's feature
+level once every member is connected and supports a higher one. A single log entry raises it to the
+highest level that all members support. A quorum is not enough, and there is no timeout. One member
+that is offline, or configured with a lower maximum level, blocks the upgrade
 (docs/internals/decisions.md#feature-levels).
 """
 
@@ -76,9 +77,10 @@ def refuse_too_new(
 
 
 def is_too_new(status: int, body: Any) -> bool:
-    """Return True if a response means that the command is too new and was not executed.
+    """Return True if a response means that the command was refused for needing a newer feature.
 
-    Either the group's feature level is too low, or a node of an older release does not know the op.
+    Either the Raft group's feature level is too low, or a node of an older release does not know
+    the operation.
     """
     return status == 422 or (status == 409 and body.get("code") == "feature_level")
 

@@ -5,15 +5,17 @@ before the snapshot, which saves a slow follower a snapshot transfer. When all l
 the budget, the node frees memory in this order, cheapest first:
 
 1. It drops the tails that no follower needs.
-2. It drops tails that followers need, until these take at most half of the budget.
+2. It drops tails that followers need, until the remaining tails take at most half of the budget.
 3. It snapshots the groups with the most entries since their last snapshot. Those entries then
-   become a tail, and the next check drops it.
+   become a tail, which the next budget check drops.
 
-The entries after a snapshot that is being sent are exempt, or its receiver might never catch up.
-Admission control counts them, so producers are refused before they exhaust the memory.
+While a snapshot is being sent to a follower, the entries after that snapshot are not dropped,
+because the follower might otherwise never catch up. Admission control counts those entries, so
+new queue messages are refused before the node runs out of memory.
 
-The WAL on disk is freed oldest first, so one old entry of a quiet group keeps everything after it.
-The same check bounds the WAL by snapshotting such groups.
+WAL segments on disk are freed oldest first, so one old entry of an idle group prevents all later
+segments from being freed. The budget check therefore also limits the size of the WAL, by
+snapshotting such groups.
 """
 
 from __future__ import annotations
@@ -31,11 +33,13 @@ if TYPE_CHECKING:
     from dss.engine.engine import Engine
 
 CHECKS_PER_BUDGET: Final = 64
-"""How often the log memory budget is checked while the WAL grows by the size of that budget."""
+"""The log memory budget is checked this many times per budget's worth of bytes written to the
+WAL.
+"""
 WAL_PER_BUDGET: Final = 4
 """The WAL on disk is limited to this multiple of the log memory budget, plus all snapshot sizes."""
 SNAPSHOTS_MAX: Final = 4
-"""No snapshot is started while this many are in progress: each holds a copy of its state."""
+"""No snapshot is started while this many are in progress, as each holds a state copy in memory."""
 
 
 class LogBudget:
@@ -72,10 +76,10 @@ class LogBudget:
         self._bound_wal(limit)
 
     def _bound_wal(self, limit: int) -> None:
-        """Snapshot the groups that keep the WAL from shrinking, once it has outgrown its bound.
+        """If the WAL exceeds its size limit, snapshot the groups that keep it from shrinking.
 
-        The bound includes the size of all snapshots, so that rewriting them costs no more than
-        writing the WAL did.
+        The size limit includes the total size of all snapshots. Rewriting the snapshots therefore
+        never costs more I/O than the WAL writes that made it necessary.
         """
         wal, groups = self._engine.wal, self._engine.groups
         snapshots = (group.raft.log.snapshot for group in groups.values())
@@ -122,7 +126,7 @@ class LogBudget:
 
 
 def _memory(log: RaftLog, after: int, last: int) -> int:
-    """Return the memory of the entries `after + 1 .. last`."""
+    """Return the bytes of memory that the log entries from `after + 1` to `last` occupy."""
     return log.bytes_between(after, last) + (last - after) * LOG_ENTRY_BYTES
 
 

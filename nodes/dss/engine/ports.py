@@ -99,8 +99,8 @@ class Consensus(Protocol):
     def log_ms(self, group: int) -> int:
         """Return the log time of `group`: the clock whose readings leaders store in log entries.
 
-        The leader returns the current reading. Any other node returns the timestamp of its last
-        applied entry.
+        On the leader, this is the clock's current reading. On any other node, it is the timestamp
+        of the last applied entry.
         """
         ...
 
@@ -120,7 +120,10 @@ class Consensus(Protocol):
         ...
 
     def non_member_at(self, group: int, node_id: str) -> int:
-        """Return a committed index at which `node_id` is not a member, or 0 if it may be one."""
+        """Return a committed log index at which `node_id` is not a member of the Raft group.
+
+        Return 0 if the node may be a member.
+        """
         ...
 
     def change_member(
@@ -183,7 +186,10 @@ class Consensus(Protocol):
         ...
 
     def local_waits(self, group: int) -> list[tuple[int, int]]:
-        """Return (entry index, position) for each blocked request of this node's own clients."""
+        """Return the blocked requests, such as lock waits, of this node's own clients.
+
+        Each is identified by the index of its log entry and its position in that entry.
+        """
         ...
 
     def transfer(self, group: int, target: str | None) -> None:

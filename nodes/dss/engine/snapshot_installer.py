@@ -1,10 +1,11 @@
 """Prepares a snapshot from the leader in a thread, then swaps it into the state machine.
 
 Writing, syncing, verifying and decoding a snapshot can take a second, which is too long for the
-event loop. The installer therefore withholds the last chunk from the Raft core while a thread does
-that work. It then delivers the chunk. If the core still needs the snapshot, it is installed before
-the core handles any further event (see core/raft/raft.py). The node keeps running in the meantime,
-and the leader resends the chunk until it is acknowledged.
+event loop. The installer therefore withholds the snapshot's last chunk from the Raft core while a
+thread does that work. Meanwhile the node keeps running, and the leader resends the unacknowledged
+chunk. When the thread is done, the installer passes the chunk to the Raft core. If the core still
+needs the snapshot, the snapshot is installed before the core handles any further event (see
+core/raft/raft.py).
 """
 
 from __future__ import annotations

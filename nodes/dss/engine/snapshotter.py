@@ -32,17 +32,18 @@ Each may serialize a state machine on the event loop, so many at once would dela
 """
 SMALL_BYTES: Final = 16 * limits.KIB
 SMALL_SHARE: Final = 1 / 16
-"""A snapshot smaller than SMALL_BYTES counts as this fraction against SNAPSHOTS_PER_RECLAIM.
+"""The fraction of a snapshot that one below SMALL_BYTES counts as, in SNAPSHOTS_PER_RECLAIM.
 
-Most queue partitions are nearly empty, so their snapshots are cheap. They should be taken soon: no
-WAL segment can be reused until all partitions have a snapshot, and until then every new segment
-must be zero-filled.
+Most queue partitions are nearly empty, so their snapshots are cheap and many can be taken at once.
+Taking them soon matters, because a WAL segment can be reused only after every partition with
+entries in it has a snapshot. Until then, every new segment needs a new file, which must be
+zero-filled.
 """
 LOG_PER_SNAPSHOT: Final = 16
-"""After a snapshot, the WAL must grow by this many times the snapshot's size before heavy writing
-may trigger more snapshots to free WAL segments.
+"""Limits how often a high write volume may trigger snapshots in order to free WAL segments.
 
-Otherwise a growing queue backlog would be rewritten over and over, at quadratic cost.
+After a snapshot, the WAL must first grow by this many times the snapshot's size. Otherwise a
+growing queue backlog would be written to snapshots over and over, at quadratic cost.
 """
 
 
@@ -92,7 +93,9 @@ class Snapshotter:
         self.refused = 0
         self._retry_at: dict[int, int] = {}
         self._early_snapshot_at_bytes = 0
-        """Heavy writing triggers no snapshots until `wal.bytes_written` reaches this value."""
+        """A high write volume triggers no snapshots until `wal.bytes_written` reaches this
+        value.
+        """
         self._slot = CopySlot()
         self._installer = SnapshotInstaller(engine, store, self._slot)
 
@@ -123,7 +126,7 @@ class Snapshotter:
         )
 
     def take_pinned(self) -> None:
-        """Snapshot groups whose old entries keep WAL segments alive, a few at a time."""
+        """Snapshot a few of the groups whose old entries keep WAL segments from being freed."""
         pinned = self._engine.wal.pinned()
         taken = 0.0
         for gid in sorted(pinned, key=lambda gid: (-pinned[gid], gid)):
@@ -139,10 +142,10 @@ class Snapshotter:
     def take(self, group: Group) -> bool:
         """Start a snapshot so that the log can be compacted. Return True if it was a small one.
 
-        No snapshot is taken on a node that has joined but not yet applied a configuration, because
-        the snapshot must record the members (consensus/bootstrap.py). Only one large state is
-        copied at a time: if another copy is in progress, this call does nothing and a later call
-        retries.
+        A snapshot must record the group's members, so none is taken on a newly joined node that has
+        not yet applied a configuration (consensus/bootstrap.py). Only one large state machine is
+        copied in memory at a time. If another one is being copied, this call does nothing and a
+        later call retries.
         """
         machine = self._large(group.machine)
         if not group.configuration.voters or (machine is not None and self._slot.busy):

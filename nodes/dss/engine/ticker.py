@@ -1,6 +1,7 @@
-"""Drives the timers of all groups: Raft ticks, state machine timers and node-level heartbeats.
+"""Drives the timers of all Raft groups: Raft's own, the state machines' and node heartbeats.
 
-The host provides the clock, and calls `tick` at the time that `next_tick_ms` returns.
+The code that runs the engine provides the clock, and calls `tick` at the time that `next_tick_ms`
+returns.
 """
 
 from __future__ import annotations
@@ -56,7 +57,8 @@ class Ticker:
     def _check_quiescent_peers(self, now_ms: int) -> None:
         """Check the peers of idle Raft groups, whose own heartbeats are suspended.
 
-        Send each such peer one node-level heartbeat, and resume the groups whose peer is silent.
+        Send each such peer one heartbeat on behalf of all those groups. If a peer has been silent
+        for too long, resume the heartbeats and timers of the groups that depend on it.
         """
         every_ms = self._engine.settings.heartbeat_ms
         self._node_heartbeat_due_ms = now_ms - now_ms % every_ms + every_ms

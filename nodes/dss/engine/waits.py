@@ -19,14 +19,15 @@ CommandId = tuple[int, int]
 UNMATCHED_WAKES_MAX: Final = 1_024
 """How many final results of blocked commands are kept when no local request awaits them.
 
-This node may apply the result of a request that it forwarded before the leader has told it the
-request's log position. The limit exceeds the number of results that a node applies while that
-message is in flight.
+A forwarded request is matched to its result by its log position, which the leader reports in a
+message. This node may compute the result from its own log before that message arrives, so it keeps
+unmatched results. The limit exceeds the number of results that a node computes while the message is
+in flight.
 """
 
 
 class Relay:
-    """A response destination on another node, which is also told when a request blocks."""
+    """A destination for responses on another node, which is also notified when a request blocks."""
 
     __slots__ = ()
 

@@ -52,8 +52,9 @@ def memory_limit(configured: int, root: Path = Path("/")) -> int:
 def _cgroup_limits(root: Path) -> Iterator[int]:
     """Yield the memory limits of the process's cgroup and its ancestors, for cgroup v1 and v2.
 
-    A container without a cgroup namespace sees the host's path, but has its own cgroup mounted at
-    the top. The walk to the top covers that case too.
+    In a container without a cgroup namespace, /proc/self/cgroup shows the host's path, but the
+    container's own cgroup is mounted at the root of the hierarchy. Checking every ancestor up to
+    the root covers that case too.
     """
     try:
         lines = (root / "proc/self/cgroup").read_text(errors="replace").splitlines()
@@ -100,8 +101,9 @@ def _trim_heap() -> None:
 class ResourceMonitor:
     """Keeps `resources` current, and returns freed memory to the kernel when memory is scarce.
 
-    Python keeps small objects apart from the C heap. Without trimming, a drained backlog of large
-    messages would still occupy memory that a backlog of small messages cannot use.
+    Python allocates large objects on the C heap, and small objects in separate arenas. Memory that
+    is freed when a backlog of large messages drains therefore cannot be reused for small messages,
+    unless `malloc_trim` returns it to the kernel.
     """
 
     def __init__(self, data_dir: str, limit: int) -> None:

@@ -1,11 +1,12 @@
 """A small file next to the WAL (the side file) that records how much of the WAL is durable.
 
-Recovery uses this position to tell corruption of synced data from a torn write at the tail.
+Recovery uses this WAL position to tell corruption of synced data from a torn write at the tail.
 
-The file has three 36-byte slots, each in its own sector. Slot 0 is written and synced when a
-segment starts. Slots 1 and 2 are written alternately after each fsync of the WAL, and are not
-synced. If a power loss tears them, slot 0 still holds an older but valid position. Every slot with
-a valid checksum is a lower bound on the durable position, so recovery uses the largest.
+The file has three 36-byte slots, each of which stores a WAL position in its own disk sector. The
+first slot is written and synced when a WAL segment starts. The other two are written alternately
+after each fsync of the WAL, and are not synced. If a power loss damages those two, the first slot
+still holds an older but valid position. The WAL is durable at least up to the position in any slot
+with a valid checksum, so recovery uses the largest such position.
 """
 
 from __future__ import annotations
@@ -56,8 +57,8 @@ class DurableMark:
     def open(cls, files: Files, *, fresh: bool) -> DurableMark:
         """Open and read the file with the WAL's durable position, creating it if it is missing.
 
-        `fresh` means that the directory has no WAL segments. Only then is a blank file initialized;
-        otherwise it is reported as damaged.
+        `fresh` means that the directory has no WAL segments. A blank file is initialized only in
+        that case. If segments exist, a blank file counts as damaged.
         """
         missing = not files.exists(NAME)
         file = files.open(NAME, create=True)

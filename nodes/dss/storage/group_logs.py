@@ -1,7 +1,8 @@
 """The WAL's metadata for each Raft group: term, vote, snapshot position and segments in use.
 
-Writing and recovery share this bookkeeping. Recovery can therefore compare the checkpoints at the
-start of a segment, field by field, with the result of replaying the older segments.
+Each WAL segment starts with a copy of this metadata, called a checkpoint. Writing and recovery
+maintain the metadata with the same code. Recovery can therefore compare each checkpoint, field by
+field, with the result of replaying the older segments.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ class GroupState(msgspec.Struct):
 
 
 class Checkpoint(msgspec.Struct, frozen=True, array_like=True):
-    """A group's metadata at the start of a segment: the payload of a CHECKPOINT record."""
+    """A Raft group's term, vote and log metadata, as stored at the start of each WAL segment."""
 
     group: int
     configuration: Configuration

@@ -89,8 +89,9 @@ def digest(data: bytes) -> str:
 def groups_of(partitions: int) -> list[int]:
     """Return the ids of all Raft groups of a cluster, in the order in which they are backed up.
 
-    The metadata group comes last. Every queue that has messages in a partition's backup is then
-    either defined in the metadata backup, or was deleted in the meantime.
+    The metadata group, which holds the queue definitions, comes last. So if a partition's backup
+    has messages for a queue, the backup also has that queue's definition, unless the queue was
+    deleted while the backup ran.
     """
     return [*map(partition_group, range(partitions)), LOCK_GROUP, META_GROUP]
 

@@ -3,9 +3,10 @@
     u32 length (of type + payload) | u32 CRC32C | u8 type | payload          little endian
 
 The CRC covers the type and the payload. It is *chained*: each record's CRC is seeded with the CRC
-of the previous record, and the first with a constant. A segment's first record contains the
-segment's number and salt, so every later CRC depends on them. As a result, stale records in a
-recycled segment fail their checksum, and a lost, duplicated or reordered record breaks the chain.
+of the previous record, and the first record's CRC is seeded with a constant. A segment's first
+record contains the segment's number and salt, so every later CRC depends on them. As a result,
+stale records in a recycled segment fail their checksum, and a lost, duplicated or reordered record
+breaks the chain.
 
 A length of zero marks the end of the records (docs/internals/disk-format.md).
 """

@@ -103,7 +103,10 @@ def _read(files: Files, number: int, size: int | None = None) -> tuple[bytes, in
 
 
 def _read_sealed(replay: _Replay, number: int) -> None:
-    """Replay a WAL segment other than the last. It must end where the next one's header says."""
+    """Replay a WAL segment other than the last.
+
+    Its records must end at the offset that is stored in the next segment's header.
+    """
     successor = Reader(_read(replay.files, number + 1, _HEADER_BYTES_MAX)[0]).next()
     header = None if successor is None else _decode_header(successor)
     if header is None:
@@ -216,13 +219,13 @@ class _Replay:
         self.version = 0
         """The format version of the most recently read segment."""
         self.key = 0
-        """The key for the checksums of SYNCED (fsync progress) records in the last segment read."""
+        """The checksum key for the last segment's SYNCED records, which log fsync progress."""
         self._first = first
         self._missing_to: dict[int, int] = {}
-        """Per group, the last index whose entry was in a segment that has been deleted.
+        """Maps each Raft group to the last log index whose entry was in a deleted WAL segment.
 
-        Replay must show that these entries were overwritten or are covered by a snapshot. Otherwise
-        a segment has been lost.
+        Replay must show that such entries were overwritten or are covered by a snapshot. Otherwise
+        a segment that is still needed has been lost.
         """
         self._group: int | None = None
 
@@ -233,7 +236,8 @@ class _Replay:
     def segment(self, number: int, size: int, reader: Reader) -> None:
         """Replay one WAL segment up to its last valid record.
 
-        Its header and checkpoint records must be complete.
+        The records that start the segment must be complete: the header, and a checkpoint of each
+        Raft group's metadata.
         """
         self.sizes[number] = size
         self._group = None

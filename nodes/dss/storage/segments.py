@@ -1,4 +1,8 @@
-"""WAL segment files: naming, the preamble (header and checkpoints), preallocation and reuse."""
+"""WAL segment files: naming, preallocation, reuse, and the preamble that starts each segment.
+
+The preamble is a header followed by one checkpoint record per Raft group, which holds the group's
+term, vote and log metadata.
+"""
 
 from __future__ import annotations
 
@@ -68,11 +72,11 @@ def segment_number(name: str) -> int | None:
 
 
 def salt_of(number: int) -> int:
-    """Return the salt for a segment number.
+    """Return the salt that makes a WAL segment's checksums differ from other segments'.
 
-    Multiplying by an odd factor is a bijection, so 2**32 consecutive segments get distinct salts.
-    The salt need not be random, because segment numbers are never reused, and this keeps the
-    simulator deterministic.
+    Multiplying the segment number by an odd factor is a bijection modulo 2**32, so 2**32
+    consecutive segments get distinct salts. The salt need not be random, because segment numbers
+    are never reused. Avoiding randomness keeps the simulator deterministic.
     """
     return (number * 0x9E3779B1 + 0x7F4A7C15) & 0xFFFFFFFF
 
@@ -85,9 +89,10 @@ def encode_preamble(
     checkpoints: Sequence[Checkpoint],
     version: int,
 ) -> tuple[bytes, int, int]:
-    """Encode the header and checkpoint records that start a new segment.
+    """Encode the start of a new WAL segment: a header, then each Raft group's metadata checkpoint.
 
-    Return the bytes, their length without the terminator, and the CRC seed for the next record.
+    Return the bytes, their length without the end-of-records marker, and the CRC seed for the next
+    record.
     """
     encode = msgspec.msgpack.encode
     header = Header(
@@ -126,7 +131,7 @@ class SparePool:
         self._spares_max = spares_max
         self._names: list[str] = []
         self._zeroed: dict[str, bool] = {}
-        """The spares that this process created, which are known to contain only zeros."""
+        """The spare segment files that this process created, which contain only zeros."""
         highest = 0
         for name in files.list():
             match = _SPARE.fullmatch(name)
@@ -174,7 +179,7 @@ class SparePool:
         return name
 
     def take(self, size: int) -> tuple[str, bool]:
-        """Take a spare of at least `size` bytes, creating one if needed.
+        """Take a spare segment file of at least `size` bytes, creating one if needed.
 
         Return its name, and True if it may contain data from an older segment.
         """
@@ -189,8 +194,9 @@ class SparePool:
     def activate(self, name: str, number: int, content: bytes) -> File:
         """Turn the spare file `name` into segment `number`, starting with `content`, and open it.
 
-        The content is synced before the rename, and the rename before any further write. A file
-        that has a segment's name therefore always has a complete header and checkpoints.
+        The content is synced before the file is renamed, and the rename is synced before any
+        further write. A file that has a segment's name therefore always starts with the complete
+        `content`: the header and the Raft groups' metadata.
         """
         self._zeroed.pop(name, None)
         file = self._files.open(name, create=False)

@@ -369,7 +369,7 @@ class SnapshotStore:
 
 
 def _block_seed(seed: int, number: int) -> int:
-    """Return a block's initial CRC value, so that a block in the wrong place or file fails."""
+    """Return a block's initial CRC value, which makes a misplaced block fail its checksum."""
     return extend_crc(seed, _U32.pack(number))
 
 

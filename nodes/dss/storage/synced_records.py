@@ -1,15 +1,17 @@
 """SYNCED records, with which each WAL write states how much of its segment was already synced.
 
-They let recovery tell corruption from a torn write, even if a power loss left the separately stored
-durable position (durable_mark.py) out of date. If a SYNCED record after the damage covers the
-damaged offset, the data had been synced and is corrupt. Only the latest write has no later record
-to confirm it.
+Recovery uses these records to tell corruption from a torn write. A separate file stores the same
+information (durable_mark.py), but a power loss can leave that file out of date. When recovery finds
+a damaged record, it searches the rest of the segment for SYNCED records. If one of them states that
+the damaged offset had been synced, the damage is corruption. Only the latest write cannot be
+checked this way, because no SYNCED record follows it.
 
-Normally each WAL record's CRC depends on the previous record's, but damage breaks that chain. Each
-SYNCED record therefore has its own checksum, keyed with the CRC at the end of the segment's
-preamble (its header and checkpoints). Stale records in a recycled file have a different key. A
-client cannot imitate a record in its payload, because it does not know the key (except in segment
-1, whose preamble is always the same).
+Each WAL record's CRC depends on the previous record's CRC, so ordinary records after the damage
+cannot be verified. Each SYNCED record therefore has an additional, independent checksum. The key of
+that checksum is the last CRC of the header and metadata records that start the segment. Stale
+SYNCED records in a reused segment file have a different key, so they are ignored. A client cannot
+forge a SYNCED record inside its own data, because it does not know the key. The exception is
+segment 1, which always starts with the same records.
 """
 
 from __future__ import annotations

@@ -236,8 +236,8 @@ class Wal:
         """Start the next segment, large enough for a record of `record_bytes`.
 
         The old segment is synced first, because recovery assumes that every segment but the last is
-        complete. The new file gets its segment name only after its header and checkpoints are
-        durable (`SparePool.activate`).
+        complete. The new file gets its segment name only after its first records, the header and
+        the Raft groups' metadata, are durable (`SparePool.activate`).
         """
         old = self._file
         if old is not None:

@@ -8,8 +8,8 @@ Each proof is an HMAC-SHA256 over a label and the transcript so far. The transcr
 nonce from each side, so a recorded handshake cannot be replayed. Later frames are not encrypted.
 
 Both sides announce their role and the feature level they support (base/levels.py). A dialer from a
-release without feature levels announces none. It gets a Welcome without these fields, because it
-would fail to verify the proof of a longer one.
+release without feature levels announces none. The acceptor then omits the role and the feature
+level from its Welcome, because such a dialer could not verify the proof if they were included.
 
 This module does no I/O: it consumes and produces bytes.
 """
@@ -109,7 +109,7 @@ class Identity(msgspec.Struct, frozen=True):
         )  # fmt: skip
 
     def with_boot(self, boot_id: str, cache_list: CacheList) -> Identity:
-        """Return a copy with a new `boot_id`, the id of this run, and a new list of cache nodes.
+        """Return a copy with a new `boot_id` (the id of this process run) and cache node list.
 
         Peers treat a new `boot_id` as a restart of this node.
         """

@@ -38,12 +38,13 @@ log = logging.getLogger("dss.transport")
 HANDSHAKE_TIMEOUT_S: Final = 3.0
 TIE_BREAK_POLL_S: Final = 0.01
 TIE_BREAK_POLLS_MAX: Final = 200
-"""When two nodes dial each other at once, how often the node with the lower id polls for the other
-node's connection before it uses its own.
+"""Limits how long a node waits for a peer's connection when both dial each other at once.
 
-The limit counts polls rather than seconds, so that a stalled event loop reads pending data before
-it gives up. Without a limit, an unauthenticated client that claims a node's id could keep that
-node's link down.
+The node with the lower id polls up to this many times for the incoming connection to finish its
+handshake. After that, it uses the connection that it dialed itself. The limit counts polls rather
+than seconds, so that a node whose event loop stalled still reads pending data before it gives up.
+Without a limit, an unauthenticated client could claim a node's id and so keep the link to that node
+down.
 """
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -79,7 +80,7 @@ class Link(asyncio.Protocol):
         self.node_id = dial_to or ""
         """The id of the node that was dialed, or the id that an incoming connection claims."""
         self.welcomed = False
-        """True once the handshake's Welcome message is sent or received. Only Proof remains."""
+        """True once the handshake's second message (Welcome) has been sent or received."""
         self.frames = 0
         self.established: asyncio.Future[None] = links.loop.create_future()
         self.closed: asyncio.Future[None] = links.loop.create_future()
@@ -220,12 +221,13 @@ class Link(asyncio.Protocol):
                 self.transport = None
 
     def _send_proof(self, proof: bytes, peer: Peer, polls_left: int) -> None:
-        """Send the last handshake message (Proof), unless the peer's own dial takes precedence.
+        """Send the last handshake message (Proof), unless the peer's own connection wins.
 
-        When two nodes dial each other at once, the second connection would replace the first and
-        lose the messages sent on it. The node with the lower id breaks the tie. If it has already
-        answered the peer's dial with a Welcome, it holds back its own Proof. If it has already sent
-        its Proof, it rejects the peer's dial.
+        When two nodes dial each other at once, the second connection would replace the first, and
+        the messages sent on the first would be lost. The node with the lower id decides which
+        connection is kept. If that node has already replied to the handshake on the incoming
+        connection, it delays the Proof on its outgoing connection. If it has already sent the
+        Proof, it rejects the incoming connection.
         """
         if self.transport is None or self.closed.done():
             return

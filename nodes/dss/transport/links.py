@@ -1,8 +1,8 @@
 """The TCP transport: one link per pair of nodes, shared by all Raft groups and calls.
 
-Normally the node with the higher id dials. If no link appears, the node with the lower id dials as
-a fallback. The peer may not have this node in its peer lists, or DNS may still return this node's
-old address, which can last 30 s for a Kubernetes pod.
+Normally the node with the higher id dials. That node may fail to connect: its peer lists may lack
+the other node, or DNS may return an old address, which can last 30 s for a Kubernetes pod. So if no
+link appears, the node with the lower id dials as a fallback.
 
 The transport does not detect a peer that is connected but frozen. Raft's timeouts and the callers'
 timeouts handle that.
@@ -46,8 +46,8 @@ REDIAL_MIN_S: Final = 0.05
 REDIAL_MAX_S: Final = 0.4
 """The upper limit of the exponential backoff between dials.
 
-Including jitter, it is below an election timeout. A restarted node is therefore reconnected before
-the requests that it is holding time out.
+Even with jitter, the delay is shorter than an election timeout. Peers therefore reconnect to a
+restarted node before the client requests that wait there for a leader time out.
 """
 FALLBACK_DIAL_AFTER_S: Final = 0.5
 """The minimum delay before dialing a peer with a higher id, which normally dials first."""
@@ -99,7 +99,7 @@ class Links:
         self._calls = PendingCalls(self.loop)
         self._server: TcpListener | None = None
         self._unauthenticated: dict[Link, float] = {}
-        """Accepted connections that are not authenticated yet -> accept time, oldest first."""
+        """Maps accepted, unauthenticated connections to their accept times, oldest first."""
         self._dialers: dict[str, asyncio.Task[None]] = {}
         self._stopping = False
         self._refusals: dict[str, None] = {}
@@ -135,8 +135,8 @@ class Links:
     def _check_capacity(self) -> float:
         """Return 0 if another connection can be accepted, or else the seconds to wait.
 
-        At the limit, this evicts the oldest unauthenticated connection once its grace period is
-        over.
+        If too many connections are unauthenticated, close the oldest of them, provided that it has
+        had its grace period to complete the handshake.
         """
         if len(self._unauthenticated) < PEER_HANDSHAKES_MAX:
             return 0.0

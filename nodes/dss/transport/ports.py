@@ -34,8 +34,8 @@ class Peer(msgspec.Struct, frozen=True):
     role: str = ""
     """The peer's node role: "lock", "queue" or "cache".
 
-    It is empty for releases before feature level 3, which do not announce their role. Their role is
-    known only from the configured peer lists.
+    It is empty if the peer runs a release from before feature level 3, which does not announce a
+    role. Such a peer's role is known only from the configured peer lists.
     """
     cache_list: CacheList = CacheList()
 

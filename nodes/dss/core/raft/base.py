@@ -99,8 +99,8 @@ class RaftBase:
     def log_ms(self, now_ms: int) -> int:
         """Return the log time, the clock whose readings leaders store in Raft log entries.
 
-        The leader returns the current reading. Any other node returns the timestamp of its last
-        applied entry.
+        On the leader, this is the clock's current reading. On any other node, it is the timestamp
+        of the last applied entry.
         """
         if self._leading is not None:
             return self._leading.log_ms(now_ms)
@@ -184,8 +184,8 @@ class RaftBase:
     def _reset_randomized_timeout(self) -> None:
         """Pick a new random election timeout and restart the timer. A sole voter does not wait.
 
-        After an election without a winner, the timeout range is divided into one slot per voter, in
-        id order, so that the same two candidates do not collide again.
+        After an election without a winner, each voter picks its timeout from its own part of the
+        timeout range, assigned in id order. The same two candidates then do not collide again.
         """
         low, high = self.settings.election_min_ms, self.settings.election_max_ms + 1
         voters = list(self.membership.voters)

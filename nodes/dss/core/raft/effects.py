@@ -1,16 +1,16 @@
 """The inputs (events) and outputs (effects) of the Raft core, as plain values.
 
-The embedder is the code that runs a core: engine/engine.py, both in production and in the
-simulator. It must follow this contract:
+engine/engine.py runs the Raft cores, one per Raft group, both in production and in the simulator.
+It must follow this contract:
 
 1. Call `step` with a batch of events, and collect the effects of all groups.
 2. Write every `SaveState` and `Append` to the WAL, in order, in one write.
 3. `Send` messages (append requests, heartbeats) may be sent immediately, even before that write.
 4. Call fsync once for all groups (group commit).
-5. Only then send the `SendAfterSync` messages (votes, append acknowledgements), and give each group
-   that appended a `Synced` event for its last entry. A group with a quorum of one needs the event
-   immediately. Any other group can get it with its next events, because nothing commits until a
-   follower responds.
+5. Only then send the `SendAfterSync` messages (votes, append acknowledgements), and pass a `Synced`
+   event to each group that appended entries. A group with a quorum of one needs `Synced`
+   immediately. For any other group, `Synced` can wait for the next batch of events, because nothing
+   commits until a follower responds.
 6. Apply the entries of each `Apply` in order, and report `Applied` with the next batch.
 """
 
@@ -85,10 +85,10 @@ class ChangeMembers(msgspec.Struct, frozen=True, gc=False):
 class RaiseLevel(msgspec.Struct, frozen=True, gc=False):
     """Raise the Raft group's feature level, the version of its state machine's behaviour.
 
-    `members` lists the nodes that the caller has found to be connected and to support `level`. The
-    request is refused if the membership has changed since that check. The Raft core responds with
-    ChangeProposed or ChangeRefused. Each state machine switches to `level` when it applies the
-    entry, regardless of which node leads by then.
+    `members` lists the members that the caller has checked: each is connected and supports `level`.
+    The request is refused if the membership has changed since that check. The Raft core responds
+    with ChangeProposed or ChangeRefused. Each replica's state machine switches to `level` when it
+    applies the resulting log entry, even if the leader has changed by then.
     """
 
     ref: int
@@ -107,7 +107,7 @@ class Backoff(msgspec.Struct, frozen=True, gc=False):
 
 
 class Unquiesce(msgspec.Struct, frozen=True, gc=False):
-    """Resume the suspended heartbeats and timers of an idle group, because a peer is silent.
+    """Resume the suspended heartbeats and timers of an idle Raft group, as a peer is silent.
 
     A follower gets this event when nothing has arrived from the leader's node for
     `election_min_ms`. A leader gets it when any one member's node has been silent that long.
@@ -134,7 +134,7 @@ class SnapshotTaken(msgspec.Struct, frozen=True, gc=False):
 
 
 class TrimLog(msgspec.Struct, frozen=True, gc=False):
-    """Drop the entries up to `index` from memory, as far as the snapshot covers them."""
+    """Drop the log entries up to `index` from memory, but only those that the snapshot covers."""
 
     index: int
 

@@ -33,7 +33,7 @@ class Elections(RaftBase):
 
     @property
     def backoff_ms(self) -> int:
-        """The remaining time for which this node was told not to campaign, as of the last event."""
+        """The remaining time during which this node must not campaign, as of the last event."""
         return max(0, self._backoff_until_ms - self.now_ms)
 
     def _on_tick(self, event: fx.Tick) -> None:
@@ -157,9 +157,9 @@ class Elections(RaftBase):
     def _campaign_early(self) -> None:
         """Campaign early, because a node with a less up-to-date log has requested a pre-vote.
 
-        Such a lag is normal, because the leader delays entries for voters that its quorum does not
-        need. The lagging candidate cannot win if it needs this node's vote, so waiting for the full
-        election timeout would only prolong the outage.
+        A lagging log is normal, because a leader sends entries late to the voters that it does not
+        need for a quorum. If the lagging candidate needs this node's vote, it cannot win. Waiting
+        for this node's full election timeout would then only prolong the time without a leader.
         """
         if self.role != FOLLOWER or not self.may_campaign or self.backoff_ms:
             return
@@ -171,7 +171,10 @@ class Elections(RaftBase):
         self._tick_due = True
 
     def non_member_at(self, peer: str) -> int:
-        """Return a committed index at which `peer` is not a member, or 0 if it may be a member."""
+        """Return a committed log index at which `peer` is not a member of the Raft group.
+
+        Return 0 if `peer` may be a member.
+        """
         membership, commit = self.membership, self.commit_index
         certain = membership.index <= commit and membership.members
         return commit if certain and peer not in membership.members else 0
@@ -179,9 +182,9 @@ class Elections(RaftBase):
     def _on_removal_notice(self, peer: str, index: int) -> None:
         """Stop campaigning, because `peer` reports that this node is not a member as of `index`.
 
-        This happens when the entry that removed this node never reached it (§4.2.3). Staying
-        passive until a leader makes contact is safe: the group no longer needs this node, and a
-        leader that adds it again will send it entries.
+        This happens when this node never received the log entry that removed it (§4.2.3). It is
+        safe not to campaign until a leader makes contact. The Raft group no longer needs this node,
+        and if a leader adds the node again, that leader will send it entries.
         """
         snapshot = self.log.snapshot
         known = max(self.membership.index, snapshot.index if snapshot is not None else 0)

@@ -49,10 +49,10 @@ class Leadership(Replication):
         self.noop_index = self._append(msg.NOOP, b"", self._log_ms_base)
 
     def log_ms(self, now_ms: int) -> int:
-        """Return the timestamp for a new log entry, called the log time.
+        """Return the timestamp for a new log entry, from a clock called the log time.
 
-        It continues from the previous leader's last entry, and stands still until this term's no-op
-        entry is applied.
+        That clock resumes from the timestamp of the previous leader's last entry. It does not
+        advance until this term's no-op entry is applied.
         """
         # Time without a leader does not count, because clients cannot renew leases during it.
         # Otherwise a healthy lock holder could lose its lock to a slow election.
@@ -62,7 +62,7 @@ class Leadership(Replication):
         return max(self._log_ms_base + elapsed_ms, self._log.last_log_ms)
 
     def finish(self) -> None:
-        """After a batch of events, advance the commit index and start any ReadIndex round due."""
+        """After a batch of events, advance the commit index and send any ReadIndex heartbeats."""
         if self._commit_dirty:
             self._advance_commit()
             self._promote_learners()
@@ -108,7 +108,7 @@ class Leadership(Replication):
         self._commit_dirty = True
 
     def _quorum_value(self, own: int, others: dict[str, int]) -> int:
-        """Return the largest value that a quorum of voters has reached."""
+        """Return the largest value, such as a log index, that a quorum of voters has reached."""
         raft = self._raft
         reached = [others[v] if v != raft.node_id else own for v in raft.membership.voters]
         reached.sort(reverse=True)
@@ -175,9 +175,9 @@ class Leadership(Replication):
     def _change_refusal(self) -> str:
         """Return the error code that forbids a configuration change now, or "" if it is allowed.
 
-        Only one change may be uncommitted at a time (§4.1). The first change must also wait until
-        this term's no-op is committed, so that two leaders never use configurations that differ by
-        two changes.
+        Only one change may be uncommitted at a time (§4.1). A leader's first change must also wait
+        until its no-op entry is committed. Otherwise two leaders could use configurations that
+        differ by two changes, whose quorums might not overlap.
         """
         raft = self._raft
         if self.transfer_target is not None:
@@ -306,10 +306,10 @@ class Leadership(Replication):
         )
 
     def unquiesce(self) -> None:
-        """Resume the heartbeats of an idle group now, and give the followers time to respond.
+        """Resume an idle group's heartbeats now, and give the followers time to respond.
 
-        Each follower's last contact is backdated by half an election timeout, so that heartbeats
-        can be suspended again only after every follower has really responded.
+        Each follower's last contact time is set to half an election timeout ago. That is old enough
+        that heartbeats cannot be suspended again until every follower has actually responded.
         """
         now = self.heartbeat_due_ms = self._raft.now_ms
         for progress in self.peers.values():

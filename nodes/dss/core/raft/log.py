@@ -81,8 +81,8 @@ class RaftLog:
     def _reconcile_with_snapshot(self, held: list[Entry], snapshot: SnapshotMeta) -> list[Entry]:
         """Return the recovered entries that are consistent with `snapshot`, and set `base_index`.
 
-        Entries that the snapshot covers are kept only if they continue up to the snapshot's last
-        entry, and have its term there.
+        Entries that the snapshot covers are kept only if the recovered log contains the snapshot's
+        last entry, with the same index and term.
         """
         if not held or held[0].index > snapshot.index:
             return held
@@ -156,10 +156,11 @@ class RaftLog:
         return held if before <= self._base_bytes else held - bisect_left(self._bytes, before) - 1
 
     def last_with_term_at_most(self, index: int, term: int) -> int:
-        """Return the largest index <= `index` whose term is <= `term`: where two logs may match.
+        """Return the largest index <= `index` whose term is <= `term`.
 
-        If even the last compacted entry (`base_index`) has a later term, return `base_index - 1`;
-        the follower then needs a snapshot.
+        This is the last index at which the leader's and a follower's logs can match. If even the
+        last compacted entry (`base_index`) has a later term, return `base_index - 1`; the follower
+        then needs a snapshot.
         """
         index = min(index, self.last_index)
         if index < self.base_index:
@@ -222,8 +223,8 @@ class RaftLog:
     ) -> None:
         """Record a new snapshot and drop the entries that it covers.
 
-        The last `tail_entries` of them are kept for slow followers, as are all entries after
-        `keep_after`.
+        For slow followers, the last `tail_entries` covered entries are kept, and so are all entries
+        after index `keep_after`.
         """
         assert self.term_at(snapshot.index) == snapshot.term, "the snapshot conflicts with the log"
         self.snapshot = snapshot

@@ -1,12 +1,13 @@
 """Tracks a Raft group's membership. A configuration takes effect as soon as it is appended.
 
-An entry that raises the feature level (a LEVEL entry) counts as a configuration with the same
-members, although the state machine changes its feature level only when it applies the entry.
-Earlier configurations are kept because a log truncation can bring one back.
+A configuration also holds the group's feature level (the version of its state machine's behaviour).
+A LEVEL entry, which raises the feature level, therefore counts as a new configuration with the same
+members. The state machine itself switches only when it applies that entry. Earlier configurations
+are kept because a log truncation can make one of them current again.
 
-A member is identified by its node id and its incarnation, the random id of its data directory. A
-node that finds its node id listed with a different incarnation has lost its disk and is not a
-member: it neither campaigns nor counts towards a quorum.
+A member is identified by its node id and its incarnation, the random id of its data directory. If
+the configuration lists a node's id with a different incarnation, the node has lost its disk. Such a
+node is not a member: it neither campaigns nor counts towards a quorum.
 
 Source: Raft thesis §4.1, and §4.2.1 for learners.
 """
@@ -130,9 +131,10 @@ def effective_configuration(
 ) -> Configuration:
     """Return the configuration to use after reading the configuration `found` at log `index`.
 
-    That is normally `found`. The exception is a node that left the group at `before.left_at`, was
-    added again and is replaying the log. Up to that index it takes only the feature level from
-    `found`, because the old member list could make it a voter while its log is incomplete.
+    That is normally `found`. The exception is a node that left the Raft group at index
+    `before.left_at`, was added again and is now replaying the log. Up to `before.left_at`, such a
+    node ignores the members in `found` and takes only the feature level. An old member list could
+    otherwise make the node a voter while its log is incomplete.
     """
     if index <= before.left_at:
         return replace(before, feature_level=found.feature_level)

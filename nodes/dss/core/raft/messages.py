@@ -47,10 +47,11 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True):
     learners: tuple[Member, ...] = ()
     feature_level: int = BASE_LEVEL
     left_at: int = 0
-    """A log index at which this node was not a member, if it left the group and discarded its data.
+    """If this node once left the Raft group, a log index at which it was no longer a member.
 
-    If the node is added again, it replays the old entries, and must not vote on the basis of
-    configurations up to this index. The value is 0 on a node that has never left the group.
+    The value is 0 if the node has never left. A node that leaves discards its log, and replays the
+    old entries if it is added again. It must not act as a voter just because an old configuration,
+    up to this index, lists it as one.
     """
 
 
@@ -139,18 +140,18 @@ class HeartbeatResponse(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=
 
 NODE_GROUP: Final = 2**32 - 1
 NODE_HEARTBEAT: Final = HeartbeatResponse(NODE_GROUP, 0)
-"""A node-level heartbeat that replaces the heartbeats of all idle Raft groups on two nodes.
+"""One heartbeat between two nodes that replaces those of all the idle Raft groups they share.
 
 It is addressed to a group id that does not exist, so older releases ignore it.
 """
 
 
 class SnapshotChunk(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):
-    """One chunk of the snapshot taken at `index` and `snapshot_term`.
+    """One chunk of the snapshot whose last entry has index `index` and term `snapshot_term`.
 
-    `size` and `checksum` describe the whole snapshot. The checksum keeps a receiver from mixing
-    chunks of two different encodings of the same state; it is 0 if the sender's release predates
-    the field.
+    `size` and `checksum` describe the whole snapshot. Two leaders may encode the same state as
+    different bytes, and the checksum keeps a receiver from mixing their chunks. The checksum is 0
+    if the sender's release predates that field.
     """
 
     group: int
@@ -196,8 +197,8 @@ RaftMessage = (
 RESPONSES: Final = (VoteResponse, AppendResponse, HeartbeatResponse, SnapshotResponse)
 """The message types that count towards a quorum or towards a follower's progress.
 
-They are accepted only from a member whose data directory id (incarnation) matches the receiver's
-configuration, so a node that lost its disk cannot vote or acknowledge under its old identity.
-Requests are accepted from any sender, because the receiver's configuration may be out of date
-(§4.1).
+The receiver accepts these responses only if its Raft configuration lists the sender with the
+sender's current data directory id (incarnation). A node that lost its disk therefore cannot vote or
+acknowledge under its old identity. Requests, in contrast, are accepted from any sender, because the
+receiver's configuration may be out of date (§4.1).
 """

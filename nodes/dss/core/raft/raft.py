@@ -8,7 +8,7 @@ as sending a message. effects.py states the caller's contract. Three more rules 
 * When a `StoreChunk` effect completes a snapshot, the caller must install the snapshot before it
   steps the group again. `SnapshotInstalled` must be the first event of that next step.
 * `SnapshotInstalled(index)` means that the state machine is now at `index`, even if it had applied
-  more. The core emits any later committed entries again.
+  later entries before. The core then emits the committed entries after `index` again.
 
 Source: Raft thesis (Ongaro 2014) §3, §4.2, §6.4, §9.6, §10.2; etcd-io/raft for the corner cases.
 """
@@ -36,7 +36,8 @@ class Raft(Follower):
         group: the group's id, which every message carries.
         node_id: this node's id.
         incarnation: the random id of this node's data directory. If the configuration lists the
-            node with a different one, the node is not a member. An empty string matches any.
+            node with a different directory id, the node is not a member. An empty string matches
+            any id.
         configuration: the members according to the snapshot or the bootstrap record.
         term, voted_for: the recovered hard state.
         snapshot: the latest durable snapshot, already restored into the state machine.
@@ -99,7 +100,7 @@ class Raft(Follower):
 
     @property
     def replicated_index(self) -> int:
-        """The last index that no follower needs from this node's log, unless leadership changes."""
+        """The index up to which no follower needs this node's log entries, under this leader."""
         if self._leading is None:
             return self.log.last_index
         matches = (progress.match for progress in self._leading.peers.values())
@@ -300,7 +301,10 @@ class Raft(Follower):
             self.log.compact(snapshot, 0, event.index)
 
     def needed_by_transfers(self) -> int | None:
-        """Return the index after which the log must be kept for snapshot transfers, or None."""
+        """Return the index after which log entries are kept for a follower receiving a snapshot.
+
+        Return None if no entries are kept for that purpose.
+        """
         index = self.snapshot_in_transfer
         if index is None or index < self.log.base_index:
             return None
@@ -343,7 +347,7 @@ class Raft(Follower):
             self._out.append(fx.ChangeRefused(event.ref, "not_leader", self.leader))
 
     def _unquiesce(self) -> None:
-        """Resume heartbeats and timers if the group is quiescent."""
+        """Resume heartbeats and timers if they were suspended because the group was idle."""
         if not self.quiescent:
             return
         self.quiescent = False

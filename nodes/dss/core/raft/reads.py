@@ -1,7 +1,8 @@
-"""Batches ReadIndex requests: all reads of one step share a round of heartbeats (thesis §6.4).
+"""Batches ReadIndex requests: reads that arrive together share a heartbeat round (thesis §6.4).
 
-Each round has a context number that is unique within the leader's term. A response to one context
-also confirms all earlier rounds, because its heartbeat was sent after they began.
+Each round has a number, its context, that is unique within the leader's term. A follower's response
+to one round also confirms all earlier rounds, because that round's heartbeat was sent after the
+earlier rounds began.
 """
 
 from __future__ import annotations

@@ -83,9 +83,10 @@ class Replication:
     def _notify_removed(self) -> None:
         """Send removed members their remaining entries, so that they learn of their removal.
 
-        This is best effort, and must wait until the removal is committed, because until then the
-        member may still be needed. Suppose that one of two voters is removed and the leader crashes
-        before syncing the entry: only the removed voter would have it, and would not campaign.
+        This is best effort. It must wait until the removal is committed, because until then the
+        member may still be needed. Suppose that one of two voters received its removal entry early,
+        and the leader crashed before syncing that entry. The removed voter would not campaign, and
+        would not vote for the old leader's shorter log, so no leader could be elected.
         """
         removed, self._removed = self._removed, []
         for progress in removed:

@@ -35,10 +35,11 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
     `effects.Unquiesce` when one of them goes silent.
     """
     lazy_ms: int = 0
-    """How long the leader may batch entries for voters that the quorum does not need.
+    """How long the leader may delay and batch entries for voters that it does not need for a
+    quorum.
 
-    0 sends every entry to every voter immediately. Each request costs the receiver a wake-up, an
-    fsync and a response, which batching amortizes
+    0 sends every entry to every voter immediately. Each append request costs the receiver a
+    wake-up, an fsync and a response, and batching amortizes that cost
     (docs/internals/decisions.md#thrifty-replication).
     """
     lazy_bytes: int = limits.LAZY_BYTES_MAX
@@ -51,7 +52,7 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
     log_tail_entries: int = limits.LOG_TAIL_ENTRIES
     log_tail_bytes: int = limits.LOG_TAIL_BYTES
     apply_align_entries: int = limits.SNAPSHOT_ALIGN_ENTRIES
-    """Each batch of applied entries ends at a multiple of this log index, if it reaches one.
+    """A batch of applied entries never continues past a log index that is a multiple of this.
 
     All replicas can then take their snapshots at the same indexes.
     """

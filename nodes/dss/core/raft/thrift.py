@@ -2,13 +2,15 @@
 
 Those voters are called *eager*. For the other, *lazy* voters the leader defers entries and sends
 them in one batch, after `lazy_ms` or once `lazy_bytes` have accumulated. The commit rule does not
-change, and whenever there is doubt the leader sends to all voters.
+change.
 
-* The eager voters are the ones that first formed a quorum. They stay eager while they respond.
+* The eager voters are those whose acknowledgements first formed a quorum. They stay eager as long
+  as they respond.
 * The selection is reset, so that all voters get every entry immediately, after an election, a
-  membership change or the start of a leader transfer. It is also reset when an eager voter leaves
-  REPLICATE (its link broke or its log differs), or has not acknowledged the first deferred entry by
-  the time the batch is due. The next commit selects the eager voters again.
+  membership change or the start of a leader transfer. It is also reset when an eager voter's link
+  breaks or its log does not match the leader's. The same happens if, when a deferred batch is due,
+  an eager voter has not yet acknowledged that batch's first entry. After a reset, the next commit
+  selects the eager voters again.
 * The selection is also reset every RESELECT_MS, because another voter may have become faster.
 * Entries for learners are never deferred, because learners need to catch up.
 
@@ -28,7 +30,7 @@ if TYPE_CHECKING:
 
 NEVER_MS: Final = 2**62
 RESELECT_MS: Final = 2_000
-"""How often the leader sends to all voters at once, to measure again which respond fastest."""
+"""How often the leader sends entries to all voters without delay, to find the fastest again."""
 
 
 class ThriftyPolicy:
