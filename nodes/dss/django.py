@@ -141,7 +141,7 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
 
     @staticmethod
     def _seconds(timeout: float | None) -> float | None:
-        """Clamp a Django timeout to the cluster's TTL range. 0 deletes, and None is no TTL."""
+        """Clamp a Django timeout to the allowed TTL range. 0 deletes, and None never expires."""
         if timeout is None:
             return None
         return min(max(timeout, _TTL_S_MIN), CACHE_TTL_MS_MAX / 1_000) if timeout > 0 else 0

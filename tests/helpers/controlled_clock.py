@@ -32,9 +32,10 @@ from dss.client.clock import now_s
 TICK_S: Final = 0.01
 """The interval at which a thread records that the process is being scheduled."""
 GAP_MAX_NS: Final = 30_000_000
-"""While the test clock follows real time, it advances by at most this much between two ticks.
+"""While the test clock follows real time, it advances by at most this much between two readings.
 
-A longer gap means that the operating system did not schedule the process.
+A background thread reads the clock every TICK_S, so a longer gap means that the operating system
+did not schedule the process.
 """
 IDLE_S: Final = 0.001
 IDLE_STEP_S: Final = 0.01
@@ -75,9 +76,10 @@ class Clock:
         self.gap_max_ns = GAP_MAX_NS
         self.executor_jobs = 0
         self.idle_threads = set(threading.enumerate())
-        """The threads that may exist while the clock runs on virtual time.
+        """The threads that may exist while the test clock runs on virtual time.
 
-        Any other thread makes it follow real time. Executor threads do so only while they work.
+        Any other thread makes the clock follow real time. An executor thread makes the clock follow
+        real time only while that thread runs a job.
         """
 
     def loop_is_alone(self) -> bool:

@@ -34,9 +34,10 @@ _UNIX_ONLY: Final = {
 }
 _UNIX_MODULES: Final = ("fcntl", "grp", "pty", "pwd", "resource", "termios", "tty", "uvloop")
 _IMPORTED_FIRST: Final = ("asyncio", "getpass", "multiprocessing", "subprocess", "tempfile", "uuid")
-"""Modules to import before the names that macOS or Windows lacks are removed.
+"""The standard library modules to import before simulating macOS or Windows.
 
-They choose their implementation by `sys.platform`, so they need those names while they load.
+The simulation deletes the functions and constants that the other system lacks. These modules choose
+their implementation by the real `sys.platform`, so they need the deleted names to load.
 """
 
 

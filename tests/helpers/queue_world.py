@@ -1,8 +1,9 @@
 """An in-process cluster for testing the queue and metadata services, with fake consensus and links.
 
-Each group has one state machine per member, and commands are applied to all of them at once. A test
-can move the leader. Commands and results pass through their codecs, as they would between
-processes. A node's replicas survive a restart unless it gets a new disk.
+Each fake Raft group has one state machine per member, and a command is applied to all of those
+state machines at once. A test can move a group's leader. Commands and results are encoded and
+decoded, as they would be between processes. A node's replicas survive a restart unless the node
+gets a new disk.
 """
 
 from __future__ import annotations
@@ -208,7 +209,7 @@ class World:
                     listener(number, role, 1, leader)
 
     def outage(self) -> Callable[[], None]:
-        """Take away the quorum of every partition. Return a function that ends the outage."""
+        """Make every queue partition lose its quorum. Return a function that ends the outage."""
         leaders = {number: self.groups[number].leader for number in self.queue_groups()}
         for number in leaders:
             self.lead(number, None)

@@ -1,8 +1,8 @@
 """A small in-memory cluster that performs the I/O that the Raft core requests, for tests.
 
 Every step is explicit: a test decides which messages arrive, when disks sync and how time passes.
-After each step the cluster checks the core's invariants and its own: one leader per term, and the
-same applied entries on every node.
+After each step the cluster checks the Raft core's invariants. It also checks that each term has at
+most one leader, and that all nodes apply the same entries.
 """
 
 from __future__ import annotations

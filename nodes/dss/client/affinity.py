@@ -70,8 +70,8 @@ class Affinity:
     def check(self) -> None:
         """Raise Closed unless the caller runs on the client's event loop.
 
-        A thread runs one loop at a time, so comparing threads is enough. `get_running_loop` would
-        cost a system call.
+        A thread runs one event loop at a time, so this compares threads instead of loops. Calling
+        `get_running_loop` would cost a system call.
         """
         if get_ident() != self._thread_id or not self._loop.is_running():
             raise Closed(f"{self._client} belongs to {self._where()}")

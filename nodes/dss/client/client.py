@@ -101,7 +101,8 @@ class Client:
                 while it runs. Locks with the same TTL share one session.
             wait: seconds to wait for a busy lock. 0 tries once, and None waits without limit.
             shared: hold the lock together with other shared holders.
-            priority: 0 to 9. In the wait queue, each level counts as arriving one second earlier.
+            priority: 0 to 9. In the wait queue, each priority level counts as having arrived one
+                second earlier.
             confirm: seconds within which the client must confirm that it received the lock, or the
                 nodes revoke it. The client sends the confirmation itself.
             session: hold the lock with this session instead of the shared one for `ttl`.

@@ -1,6 +1,6 @@
 """The client's monotonic clock, which keeps counting while this machine is suspended.
 
-It has to, because leases on the nodes keep expiring during that time.
+Suspended time must count, because the client's leases on the nodes can expire during a suspend.
 """
 
 from __future__ import annotations

@@ -73,8 +73,8 @@ def aiohttp_guard(check: Check, lock: str | NameOf, *, readers: bool = False) ->
     Args:
         check: records a token or raises StaleToken, like `MemoryFences().check`.
         lock: the lock's name, or a function that maps a request path to a lock name.
-        readers: if True, GET and HEAD also need a token, from a shared or exclusive hold. Methods
-            that modify the resource need a token from an exclusive hold.
+        readers: if True, GET and HEAD also need a token, from a shared or exclusive holder of the
+            lock. Methods that modify the resource need a token from an exclusive holder.
 
     Example:
         app = web.Application(middlewares=[aiohttp_guard(MemoryFences().check, "orders")])

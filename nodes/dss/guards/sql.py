@@ -17,8 +17,9 @@ _IGNORE_DUPLICATE: Final = {
     Database.POSTGRES: " ON CONFLICT DO NOTHING",
     Database.MYSQL: " ON DUPLICATE KEY UPDATE uses = uses",
 }
-"""By database, the clause that makes an INSERT skip an existing row, since two lock holders may
-race to add the lock's row. SQLite needs none, because it allows only one writer at a time.
+"""Maps each kind of database to the clause that makes an INSERT skip an existing row. Two lock
+holders may race to insert the row that stores a lock's fencing token. SQLite needs no clause,
+because it allows only one writer at a time.
 """
 _NO_TRANSACTION: Final = (
     "no transaction is open: the connection commits each statement by itself, so an older holder "
@@ -79,7 +80,7 @@ class SqlGuard:
         self._insert = f"INSERT INTO {table} (name, {seen}, uses) VALUES ({mark}, {zeros}, 0)"  # noqa: S608
 
     def create(self, cursor: Cursor) -> None:
-        """Create the token table if it does not exist. Concurrent calls are safe."""
+        """Create the SQL table for fencing tokens if it is missing. Concurrent calls are safe."""
         database = database_of(cursor)
         # MySQL's default collation would treat `orders/a` and `orders/A` as the same name.
         sql = self._create.format(text="VARBINARY" if database is Database.MYSQL else "VARCHAR")

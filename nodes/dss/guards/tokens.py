@@ -1,11 +1,12 @@
 """The fencing rules that all guards share, and an in-memory guard.
 
 An *exclusive* access is rejected if any larger token of the lock has been seen. A *shared* access
-is rejected only if a larger token has been seen in an exclusive access: concurrent readers each
-have their own token, and only a later writer makes them stale.
+is rejected only if a larger token has been seen in an exclusive access. The rule is weaker because
+concurrent readers each have their own token, and only a later writer makes those tokens stale.
 
-A *semaphore's* tokens cannot be fenced, because a lost permit's token may be larger or smaller than
-the valid ones. Only the cluster can check them (`POST /v1/locks/{name}/verify`).
+A guard cannot check a *semaphore's* tokens, because the token of a holder that has lost its permit
+may be larger or smaller than the tokens that are still valid. Only the cluster can check semaphore
+tokens (`POST /v1/locks/{name}/verify`).
 """
 
 from __future__ import annotations
@@ -69,7 +70,7 @@ class MemoryFences:
 
     def __init__(self) -> None:
         self._seen: dict[str, tuple[int, int]] = {}
-        """By lock name: (largest token seen, largest token seen in an exclusive access)."""
+        """Maps a lock name to (largest token seen, largest token seen in an exclusive access)."""
         self._mutex = threading.Lock()
 
     def check(self, name: str, token: int, mode: str = "exclusive") -> None:

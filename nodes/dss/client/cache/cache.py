@@ -124,8 +124,8 @@ class Cache:
                 bytes raise ValueError or TypeError.
             ttl: seconds until the value expires, up to a year. None never expires, and 0 deletes.
             if_version: compare-and-swap: raise Conflict unless the current value has this version.
-            claim: a load lease from `claim`. Raise Conflict (`claim_ended`) if the key was written
-                or deleted since it was granted, or if it is empty.
+            claim: a load lease from `claim`. Raise Conflict (`claim_ended`) if the key was
+                written or deleted since the lease was granted, or if `claim` is an empty string.
             tags: up to 8 tags. `forget` with any of them invalidates the value.
         """
         if claim == "":
@@ -175,7 +175,7 @@ class Cache:
     ) -> int:
         """Add `by` to a 64-bit counter atomically, and return the sum. A missing key counts as 0.
 
-        `get` returns a counter that `incr` created as a str: read it with `type=int`.
+        For a counter that `incr` created, `get` returns a str unless you pass `type=int`.
 
         Args:
             ttl: seconds until the counter expires. None keeps its current expiry.
@@ -258,8 +258,8 @@ class Cache:
             key: a template over the function's arguments, such as "item/{item_id}" or
                 "u/{user.id}".
             tags: templates for tags, such as ["shop/{shop}"]. If an argument appears in a tag but
-                not in `key`, calls that differ in it use the same cache key. They never get each
-                other's result, but each overwrites the other's.
+                not in `key`, calls that differ only in that argument use the same cache key. Such
+                calls never get each other's result, but each overwrites the other's cached result.
             type: the type to decode results to, instead of the function's return annotation.
             ignore: the arguments, possibly including `self`, that do not affect the result.
         """

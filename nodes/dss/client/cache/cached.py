@@ -151,7 +151,8 @@ class CacheSpec(NamedTuple):
     def tag_only_fields(self) -> Template:
         """Return a template of the fields that appear in a tag, but not in the key or `ignore`.
 
-        These fields can change the function's result without changing its cache key.
+        The arguments in these fields can change the function's result without changing its cache
+        key.
         """
         fields = {field for tag in self.tags for field in tag.fields()} - self.key.fields()
         kept = sorted(field for field in fields if field.partition(".")[0] not in self.ignore)
@@ -255,10 +256,10 @@ class Cached(Generic[P, R]):
         return fitting_key(self._spec.key.fill(arguments, key_text))
 
     def _tags(self, arguments: Mapping[str, Any]) -> list[str]:
-        """Return a call's tags, with the arguments both as plain text and percent-encoded.
+        """Return a call's tags, each filled in twice: with plain and percent-encoded arguments.
 
-        A program may pass either spelling of a tag to `Cache.forget`. If the value were stored with
-        only the other spelling, that call would silently invalidate nothing.
+        A program may pass either spelling of a tag to `Cache.forget`. If the value were stored
+        under only one spelling, `Cache.forget` with the other would silently invalidate nothing.
         """
         tags = [tag.fill(arguments, lambda _, value: f"{value}") for tag in self._spec.tags]
         for template in self._spec.tags:
@@ -275,7 +276,7 @@ class Cached(Generic[P, R]):
         return tags
 
     def _tag_text(self, field: str, value: Any) -> str:
-        """Encode an argument for a tag with `key_text`, using `f"{value}"` for other types."""
+        """Encode an argument for a tag with `key_text`, or as `f"{value}"` if that refuses it."""
         try:
             return key_text(field, value)
         except Invalid:

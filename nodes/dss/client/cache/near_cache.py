@@ -1,11 +1,12 @@
 """The network side of the near cache, the client's in-process cache of values that it has read.
 
-This module sends reads and lease renewals, and receives invalidations. The local copies are valid
-only under a lease from the cache node, and near_copies.py decides which are valid. The lease is
-renewed while copies are being read, and is allowed to expire after a period without reads.
+This module sends reads and lease renewals, and receives invalidations. The locally cached values
+may be read only while the client has a lease from the cache node; near_copies.py enforces that
+rule. The client renews the lease while those values are being read, and lets it expire after a
+period without reads.
 
-All copies are dropped when the WebSocket connection breaks. A node without near-cache support gets
-plain reads.
+The near cache is emptied when the WebSocket connection breaks. If the node does not support near
+caches, the client sends ordinary reads and caches nothing.
 """
 
 from __future__ import annotations

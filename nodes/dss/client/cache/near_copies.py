@@ -1,12 +1,14 @@
 """The near cache's in-process copies of values, and the lease under which they may be read.
 
-Before a write, the node pushes an invalidation and waits until this client confirms it, or until
-the client's lease expires. A copy is therefore safe to read while the lease is valid. The client
-counts the lease from the time it *sent* the renewal, minus the bound on clock drift.
+Before a cache node completes a write, it sends this client an invalidation of the key. The node
+then waits until the client confirms the invalidation, or until the client's lease expires. A local
+copy is therefore safe to read while the lease is valid. The client counts the lease from the time
+it *sent* the renewal request, and shortens the lease to allow for clock drift.
 
-An invalidation can overtake a read's response, because the reader wakes in a later loop iteration.
-Each pending read is therefore recorded, and an invalidation removes the record. The value of such a
-read goes to its caller, but is not kept.
+The client may process an invalidation before the response to an earlier read of the same key,
+because the reading task wakes in a later event loop iteration. Each pending read is therefore
+recorded, and an invalidation removes the record. A read whose record is gone returns its value to
+the caller, but the value is not cached locally.
 
 This module does no I/O: near_cache.py sends the requests.
 """
@@ -25,8 +27,8 @@ from dss.client.cache.values import value_of
 from dss.client.clock import now_s
 
 MUTABLE: Final = object()
-"""Stands in for a locally cached value that is mutable, such as a list. Readers cannot share such a
-value, so it is decoded again for each.
+"""A placeholder for a locally cached value that is mutable, such as a list. Readers cannot share a
+mutable object, so the value is decoded again on every read.
 """
 OVERHEAD_BYTES: Final = 500
 """The estimated memory that one near-cache entry uses besides its key and value."""
@@ -91,8 +93,8 @@ class NearCopies:
 
     def __init__(self, capacity_bytes: int, clock: Callable[[], float] = now_s) -> None:
         self.shared: dict[str, Any] = {}
-        """By key, the decoded values that are immutable and have no TTL. Every reader can be given
-        the same object.
+        """Maps cache keys to their decoded values, for values that are immutable and have no TTL.
+        Every reader can be given the same object.
         """
         self.until_s = 0.0
         self.used = False
@@ -106,13 +108,13 @@ class NearCopies:
         self._lease_expires_s = 0.0
         """When the near cache's lease expires. After that, no local copy may be read."""
         self._fresh = True
-        """True from when the near cache is emptied until a lease renewal has reported that to the
-        node. The node can then forget which keys this client had cached.
+        """True if the near cache was emptied and no lease renewal has told the cache node yet. Once
+        told, the node can forget which keys this client had cached.
         """
         self._number = 0
         self._pending_reads: dict[str, int] = {}
-        """By key, the id of the in-flight read whose value may be cached locally. An invalidation
-        removes the entry, so that the outdated response is not cached.
+        """Maps each key to the id of its in-flight read, whose value may be cached locally. An
+        invalidation removes the entry, so that the outdated response is not cached.
         """
         self._renewing = 0
         self._evicted: dict[str, None] = {}
@@ -155,7 +157,10 @@ class NearCopies:
         return self._clock() < self._lease_expires_s
 
     def renewal(self) -> Renewal:
-        """Create a renewal request. Send it at once, because the lease counts from now."""
+        """Create a request to renew the near cache's lease.
+
+        The caller must send it at once, because the renewed lease is counted from this call.
+        """
         if not self.lease_is_valid:
             self.clear()
         args: dict[str, Any] = {"fresh": True} if self._fresh else {}
@@ -166,7 +171,7 @@ class NearCopies:
         return Renewal(self._number, self._clock(), args)
 
     def renewed(self, renewal: Renewal, lease_ms: int) -> bool:
-        """Apply the response to a renewal, and return True if the lease is valid now.
+        """Apply the response to a lease renewal. Return True if the near cache's lease is valid.
 
         A `lease_ms` of 0 means that the node refused the renewal.
         """
@@ -257,7 +262,7 @@ class NearCopies:
             self.shared.pop(key, None)
 
     def _take_evicted(self) -> list[str]:
-        """Return evicted keys for a lease renewal to report, except those cached again."""
+        """Return the evicted keys to report in a lease renewal, omitting any cached again since."""
         gone = []
         for key in list(islice(self._evicted, CACHE_NEAR_KEYS_MAX)):
             if key in self._pending_reads:  # the pending read may cache it again

@@ -1,13 +1,15 @@
 """Single-flight loading: one caller in the whole cluster loads a missing value.
 
-The first caller to miss gets the key's load lease (`claim` in the API), loads the value and stores
-it. The others wait. In each client, one caller waits at the cache node that owns the key, and the
-rest wait locally for that caller. A write or delete of the key ends the lease, so that a value
-loaded before it is not stored.
+The first caller to miss gets the key's load lease (`claim` in the API), which is the exclusive
+right to load the value. That caller loads and stores the value while the other callers wait. In
+each client, only one caller waits at the cache node that owns the key, and the rest wait locally
+for that caller. A write or delete of the key ends the lease, so that a value loaded before the
+write or delete is not stored.
 
-If the loader is cancelled, dies, runs out of time or has its lease ended, one waiter takes over. If
-the load produces nothing to store (it raises, or returns None), all waiters load concurrently
-instead. The next load would probably end the same way, and they must not fail one after another.
+If the loading caller is cancelled, dies, runs out of time or loses its lease, one waiter takes over
+the load. If the load function raises or returns None, there is nothing to store, and all waiters
+run their loads concurrently. Those loads would probably fail too, and running them one after
+another would make the last waiter wait for every failure.
 
 The load function runs in its caller's task or thread (cache.py, sync/cache.py).
 """
@@ -33,13 +35,13 @@ from dss.client.transport.older_nodes import OlderNode
 LOAD_S_MIN: Final = 0.1
 LOAD_S_MAX: Final = 600.0
 LOAD_TIMES_WAITED: Final = 2
-"""A caller waits for other callers' loads for at most this many times `load_time`: once for a
-loader that has died, and once for its successor.
+"""The longest that a caller waits for other callers to load a value, as a multiple of `load_time`.
+It allows one `load_time` for a loader that has died, and one for the loader that takes over.
 """
 LOADS_AWAITED_MAX: Final = 3
-"""The most completed loads of other callers that a caller waits for before it loads the value
-itself. Without a limit, a key that is invalidated faster than it can be loaded would serve its
-callers one by one.
+"""The most loads by other callers that a caller waits through before it loads the value itself. The
+limit matters for a key that is always invalidated during its load: no value is ever stored, so the
+waiting callers would otherwise load it one after another.
 """
 _VARIANT: Final = "; dss-variant="
 """The content type parameter that stores `Variant.digest` with a cached value. The digest
@@ -51,9 +53,11 @@ during the load, or the node's release does not support load leases.
 """
 _log = logging.getLogger("dss.client")
 _running: Final[ContextVar[tuple[set[str], ...]]] = ContextVar("dss_loads", default=())
-"""The cache keys whose load functions the current code runs inside, so that a nested call for the
-same key does not wait for itself. A task started by a load function keeps a copy of the context, so
-each key is in a mutable set that is emptied when its load ends.
+"""The cache keys whose load functions are running in the current context. A nested `get_or_load`
+for one of these keys must not wait for the outer load.
+
+Each key is wrapped in a mutable set that is emptied when its load ends. A task that the load
+function started has a copy of the context, and so also sees that the load has ended.
 """
 
 
@@ -172,12 +176,13 @@ class Loads:
     def __init__(self, requests: CacheRequests) -> None:
         self._requests = requests
         self._in_flight: dict[str, asyncio.Future[_Outcome]] = {}
-        """By key, the future of the one local caller that is loading the value or waiting at the
-        node for it. This client's other callers for the key wait on that future.
+        """Maps each key to the future of the one local caller that is loading its value, or waiting
+        at the cache node for the value. This client's other callers for the key wait on that
+        future.
         """
         self._leases: dict[tuple[str, str], asyncio.TimerHandle] = {}
-        """By key and load lease, a timer that wakes the local waiters when the lease expires, so
-        that one of them can load the value instead.
+        """Maps (key, load lease) to a timer that fires when the lease expires. The timer wakes this
+        client's waiting callers, so that one of them can load the value instead.
         """
 
     async def find(self, options: LoadOptions) -> tuple[Entry | None, str]:
@@ -261,7 +266,7 @@ class Loads:
             return None, ""
 
     def _end(self, key: str, claim: str, outcome: _Outcome) -> None:
-        """Wake the local callers that wait for a load, unless its lease's timer already has."""
+        """Wake the local callers that wait for a load, unless its lease's expiry woke them."""
         late = self._leases.pop((key, claim), None)
         if late is not None:
             late.cancel()
@@ -273,8 +278,8 @@ class Loads:
     async def claim(self, options: LoadOptions, wait_s: float) -> dict[str, Any]:
         """Request a load lease, and return the response's body with the value or the lease.
 
-        The body has neither if another caller held the lease for the whole `wait_s`. A node waits
-        at most WAIT_MS_MAX, so a longer wait takes several requests.
+        The body has neither if another caller held the lease for the whole `wait_s`. A node keeps a
+        request waiting for at most WAIT_MS_MAX, so a longer wait takes several requests.
         """
         end_s = clock_s() + wait_s
         while True:
@@ -383,6 +388,7 @@ class Loads:
 def _outcome_of(error: BaseException | None) -> _Outcome:
     """Classify a load that stored nothing as FAILED or ABANDONED.
 
-    A cancellation or exit is ABANDONED, because it does not show that the next load would fail.
+    A load that was cancelled or interrupted by an exit is ABANDONED, because that is no sign that
+    the next load would fail.
     """
     return _Outcome.FAILED if isinstance(error, Exception | None) else _Outcome.ABANDONED

@@ -44,8 +44,8 @@ FULL_S: Final = 30.0
 """How long a worker thread waits to send to a full queue. The wait is bounded because the worker
 threads may be the only ones that can drain the queue.
 
-After a full queue has refused a retry message, this is also how long failed messages are retried by
-a nack instead of a new message.
+The same duration has a second use. Dramatiq normally retries a failed message by sending a new one.
+After a full queue has refused such a send, the broker nacks failed messages instead for this long.
 """
 TRACEBACK_CHARS: Final = 2_000
 """How many characters of the traceback a retry message keeps if it would otherwise be too large."""
@@ -86,8 +86,8 @@ class DssBroker(Broker):
         self._own_client = client is None
         self._subscriptions: dict[str, Subscription] = {}
         self._full_until_s: dict[str, float] = {}
-        """By queue name, until when the queue is assumed to be full and no retry messages are sent
-        to it. This is a circuit breaker: each refused send would block for seconds.
+        """Maps queue names to the time until which the queue is assumed to be full. Until then, the
+        broker sends it no retry messages, because each refused send would block for seconds.
         """
 
     def emit_before(self, signal: str, *args: Any, **kwargs: Any) -> None:

@@ -50,7 +50,7 @@ class Received(MessageProxy):
         self.received = received
         self.delivery = Delivery(queue_name, received.receipt)
         self.retried = False
-        """True if a retry was sent as a new message, so this one may be acknowledged."""
+        """True if a retry was sent as a new message, so this failed message may be acknowledged."""
         self.redelivery: Redelivery | None = None
         self.rejection = ""
         """The reason to record when this message is dead-lettered, if the cause is not the actor's
@@ -83,9 +83,10 @@ class InFlight:
 
     @property
     def alone(self) -> Delivery | None:
-        """The suspected poison message that must run alone now, or None.
+        """The message that is suspected of crashing a worker and must run alone now, or None.
 
-        No other message is given to Dramatiq while this one runs, or waits for others to finish.
+        Dramatiq is given no other message while the suspect runs, or while the suspect waits for
+        the messages in progress to finish.
         """
         return self._alone if clock_s() < self._alone_until_s else None
 
@@ -213,9 +214,9 @@ class DssConsumer(Consumer):
     def _delay_until_eta(self, message: Received) -> bool:
         """If the message's `eta` option is in the future, requeue it with a delay and return True.
 
-        Other Dramatiq brokers set this option. Dramatiq would keep such a message in memory, where
-        it counts against the prefetch limit, and would never acknowledge it if re-enqueueing
-        failed.
+        Other Dramatiq brokers set `eta` on delayed messages. Dramatiq's worker would keep such a
+        message in memory until its `eta`, where it counts against the prefetch limit. The worker
+        would then enqueue the message again, and never acknowledge it if that enqueue failed.
         """
         eta = message.options.get("eta")
         delay_ms = eta - current_millis() if isinstance(eta, int | float) else 0

@@ -9,8 +9,9 @@ from dss.client.backoff import Backoff
 from dss.client.transport.channel import Channel
 
 BACKOFF: Final = Backoff(0.1, 0.1)
-"""The delay in the retry loops around whole lock operations. It does not grow, so that a lock is
-acquired or released soon after a new leader is elected."""
+"""The delay between retries of a whole lock operation, such as an acquire or a release. The delay
+is constant, so that the operation succeeds soon after a new Raft leader is elected.
+"""
 
 
 def _never(*_: object) -> bool:

@@ -42,8 +42,8 @@ class LockHandle(AsyncOnly):
         self._request = request
         self._given_owner = owner
         self._mutex = asyncio.Lock() if owner else None
-        """Makes the tasks that share this handle take turns if the user passed `owner=`. They all
-        have that owner, so the nodes would treat them as one reentrant holder.
+        """Serializes the tasks that share this handle, if the user passed `owner=`. Those tasks all
+        use the same owner name, so the nodes would treat them as one reentrant holder.
         """
         self._owner = ""
         self._holds: list[tuple[object, Held | None]] = []
@@ -176,8 +176,8 @@ class LockHandle(AsyncOnly):
     async def _release(self, index: int, *, early: bool) -> None:
         """Release the acquisition `_holds[index]`.
 
-        `early` means that its `with` block has not ended yet. A placeholder then stays in the list,
-        so that leaving the block does not release another task's acquisition.
+        `early` means that the acquisition's `with` block has not ended yet. A placeholder then
+        stays in `_holds`, so that leaving the block does not release another task's acquisition.
         """
         caller, held = self._holds[index]
         if early:
@@ -226,9 +226,9 @@ class RwLock:
         self._owner = owner
 
     def read(self) -> LockHandle:
-        """Return a handle for a shared hold. `held.upgrade()` makes the hold exclusive."""
+        """Return a handle for the read lock. `held.upgrade()` turns it into the write lock."""
         return LockHandle(self._locks, self._reader, self._owner)
 
     def write(self) -> LockHandle:
-        """Return a handle for an exclusive hold. `held.downgrade()` makes the hold shared."""
+        """Return a handle for the write lock. `held.downgrade()` turns it into a read lock."""
         return LockHandle(self._locks, self._writer, self._owner)

@@ -151,7 +151,7 @@ class Held:
         return Guard(self)
 
     async def upgrade(self, *, wait: float = 5.0) -> int:
-        """Make a shared hold exclusive once the other readers have left, and return the new token.
+        """Make a shared lock exclusive once the other readers have left, and return the new token.
 
         Raises:
             Conflict: `deadlock` if another reader is already upgrading, or `lock_timeout`.
@@ -159,7 +159,7 @@ class Held:
         return await self._locks.change(self, "upgrade", check_wait(wait))
 
     async def downgrade(self) -> None:
-        """Make an exclusive hold shared, which admits other readers. The token does not change."""
+        """Make an exclusive lock shared, which admits other readers. The token does not change."""
         await self._locks.change(self, "downgrade", 0.0)
 
     def became(self, mode: str, token: int) -> None:

@@ -1,12 +1,14 @@
 """Deadlock detection for a task that acquires a read lock or semaphore which it already holds.
 
-The inner acquire uses a different owner name than the outer one (owners.py). The nodes therefore do
-not know that the outer hold cannot be released until the inner wait ends, and miss such deadlocks.
+The task's second (inner) acquire uses a different owner name than its first (outer) acquire; see
+owners.py. The lock nodes therefore see two unrelated owners. They do not know that the task cannot
+release the lock while its inner acquire waits, so they miss the deadlocks that this causes.
 
-The client finds them instead. The inner owner's name ends in the fencing token of the outer hold,
-so the lock's state shows which holders are also waiting, even those in other processes. The inner
-wait polls that state. The wait queue is served strictly in order, so there is a deadlock if those
-waiting holders block the first waiter.
+The client detects these deadlocks instead. The inner owner's name ends in the outer acquire's
+fencing token. The lock's list of holders and waiters therefore shows which holders are also
+waiting, even in other processes. The client polls that list while the inner acquire waits. The wait
+queue is served strictly in order, so there is a deadlock if the first waiter is blocked by holders
+that are themselves waiting.
 """
 
 from __future__ import annotations
@@ -119,9 +121,10 @@ def _find_deadlock(
 
 
 def _root(entry: dict[str, Any]) -> int:
-    """Return the outer hold's fencing token if this holder or waiter is a nested acquire, or 0.
+    """Return the outer acquire's fencing token if `entry` is a nested acquire, and 0 otherwise.
 
-    A nested acquire is one by a task that already holds the lock.
+    `entry` is one of a lock's holders or waiters. A nested acquire is made by a task that already
+    holds the lock through an earlier (outer) acquire.
     """
     nested = _NESTED.fullmatch(entry["owner"])
     return int(nested[1]) if nested else 0

@@ -1,12 +1,14 @@
-"""Chooses the owner for each acquire, so that the nodes can detect deadlocks between callers.
+"""Chooses the owner name for each acquire, so that the nodes can detect deadlocks between callers.
 
-The nodes identify a holder by `(session, owner)`. All locks that one task enters with `async with`
-share that task's owner, so a cycle between what it holds and what it waits for is detected. A lock
-taken with `acquire` may be released by any task, so each such hold gets its own owner.
+The nodes identify a lock's holder by `(session, owner)`. All locks that one task takes with `async
+with` use the same owner name, so the nodes can link the locks that the task holds to the lock that
+it waits for. A lock taken with `acquire` may be released by any task, so each `acquire` call gets
+its own owner name.
 
-The nodes let an owner re-enter its lock, but two handles must exclude each other. So a second
-request for a lock that the owner already holds or awaits uses a new owner. nested.py detects the
-deadlocks that this hides from the nodes.
+The nodes treat locks as reentrant for one owner, but two lock handles must exclude each other even
+within one task. A second request for a lock that the owner already holds or awaits therefore uses a
+new owner name. The nodes then cannot see that the task may wait for itself, so nested.py detects
+those deadlocks.
 """
 
 from __future__ import annotations
@@ -37,7 +39,7 @@ class Owners:
         """Generates owner names. The `~` prefix sets them apart from names that users pass."""
         self._of_caller: WeakKeyDictionary[object, str] = WeakKeyDictionary()
         self._taken: dict[tuple[str, str], Held | None] = {}
-        """By (owner, lock name), the held lock, or None while it is being acquired or released."""
+        """Maps (owner, lock name) to the held lock, or to None during its acquire or release."""
 
     def pick(self, caller: object, request: LockRequest, previous: str) -> str:
         """Return the owner name under which to send a lock request.
@@ -62,9 +64,9 @@ class Owners:
         return owner
 
     def outer_hold(self, caller: object, request: LockRequest) -> Held | None:
-        """Return the caller's existing hold on the requested read lock or semaphore, if any.
+        """Return the requested read lock or semaphore if the caller already holds it, else None.
 
-        Returns None if the request is exclusive or does not wait.
+        Also returns None if the request is exclusive or does not wait.
         """
         if caller is None or request.mode == "exclusive" or not request.wait_s:
             return None
@@ -89,10 +91,11 @@ class Owners:
                 self._taken[held.owner, name] = None
 
     def detach(self, owner: str) -> None:
-        """Stop using this owner name for its task or thread, while a release is still retried.
+        """Give the task or thread that uses `owner` a new owner name for its future requests.
 
-        The task or thread gets a new name, so that the nodes' deadlock detection does not count the
-        lock that is being released as one that it holds.
+        This is needed while a release under the old name is still being retried. The nodes'
+        deadlock detection would otherwise count the lock being released as one that the task or
+        thread holds.
         """
         for caller, its in list(self._of_caller.items()):
             if its == owner:

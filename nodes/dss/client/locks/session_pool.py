@@ -2,8 +2,8 @@
 
 Locks with the same TTL share a session, so that one keepalive covers them and the nodes can detect
 deadlocks between tasks. Only a limited number of requests may wait for locks in one session
-(wait_slots.py). A request over that limit uses another session, unless its owner already holds or
-awaits a lock in the first one.
+(wait_slots.py). A request over that limit uses another session, unless the request's owner already
+holds or awaits a lock in the full session.
 """
 
 from __future__ import annotations
@@ -40,19 +40,21 @@ class SessionPool:
         self._client_slots = ClientSlots()
         self._live: dict[str, Session] = {}
         self._shared: dict[int, list[Session]] = {}
-        """By TTL, the sessions that this client's locks share. The first in each list is used until
-        it reaches its limit of waiting requests.
+        """Maps each TTL to the sessions that this client's locks with that TTL share. The first
+        session in each list is used until it reaches its limit of waiting requests.
         """
         self._opening: dict[int, asyncio.Task[Session]] = {}
         self._retired: set[Session] = set()
         """Sessions that take no new locks, and end when their last lock is released."""
         self._uses: dict[Session, dict[str, int]] = {}
-        """By session and owner name, the number of locks that are held or awaited."""
+        """Maps each session and owner name to the number of locks that the owner holds or
+        awaits.
+        """
         self._background_tasks: set[asyncio.Task[None]] = set()
         in_child(self._forked)
 
     def _forked(self) -> None:
-        """Mark all sessions and holds as lost in a forked child, because they are the parent's."""
+        """In a forked child, mark all sessions and locks as lost: they belong to the parent."""
         for session in self._live.values():
             session.lost = True
             for holder in session.holders.values():
@@ -82,7 +84,8 @@ class SessionPool:
     def disconnected(self) -> None:
         """Send each session's keepalive early, because the WebSocket has broken.
 
-        A node pushes lost-lock notifications on a new connection only after a keepalive on it.
+        On a new connection, a node reports a session's lost locks only after it has received that
+        session's keepalive there.
         """
         for session in self._live.values():
             session.hurry()
@@ -210,9 +213,10 @@ class SessionPool:
         return uses == 1
 
     def _remove_use(self, session: Session, owner: str) -> None:
-        """Count one less lock that `owner` holds or awaits in the session.
+        """Decrement the number of locks that `owner` holds or awaits in the session.
 
-        Then end the unused sessions that were retired, or were opened only for extra waiters.
+        Then end the sessions that have no locks left and are no longer needed: those closed to new
+        locks by `_retire`, and those opened only because another session had too many waiters.
         """
         owners = self._uses[session]
         owners[owner] -= 1

@@ -38,8 +38,8 @@ RESOLVE_S: Final = 5.0
 END_S: Final = 5.0
 """How long the client tries to end a session. After that, the session expires by its TTL."""
 RELEASE_OPS: Final = ("release", "downgrade")
-"""The commands that can unblock other callers. They go first when commands have to queue for the
-session's limited sequence numbers.
+"""The commands that can unblock other callers. A session limits how many of its commands are in
+flight, and when commands have to queue for that limit, these are sent first.
 """
 
 
@@ -81,7 +81,7 @@ class Session:
         self.safe_until_s = sent_s + ttl_ms / 1_000 * (1 - DRIFT)
         self.lost = False
         self.holders: dict[tuple[str, int], Holder] = {}
-        """By lock name and fencing token, the objects to notify if that lock is lost."""
+        """Maps (lock name, fencing token) to the object to notify if that lock is lost."""
         self.slots = SessionSlots(client_slots or ClientSlots())
         self._channel = channel
         self._window = Window()

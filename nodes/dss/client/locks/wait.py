@@ -1,9 +1,9 @@
 """One wait for a lock, of any length, that survives the loss of connections, nodes and leaders.
 
-A node holds a request for at most WAIT_MS_MAX, so a longer wait is renewed in time under a new
-sequence number. A new request from the same owner replaces the old one and keeps its position in
-the wait queue. Every request is tracked until its outcome is known, so that a lock is never held
-twice, or held without a caller that knows of it.
+A node keeps a lock request waiting for at most WAIT_MS_MAX. To wait longer, the client sends a new
+request, with a new sequence number, before the old request times out. The new request replaces the
+old one and keeps its position in the wait queue. The client tracks every request until its outcome
+is known, so that it never acquires a lock twice, and never holds a lock that no caller knows about.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ from dss.client.locks.sessions import Session
 from dss.client.locks.wait_slots import size_of
 
 RENEW_AFTER_S: Final = 20.0
-"""The age at which a long lock wait is renewed with a new request. A node holds a request for at
-most WAIT_MS_MAX, and the difference leaves time for a leader election.
+"""The age at which a waiting lock request is replaced by a new one. A node keeps a request waiting
+for at most WAIT_MS_MAX, and renewing well before that leaves time for a leader election.
 """
 LATE_S: Final = 0.05
 """A lock wait with less time left than this counts as timed out, because the client's and the
@@ -119,8 +119,8 @@ class LockWait:
         self._abandoned = False
         """True once the caller has stopped waiting, because of a cancellation or an error."""
         self._size = 0
-        """How much of the session's limit on waiting requests this wait uses, in slots
-        (wait_slots.py).
+        """How much this wait counts toward the session's limit on waiting lock requests. A wait for
+        many locks counts as more than one request.
         """
 
     async def result(self) -> Any:
@@ -213,7 +213,8 @@ class LockWait:
     def _renumber(self) -> None:
         """Resend the waiting lock request under a new sequence number.
 
-        The old number then completes, so the session's window of sequence numbers can advance.
+        The node then completes the request with the old number. A session may use only a limited
+        range of numbers past its oldest unfinished command, so this frees numbers for new commands.
         """
         if self._abandoned or self._granted is not None:
             return
@@ -276,7 +277,7 @@ class LockWait:
         return body
 
     async def _wait_again_after(self, refusal: DssError) -> None:
-        """Wait again if the node ended the wait early and time is left. Otherwise raise."""
+        """Resume the lock wait if the node ended it before the caller's deadline, or else raise."""
         left_s = self._until_s - clock_s()
         if refusal.code == "cancelled" and left_s <= LATE_S:
             raise LockTimeout("lock_timeout", f'lock "{self._names[0]}": not granted in time')

@@ -22,11 +22,12 @@ from dss.base.limits import (
 )
 
 SESSION_WAITS: Final = SEQUENCE_WINDOW // 2
-"""The most lock requests of one session that may wait at the nodes: half of its window of sequence
-numbers.
+"""The most lock requests of one session that may wait at the nodes: half of the sequence numbers
+that the session may have in use at once.
 
-Waiting requests are resent under new numbers whenever other commands have used up the rest of the
-window (window.py). At this limit, the resends cost at most twice as much as those commands.
+Whenever other commands have used up the remaining numbers, every waiting request is resent under a
+new number (window.py). With this limit, the resends cost at most twice as much as those other
+commands.
 """
 MOVABLE_WAITS: Final = SESSION_WAITS * 3 // 4
 """Once a session has this many waiting lock requests, a new request uses another session if it
@@ -35,16 +36,17 @@ can.
 CLIENT_WAITS: Final = STREAM_IN_FLIGHT_MAX * 3 // 4
 """The most lock requests that may wait at the nodes, over all sessions of a client."""
 POLL_INTERVAL_S: Final = 1.0
-"""The shortest interval at which a lock request polls for its lock when too many requests already
-wait at the nodes. The interval grows so that a client polls at most TRIES_PER_S times per second.
+"""The shortest polling interval of a lock request that cannot join the wait queue, because too many
+of the client's requests already wait at the nodes. With many such requests the interval grows, so
+that a client polls at most TRIES_PER_S times per second.
 """
 TRIES_PER_S: Final = 50
 
 
 def size_of(names: Sequence[str]) -> int:
-    """Return how many slots of the limit on waiting requests a wait for these locks uses.
+    """Return how much a wait for these locks counts toward the limit on waiting lock requests.
 
-    A wait for many locks uses more than one, because its response is larger.
+    A wait for many locks counts as more than one request, because its response is larger.
     """
     return 1 + len(names) * (RESULT_ITEM_BYTES + NAME_BYTES_MAX) // KIB
 
@@ -74,7 +76,7 @@ class SessionSlots:
 
     @property
     def has_capacity(self) -> bool:
-        """True if the session has room for a lock wait that could also use another session."""
+        """True if a new lock request may wait in this session, rather than move to another one."""
         return self._taken < MOVABLE_WAITS and not self._client_slots.is_full
 
     @property
@@ -82,7 +84,10 @@ class SessionSlots:
         return self._taken < MOVABLE_WAITS // 2
 
     def take(self, size: int, *, movable: bool = False) -> bool:
-        """Take `size` wait slots and return True, unless none are free or others queue for them."""
+        """Reserve `size` slots, which let a lock request wait at a node, and return True.
+
+        Return False if no slot is free, or if other requests are already queued for slots.
+        """
         most = MOVABLE_WAITS if movable else SESSION_WAITS
         if self._queue or self._taken >= most or self._client_slots.size >= CLIENT_WAITS:
             return False
@@ -95,7 +100,7 @@ class SessionSlots:
         return self._taken < SESSION_WAITS and not self._client_slots.is_full
 
     def leave(self, size: int) -> None:
-        """Free `size` wait slots, and give them to the queued lock requests in order."""
+        """Free `size` slots (permits to wait at a node), and give them to queued lock requests."""
         self._taken -= size
         self._client_slots.size -= size
         while self._queue and self._has_any:

@@ -1,13 +1,14 @@
 """Flow control for the sequence numbers of a lock session's commands, as a sliding window.
 
-The window starts at `floor`, the number up to which the client has all results. To deduplicate
-retries, the nodes store the results of the next SEQUENCE_WINDOW commands, and reject numbers beyond
-that.
+The window starts after `floor`, the sequence number up to which the client has received all
+results. To deduplicate retries, the nodes store the results of the SEQUENCE_WINDOW commands that
+follow `floor`, and reject commands with higher numbers.
 
-A command that waits for a lock would keep the window from advancing, and so block every other
-command. It is therefore sent again under a new number before the window fills. The node keeps the
-wait's position, and completes the old number. Commands that find the window full are queued here,
-releases first.
+A command that waits for a lock has no result yet, so it would keep the window from advancing and
+eventually block every other command. The client therefore resends a waiting command under a new
+number when the window is nearly full. The node keeps the command's position in the lock's wait
+queue, and returns a result for the old number. While the window is full, new commands are queued in
+the client, and lock releases leave that queue first.
 """
 
 from __future__ import annotations
@@ -129,7 +130,10 @@ class Window:
             self._serve()
 
     def close(self) -> None:
-        """Let all queued commands proceed. The session has ended, so the nodes reject them."""
+        """Unblock the commands that wait for a sequence number, because the session has ended.
+
+        The commands are sent, and the nodes reject them.
+        """
         self._closed = True
         self._serve()
 

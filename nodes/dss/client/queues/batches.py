@@ -140,8 +140,8 @@ async def _retry_failed(
     results = [Result(item) for item in items]
     left = list(range(len(items)))
     unknown: dict[int, Indeterminate] = {}
-    """By index, the items that an earlier attempt may have executed. Their outcome stays unknown
-    even if a retry is rejected.
+    """Maps the index of each item that an earlier attempt may have executed to that attempt's
+    error. The item's outcome stays unknown even if a retry is rejected.
     """
     end_s = clock_s() + RETRY_S
     retries = 0

@@ -133,7 +133,7 @@ class _Iterator:
 
 
 class _ConsumerState:
-    """A consumer's state. It does not refer to the Consumer, so that can be garbage-collected."""
+    """A Consumer's state, kept separate so that the Consumer itself can be garbage-collected."""
 
     def __init__(
         self, queue: Queue, prefetch: int, idle: float | None, run_in_background: RunInBackground

@@ -33,15 +33,15 @@ time may lose its leases.
 LEASE_S_MIN: Final = 1.0
 """The shortest message lease. A shorter one could expire during an ordinary network delay."""
 ROUNDS: Final = 3
-"""How many times a message's lease is extended per lease duration, so that one extension may be
-lost. The client treats a lease as expired one such interval early, because the lease started at the
-node before the message arrived.
+"""How many times a message's lease is extended per lease duration, so that the lease survives one
+lost extension. The client also treats a lease as expired one extension interval early, because the
+lease started at the node before the message arrived.
 """
 OUTAGE_S: Final = 1.0
 """The delay between attempts while no queue node is available."""
 POSTPONED_MAX: Final = 5_000
-"""The most messages that `release_later` may keep leased until their delayed requeue. Five batch
-requests can extend all their leases.
+"""The most messages that `release_later` may keep leased while they wait to be requeued. The limit
+is small enough that five batch requests can extend all their leases.
 """
 
 _OUTAGE: Final = (Indeterminate, *RETRYABLE)
@@ -99,11 +99,11 @@ class Leases:
         self._held: dict[str, Message] = {}
         self._safe_s = self.seconds * (1 - 1 / ROUNDS)
         self._until_s: dict[str, float] = {}
-        """By receipt, the time until which the lease certainly has not expired."""
+        """Maps each message's receipt to the time until which its lease is certainly valid."""
         self._settling: dict[str, Callable[[Message], Awaitable[Any]]] = {}
-        """By receipt, the ack, nack or reject that the node has not confirmed yet."""
+        """Maps a message's receipt to its ack, nack or reject that the node has not confirmed."""
         self._postponed: dict[str, asyncio.TimerHandle] = {}
-        """By receipt, the timer that requeues a message which was passed to `release_later`."""
+        """Maps the receipt of a message passed to `release_later` to the timer that requeues it."""
         self._releasing: set[asyncio.Task[None]] = set()
         # A timer drives the extensions, so that no task is left pending if the event loop closes
         # while leases outlast `end`.
@@ -201,10 +201,10 @@ class Leases:
             )  # fmt: skip
 
     def release_later(self, message: Message, delay_s: float) -> bool:
-        """Keep the message leased for `delay_s`, or until `end`, and then requeue it.
+        """Keep the message leased for `delay_s`, or until `end` is called, and then requeue it.
 
-        Returns False and does nothing if too many messages are already waiting for that, or if the
-        nodes run an older release that counts a requeue as a delivery attempt.
+        Returns False and does nothing if too many messages are already waiting to be requeued, or
+        if the nodes run an older release that counts a requeue as a delivery attempt.
         """
         if message.token is None or len(self._postponed) >= POSTPONED_MAX:
             return False

@@ -1,12 +1,14 @@
 """Detects messages that may have crashed a worker, so that each of them can run alone.
 
-A crash costs every message in the process a delivery attempt. Their leases expire together, so they
-are redelivered together. One poison message would thus crash the same batch repeatedly, until all
-of them are dead letters.
+When a worker crashes, every message that it had received uses up one delivery attempt. The leases
+of those messages expire together, so the messages are redelivered together. One poison message
+would thus crash each worker that receives the batch, until all messages in the batch are dead
+letters.
 
-A message does not record why its last attempt ended. Running every retry alone would serialize the
-worker whenever a dependency is down, so the queue's count of expired leases serves as evidence of a
-crash: messages are suspect only for a short time after that count has changed.
+A message does not record whether its last attempt crashed or merely failed. Running every
+redelivered message alone would make the worker process one message at a time whenever a dependency
+is down. The detector therefore uses the queue's count of expired leases as evidence of a crash. It
+suspects redelivered messages only for a short time after that count has changed.
 """
 
 from __future__ import annotations
@@ -26,8 +28,8 @@ if TYPE_CHECKING:
 
 ALONE_FROM_ATTEMPT: Final = 3
 """From this delivery attempt on, a message that may have crashed a worker runs with no other task.
-A single crash is usually not caused by a message, so the second attempt runs with others, unless it
-is the message's last.
+A single crash is usually not caused by a message, so a second attempt still runs alongside other
+tasks, unless it is the message's last attempt.
 """
 SUSPICION_S: Final = 60.0
 """How long redelivered messages are suspected of crashing a worker, after this process has noticed
@@ -41,7 +43,7 @@ alone. The wait is limited because a running task may depend on one that has not
 """
 ALONE_S: Final = 300.0
 """How long a suspected poison message that runs alone keeps other tasks from starting. The time is
-limited because its task may be waiting for one of them.
+limited because the message's task may be waiting for one of those other tasks.
 """
 
 

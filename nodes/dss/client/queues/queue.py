@@ -201,7 +201,8 @@ class Queue:
     async def release(self, *messages: Message | str, check: bool = True) -> list[Result]:
         """Requeue unprocessed messages for immediate redelivery, without using up an attempt.
 
-        While any node runs an older DSS version without this operation, it does use up an attempt.
+        While any node runs an older DSS version that lacks this operation, a release does use up an
+        attempt.
         """
         try:
             return await self._settle("release", messages, check)
@@ -211,7 +212,7 @@ class Queue:
     async def extend(
         self, *messages: Message | str, visibility: float = LEASE_S, check: bool = True
     ) -> list[Result]:
-        """Set the messages' visibility timeout to `visibility` seconds from now, even if sooner."""
+        """Make the messages' leases end `visibility` seconds from now, which may shorten them."""
         visibility_ms = check_seconds("visibility", visibility)
         return await self._settle("extend", messages, check, visibility_ms=visibility_ms)
 

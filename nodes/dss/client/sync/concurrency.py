@@ -1,8 +1,10 @@
 """Threads and wake-ups for the blocking client, with and without gevent's monkey patching.
 
-gevent turns `threading.Thread` into a greenlet. An event loop in a greenlet would count as running
-for every other greenlet, so Django would refuse all queries, and it would stop renewing leases
-whenever a request computes. The I/O thread is therefore always an operating system thread.
+The client's I/O thread, which runs its event loop, is always an operating system thread, even
+though gevent turns `threading.Thread` into a greenlet. An event loop in a greenlet would cause two
+problems. Every other greenlet would appear to run inside that loop, so Django would refuse their
+database queries. The loop would also stop renewing leases whenever another greenlet is busy
+computing.
 """
 
 from __future__ import annotations

@@ -73,7 +73,7 @@ class Held:
 
     @property
     def mode(self) -> str:
-        """The mode of the hold: `exclusive`, `shared` or `semaphore`."""
+        """The mode in which the lock is held: `exclusive`, `shared` or `semaphore`."""
         return self._inner.mode
 
     @property
@@ -141,11 +141,11 @@ class Held:
         self.check()
 
     def upgrade(self, *, wait: float = 5.0) -> int:
-        """Make a shared hold exclusive once the other readers have left. Return the new token."""
+        """Make a shared lock exclusive once the other readers have left. Return the new token."""
         return self._loop.run(self._inner.upgrade(wait=wait))
 
     def downgrade(self) -> None:
-        """Make an exclusive hold shared, which admits other readers."""
+        """Make an exclusive lock shared, which admits other readers."""
         self._loop.run(self._inner.downgrade())
 
 
@@ -175,9 +175,10 @@ def _current_caller() -> _Caller:
 class _Holding(Wrapper[T], BlockingOnly):
     """A base for blocking lock handles, which ensures that Ctrl-C never leaves a lock held.
 
-    Python runs signal handlers when it enters a function, but not when it returns from one. So once
-    `LoopThread.run` has returned the lock, no function may be called before the caller's `with`
-    block begins.
+    A KeyboardInterrupt between acquiring the lock and entering the caller's `with` block would leak
+    the lock. Python runs signal handlers when it enters a function, but not when it returns from
+    one. So after `LoopThread.run` has returned the lock, this class only returns, and must not call
+    any function.
     """
 
     @property
@@ -287,9 +288,9 @@ class RwLock(Wrapper[handles.RwLock]):
     """
 
     def read(self) -> LockHandle:
-        """Return a handle for a shared hold."""
+        """Return a handle for the read (shared) lock."""
         return LockHandle(self._loop, lambda _: self._inner.read())
 
     def write(self) -> LockHandle:
-        """Return a handle for an exclusive hold."""
+        """Return a handle for the write (exclusive) lock."""
         return LockHandle(self._loop, lambda _: self._inner.write())

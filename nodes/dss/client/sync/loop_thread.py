@@ -32,8 +32,8 @@ Undo = Callable[[T], Awaitable[object]]
 CLOSE_S: Final = 5.0
 """How long `close` waits for background work, and then for cancelled calls to clean up."""
 FINISH_S: Final = 0.1
-"""How long pending calls get after the client disconnects to fail with their own error, such as
-Indeterminate. After that, they are cancelled and raise Closed.
+"""After the client disconnects, how long pending calls have to fail with their own error, such as
+Indeterminate. Calls still pending after this time are cancelled and raise Closed.
 """
 _CLOSED_MEANWHILE: Final = "the client was closed while this call was waiting"
 _log = logging.getLogger("dss.client")
@@ -189,7 +189,7 @@ class _IoThread:
     def spawn(self, work: Callable[[], Awaitable[object]]) -> None:
         """Run cleanup `work` in the background, and ignore any DssError.
 
-        Failure is harmless, because whatever it would have released expires by itself.
+        A failure is harmless, because the locks and leases that `work` releases expire anyway.
         """
 
         async def quietly() -> None:

@@ -95,7 +95,7 @@ class Queue(Wrapper[queues.Queue]):
     def extend(
         self, *messages: Message | str, visibility: float = LEASE_S, check: bool = True
     ) -> list[Result]:
-        """Set the messages' visibility timeout to `visibility` seconds from now, even if sooner."""
+        """Make the messages' leases end `visibility` seconds from now, which may shorten them."""
         return self._loop.run(self._inner.extend(*messages, visibility=visibility, check=check))
 
     def create(self, **settings: Any) -> None:

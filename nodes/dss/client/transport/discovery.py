@@ -62,8 +62,8 @@ class Nodes:
         self._by_role: dict[str, list[str]] = {}
         self._url_of: dict[str, str] = {}
         self._given_as: dict[str, str] = {}
-        """By node id, the URL at which the node responded to discovery. The client prefers it to
-        the URL that the node advertises.
+        """Maps each node id to the URL at which the node responded to discovery. The client prefers
+        this URL to the one that the node advertises.
         """
         self._refreshing: asyncio.Task[None] | None = None
 

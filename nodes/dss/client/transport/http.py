@@ -34,8 +34,8 @@ class _Response(aiohttp.ClientResponse):
     """Keeps aiohttp from resending a write that the node may already have applied.
 
     aiohttp resends a PUT or DELETE after ClientOSError or ServerDisconnectedError, and has no
-    public option to turn that off. This class raises their base class instead, which aiohttp does
-    not retry.
+    public option to turn that off. This class replaces those two errors with their common base
+    class, which aiohttp does not retry.
     """
 
     async def start(self, connection: Connection) -> aiohttp.ClientResponse:

@@ -17,8 +17,9 @@ _FIELDS: Final = {
     ),
     "cache": frozenset(("claim", "tags", "ttl_from")),
 }  # fmt: skip
-"""By node role, the request fields that were added in feature levels (protocol versions) 3 and 4. A
-node that rejects one of them as unknown runs an older release.
+"""Maps a node role ("queue" or "cache") to the request fields that were added in feature levels
+(protocol versions) 3 and 4. A node that rejects one of these fields as unknown runs an older
+release.
 """
 
 

@@ -91,8 +91,9 @@ _QUEUE: Final = "/v1/queues/{queue}"
 def _accept_stale_receipts(body: Any) -> Any:
     """Count stale receipts as successes in the response to a retried ack, nack, release or reject.
 
-    Either the first attempt consumed the receipt, or its lease had expired, in which case the
-    message is redelivered regardless.
+    A receipt is stale on a retry for one of two reasons. Either the first attempt succeeded, or the
+    message's lease had expired. In the second case the message is redelivered whatever the client
+    does.
     """
     for result in body.get("results", ()):
         if result.get("code") == "stale_receipt":

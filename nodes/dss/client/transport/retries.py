@@ -1,7 +1,8 @@
 """Decides whether a failed request is retried, and when.
 
 A request that certainly had no effect can always be retried. A request with an unknown outcome is
-retried only if it is idempotent, and from then on its outcome stays unknown until a retry succeeds.
+retried only if it is idempotent. Once one attempt has had an unknown outcome, the whole request's
+outcome counts as unknown until a retry succeeds.
 """
 
 from __future__ import annotations
@@ -23,9 +24,10 @@ BACKOFF: Final = Backoff(0.01, 0.5)
 ShouldRetry = Callable[[DssError, float, float], bool]
 """A callback `should_retry(error, started_s, retry_at_s)` that returns True to retry a request.
 
-`error` is raised to the caller if it returns False. `started_s` is when the first attempt started,
-and `retry_at_s` is when the next one would, both on `clock_s()`. `retry_at_s` is infinite if the
-request cannot be retried, and the call only reports the failure.
+If the callback returns False, `error` is raised to the caller. `started_s` is when the first
+attempt started, and `retry_at_s` is when the next attempt would start, both on `clock_s()`. If the
+request cannot be retried, `retry_at_s` is infinite, and the callback is called only to inform it of
+the failure.
 """
 
 

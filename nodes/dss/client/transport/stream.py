@@ -40,7 +40,8 @@ whole time that a caller is willing to wait for a lock.
 """
 MOVES_MAX: Final = 20
 """How many times in a row unanswered requests are resent to another node because their node shut
-down gracefully. A rolling restart would not cause more, so the requests then fail.
+down gracefully. A rolling restart needs no more resends than this, so past this limit the requests
+fail.
 """
 HEADER_BYTES: Final = 5
 """The size of the msgpack array header of a message."""

@@ -105,9 +105,10 @@ async def open_websocket(
 async def reaches_node(http: aiohttp.ClientSession, url: str, headers: Mapping[str, str]) -> bool:
     """Return True if a plain GET of the WebSocket's URL gets through to a node.
 
-    A proxy responds 5xx to the handshake in two cases: it rejects WebSockets, or it has no node to
-    forward to. Falling back to HTTP helps only in the first. In the second, a write over HTTP would
-    fail with an unknown outcome, so it is safer to retry the WebSocket.
+    This tells apart the two reasons why a proxy responds 5xx to the WebSocket handshake. If the
+    proxy rejects WebSockets, the GET succeeds, and the client should fall back to HTTP. If the
+    proxy has no node to forward to, the GET fails too. A write over HTTP would then fail with an
+    unknown outcome, so it is safer to retry the WebSocket.
     """
     try:
         async with http.get(url, headers=headers, timeout=_PROBE_LIMIT) as response:

@@ -42,8 +42,8 @@ class Attempt:
         self.pid = os.getpid()
         self._mutex = threading.Lock()
         self._threads: dict[int, tuple[int, bool]] = {}
-        """The threads that are working for this attempt, by `threading.get_ident()`: each one's
-        native thread id, and whether it is a daemon thread.
+        """Maps the `threading.get_ident()` of each thread that is working for this task attempt to
+        (its native thread id, whether it is a daemon thread).
         """
         self._abandoned = False
 

@@ -1,7 +1,8 @@
 """Retries messages that this worker cannot run but another may, as during a rolling deploy.
 
-A nack would use up the task's attempts before a worker that knows the task has seen it. Instead,
-the message stays leased for the backoff and is then released, which does not count as an attempt.
+Nacking such a message could use up its delivery attempts before it reaches a worker that knows its
+task. Instead, this worker keeps the message leased for a backoff delay and then requeues it with
+`release`, which does not count as an attempt.
 """
 
 from __future__ import annotations

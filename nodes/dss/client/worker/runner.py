@@ -235,10 +235,10 @@ class Run:
             )  # fmt: skip
 
     def _cancel(self, *, settling: bool) -> None:
-        """Cancel one of two groups of the asyncio tasks that process messages.
+        """Cancel some of the asyncio tasks that process messages.
 
-        With `settling`, cancel those that only wait for a node to confirm their ack, nack or
-        reject. Without it, cancel all the others.
+        If `settling` is True, cancel the tasks that only wait for a node to confirm their ack, nack
+        or reject. If it is False, cancel all the other tasks.
         """
         for job, message in self._jobs.items():
             if self._leases.is_settling(message) == settling:

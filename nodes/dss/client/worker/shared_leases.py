@@ -1,9 +1,9 @@
 """Lets the parent process extend the message leases of its worker child processes.
 
-A task that holds the GIL stops every thread of its process, including the one that extends leases.
-Each child therefore publishes its messages' receipts in shared memory, which costs no system call
-per task. The parent polls that memory, and extends the leases of receipts that it sees twice in a
-row.
+A task that holds the GIL stops every thread of its child process, including the thread that extends
+leases. Each child therefore publishes its messages' receipts in shared memory, which needs no
+system call per task. The parent polls that memory, and extends a message's lease if its receipt is
+present in two consecutive polls.
 """
 
 from __future__ import annotations

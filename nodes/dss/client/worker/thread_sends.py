@@ -75,10 +75,11 @@ def _plain(argument: Any) -> Any:
 
 
 class _SentId(str, Coroutine[Any, Any, str]):
-    """The id of a message that was already sent.
+    """The id of a message that was already sent, as returned by `Task.send` in a `def` task.
 
-    It is also a coroutine that returns the id, for code that returns the result of `send` from a
-    `def` task or passes it to `asyncio.run_coroutine_threadsafe`.
+    The object is also a coroutine that returns the id. That supports code which expects `send` to
+    return a coroutine, such as code that passes the result to `asyncio.run_coroutine_threadsafe` or
+    returns it from the `def` task.
     """
 
     __slots__ = ()
