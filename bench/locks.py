@@ -282,7 +282,7 @@ class FsyncCounter:
 
 
 def _ratios_to_etcd(workloads: list[Workload]) -> dict[str, float]:
-    """Return the SDK's throughput relative to etcd's, for each load that both ran."""
+    """Return the DSS SDK's throughput relative to etcd's, for each workload that both ran."""
     titles = {str(n): f"{n} in flight" for n in IN_FLIGHT} | {"handoff": "hand-offs"}
     return {
         f"{title}, DSS SDK / etcd v3lock": value

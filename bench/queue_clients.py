@@ -3,10 +3,10 @@
 `python -m bench.queue_clients ROLE SYSTEM ADDRESS PIPE` reads one JSON command per line from stdin,
 and writes one JSON response per line.
 
-The load is a closed loop. When the consumer hands a message's ack to its client library, it writes
-the message's latency in microseconds to the pipe. The producer sends another message only after
-reading that latency. A message is therefore in flight from the start of its send until its ack is
-issued.
+The load is a closed loop. Each time the consumer acknowledges a message, it writes the message's
+latency in microseconds to PIPE, which the producer reads. The producer sends another message only
+after reading that latency. A message is therefore in flight from the start of its send until its
+ack is issued.
 """
 
 from __future__ import annotations

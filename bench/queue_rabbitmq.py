@@ -16,7 +16,9 @@ from bench.processes import START_TIMEOUT_S, ChildProcess, free_ports
 from bench.queue_clients import Load, OnAck
 
 SCRIPTS = "/usr/lib/rabbitmq/bin"
-"""Debian's real scripts. Its wrappers on PATH switch to a user who cannot read the data folder."""
+"""The directory of RabbitMQ's own scripts on Debian. Debian's wrappers on PATH are not used,
+because they switch to a user who cannot read the data folder.
+"""
 NODES = 3
 ERLANG_FLAGS = "+sbwt none +sbwtdcpu none +sbwtdio none"
 """Disables busy waiting, as RabbitMQ's guide advises for nodes that share CPU cores."""

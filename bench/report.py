@@ -31,8 +31,8 @@ RATIOS = (
     ("HTTP lock requests 1 / minimal server, JSON POST 1", "http-1", "post-1", 2.0, ""),
 )
 """The throughput ratios to report, as (title, key of the numerator's workload, key of the
-denominator's workload, factor, goal). The ratio is multiplied by the factor, which is 2 where each
-lock operation is to count as its two HTTP requests.
+denominator's workload, factor, goal). The ratio is multiplied by the factor. A factor of 2 converts
+lock operations to HTTP requests, because each operation is an acquire and a release.
 """
 
 

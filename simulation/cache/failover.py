@@ -1,8 +1,8 @@
 """Models failure detection, for scenarios that kill or partition the cache key's home node.
 
 Every node checks every other node three times per lease. To keep the state space small, these
-checks take no time: each gets its reply immediately, or never if the link is cut. The same holds
-for lease renewals and the first messages on a link. Everything else is interleaved as usual,
+checks take no time: each gets its reply immediately, or never if the link is cut. Lease renewals
+and the first messages on a link take no time either. Everything else is interleaved as usual,
 including the HomeFailed message, the takeover of the failed node's keys, and client requests.
 """
 

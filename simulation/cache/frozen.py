@@ -26,7 +26,7 @@ from dss.memory.ledger import Ledger
 
 
 class Process:
-    """A cache node's process: its coherence core, and its record of what the store acknowledged."""
+    """A simulated cache node: its state machine, and the write versions the store acknowledged."""
 
     __slots__ = ("core", "ledger")
 

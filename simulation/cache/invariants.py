@@ -19,7 +19,7 @@ KEY: Final = "k"
 LOAD_MS: Final = 600_000
 WAIT_MS: Final = 3_000
 VERSION_GAP: Final = 1_000
-"""The gap between the key versions that two successive owners of a hash slot assign.
+"""The amount by which a key's version numbers jump when its hash slot gets a new owner.
 
 It models the real backing store, where a new owner's versions start from the clock.
 """
@@ -32,7 +32,9 @@ class KeyState(NamedTuple):
     value: bytes | None
     """The value, or None if the key is missing."""
     maybe_lost: bool = False
-    """True if the store may have lost the value. Reads may return it until one gets a miss."""
+    """True if the backing store may have lost the value. Reads may still return the value, but only
+    until the first read that misses.
+    """
 
     @property
     def may_be_missing(self) -> bool:
@@ -175,8 +177,8 @@ def check_writes(history: History, ops: Iterable[ClientOp]) -> None:
 def check_load_leases(claims: Iterable[int], history: History) -> None:
     """Assert that at most one load lease (the right to fill the key after a miss) is valid.
 
-    Between any two leases that clients hold, the key must have been written or have moved to a new
-    home node.
+    If two clients hold leases, the older lease must have been ended before the newer one was
+    granted, by a write of the key or by the key's move to a new home node.
     """
     last = 0
     for claim in sorted(claims):

@@ -36,7 +36,7 @@ class Outcome(msgspec.Struct, frozen=True):
     rows: Rows
     result: fx.MemoryRead | fx.MemoryWritten | fx.MemoryFailed
     acknowledged: int = 0
-    """The key version that the node records as acknowledged by the store, on this result."""
+    """The write version that the store has acknowledged. The node records it with the result."""
     written: bool = False
 
 

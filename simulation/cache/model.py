@@ -57,8 +57,9 @@ LEASE_MS: Final = 1_000
 TIME_STEP_MS: Final = 600
 """How far the clock advances in one step, by default.
 
-Two steps expire a read lease. One step can pass between the times at which the lease's holder and
-the key's home node start counting it.
+Two steps are enough to expire the lease on a cached copy. The lease's holder starts counting when
+it sends its request, and the key's home node when the request arrives. One step can pass between
+those two moments.
 """
 
 
@@ -97,7 +98,9 @@ class Client(NamedTuple):
 
     done: int = 0
     since: int = -1
-    """The last index of the key's history when the pending operation began, or -1 if idle."""
+    """The index of the newest entry in the key's history of values at the time when the client's
+    pending operation began, or -1 if the client is idle.
+    """
     claim: int = 0
 
 

@@ -18,8 +18,9 @@ EVERYWHERE: Final = (*SHARED, ClientOp(A, "get"))
 TAKEOVER_STEPS_MS: Final = (350, 350, 700, 700)
 """The clock steps for a scenario in which a failover node takes the key from its home node.
 
-The failover node acquires the key's hash slot after the second step, while the home node still
-holds its ownership lease. It serves the key after the fourth step.
+The failover node acquires the key's hash slot after the second step. At that point the home node's
+ownership lease has not expired, so the home node still assumes that it owns the key. The failover
+node serves the key after the fourth step.
 """
 COUNTER: Final = (ClientOp(B, "incr"),)
 

@@ -1,7 +1,7 @@
 """The operation queue that the Redis and SQLite backing stores share.
 
-It batches operations, attaches the data for their ownership check (`ledger.Stamp`), and completes
-their futures.
+The queue batches operations and completes their futures. To each operation, it attaches the data
+with which the store checks that this process owns the key's hash slot (`ledger.Stamp`).
 """
 
 from __future__ import annotations
@@ -48,12 +48,14 @@ EXPIRED_RETENTION_MS: Final = 1_000
 DRIFT_PARTS: Final = 1_000
 """Clock rates are assumed to differ by less than one part in this many."""
 LOSS_LOG_QUIET_S: Final = 60.0
-"""A loss of data in the backing store is logged only if none was detected for this long before."""
+"""A loss of data in the backing store is logged only if no other loss was detected within this many
+seconds before it.
+"""
 
 OK: Final = 0
 STALE: Final = 1
-"""The status of a write that arrived too late and had no effect: its hash slot had already reached
-that version or a newer one.
+"""The status of a write that arrived too late and had no effect: its hash slot had already seen a
+write with the same version number or a higher one.
 """
 NOT_OWNER: Final = 2
 DATA_LOST: Final = 3
@@ -123,11 +125,12 @@ class Operation:
         self.query = query
         """For KEYS, the listing to perform."""
         self.stamp: Stamp | None = None
-        """The sender's identity and the versions that it knows for the hash slot, which the store
-        checks to detect a takeover or lost data.
+        """The sending process's name, and the version numbers of its writes to the key's hash slot.
 
-        It is set when the operation is sent. It stays None for ACQUIRE, KEYS and OWNER, which need
-        no such check.
+        The store checks them to detect that the slot has a new owner or has lost data.
+
+        This field is set when the operation is sent. It stays None for ACQUIRE, KEYS and OWNER,
+        which need no such check.
         """
         self.future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
 
@@ -168,7 +171,7 @@ class OperationQueue:
         return len(self._waiting)
 
     def take(self) -> list[Operation]:
-        """Dequeue the next batch, and attach the data for each operation's ownership check.
+        """Dequeue the next batch, and attach the data that proves ownership of each hash slot.
 
         Only one batch may be in flight at a time.
         """

@@ -207,7 +207,7 @@ class EmbeddedMemory(OperationQueue):
         self._sweep_at = time.monotonic() + (0.0 if full else SWEEP_EVERY_S)
 
     def _shrink(self, database: sqlite3.Connection) -> None:
-        """Continue to evict if the file is still over its limit, as after max_mib was lowered."""
+        """Evict more values if the file still exceeds `max_mib`, e.g. after that was lowered."""
         if self._bytes_max and tables.excess_bytes(database, self._bytes_max):
             database.execute("BEGIN IMMEDIATE")
             tables.evict_oldest(database, (), self._bytes_max)

@@ -3,10 +3,15 @@
 Theory of operation
 -------------------
 
-Keys are grouped into hash slots. For each slot, the store keeps a record of its owner, its
-`sequence` (the newest version used) and a `floor`. Values with a version up to the floor count as
-missing. Every operation carries a Stamp with what the sending process knows about the slot. The
-store compares the two atomically with the operation:
+Keys are grouped into hash slots, and every write to a slot gets a higher version number. For each
+slot, the store keeps a record with the owning process, the `sequence` (the newest version used) and
+the `floor`. Values with a version up to the floor count as missing.
+
+The sender of an operation attaches its name, its epoch (the version of its hash ring) and three
+numbers for the slot. `acquired` is the slot's sequence when the sender acquired the slot.
+`acknowledged` is the newest version that the store has acknowledged to the sender. `sent` is the
+newest version that the sender has sent before. The store compares this data (a `Stamp`) with the
+slot's record, in the same atomic step as the operation:
 
 | the slot's record | meaning | action |
 |---|---|---|
@@ -17,34 +22,39 @@ store compares the two atomically with the operation:
 | other owner, sequence >= `acquired` or newer epoch | a later process took over | refuse |
 
 To *renew* a slot is to make the sender its owner again, and to set both the sequence and the floor
-to `sent`. Any surviving value could be older than an acknowledged write, so all of the slot's
-values count as missing. Nothing has to wait: values that nodes still hold copies of are served from
-those copies.
+to `sent`. All of the slot's stored values then count as missing, because any of them could be older
+than an acknowledged write. Requests continue without a pause, and a value that some node still has
+cached is served from that node's copy.
 
-**The last two rows cannot be confused.** Acquiring a slot raises its sequence. A later owner
-therefore leaves a sequence of at least `acquired`, while any snapshot from before this process
-acquired the slot has a smaller one.
+**The last two rows cannot be confused.** Acquiring a slot raises its sequence. If another process
+acquired the slot after the sender, the sequence is therefore at least `acquired`. If the store was
+rolled back to a time before the sender acquired the slot, the sequence is below `acquired`.
 
-**Versions never repeat**, even if the store loses the sequence and the home restarts. Acquiring a
-slot also raises its sequence to the current Unix time in microseconds. A slot gets far less than
-one write per microsecond, so its versions stay behind the clock, and the next owner starts above
-them all. A repeat would need a data loss between two acquisitions, and a clock set back to exactly
-the few microseconds that were used.
+**Versions never repeat**, even if the store loses the sequence and the slot's owner restarts.
+Acquiring a slot also raises its sequence to the current Unix time in microseconds. A slot gets far
+less than one write per microsecond, so its versions stay behind the clock, and the next owner
+starts above them all. A version could repeat only if the store lost data between two acquisitions,
+and the clock was also set back into the narrow range of versions already used. Clock skew between
+two successive owners has the same effect as a clock that is set back.
 
-**Failover.** A *successor* is a node that serves the keys of a node that is down (their *home*). It
-takes over a slot only if the home's old process still owns it, or if the successor itself does
-after an attempt whose reply was lost. The check is atomic with the takeover, so a late takeover
-cannot take a slot from the home's next process. That process acquires its slots unconditionally,
-and the successor may find out only when an operation is refused. A successor is therefore refused
-wherever the table says "renew". Otherwise it could take a freshly lost slot from the new process,
-which may have granted copies. For the same reason, a successor cannot take over a slot that has no
-record, and a home stops renewing before it requests a handover. Versions keep rising, because each
-acquisition starts above the previous one. Clock skew between nodes has the same effect as a clock
-that is set back.
+**Failover.** While the node that normally owns a slot (the *home*) is down, another node (the
+*successor*) takes the slot over. The store allows this only if the home's old process still owns
+the slot, or if the successor already owns it and is retrying after a lost reply. The check and the
+takeover are one atomic step, so a delayed takeover cannot take the slot from a restarted home.
+Versions keep rising across a failover, because each acquisition raises the sequence.
 
-**Stamps are made at send time.** Only one batch is in flight, and a connection never sees a
-rollback in the middle of a batch. `acknowledged` therefore covers every earlier acknowledgement,
-and a snapshot that lacks any of them in this slot has a smaller sequence.
+**A successor never renews a slot.** A restarted home acquires its slots unconditionally, and may
+then let nodes cache its keys. The successor may not know of the restart yet. If the store now lost
+a slot's record, a renewal by the successor would take the slot from the running home. The store
+therefore refuses a successor's operation wherever the table says "renew". For the same reason, a
+successor cannot take over a slot that has no record, and a home stops renewing its slots before it
+hands them over in a graceful shutdown.
+
+**A `Stamp` is created when its operation is sent**, not when it is queued. Only one batch of
+operations is in flight, and a connection never sees a rollback in the middle of a batch.
+`acknowledged` therefore includes every write to the slot that was acknowledged earlier. If a
+rollback loses any of those writes, the slot's sequence falls below `acknowledged`, and the loss is
+detected.
 """
 
 from __future__ import annotations
@@ -57,18 +67,19 @@ NO_RENEWAL: Final = -1
 
 
 class Stamp(msgspec.Struct, frozen=True, gc=False):
-    """The sender of a backing store operation, and the versions it knows for the key's hash slot.
+    """The data attached to a backing store operation to detect lost data or a change of owner.
 
-    The store compares them with its own record, to detect lost data or a takeover by another
-    process.
+    It names the sending process, and gives the version numbers of that process's writes to the
+    key's hash slot. The store compares this data with its own record of the slot.
     """
 
     slot: int
     owner: str
     epoch: int
     acquired: int
-    """The hash slot's sequence number when this process acquired the slot. NO_RENEWAL instead
-    forbids this process to restore the slot's ownership record if the store has lost it.
+    """The hash slot's sequence number when this process acquired the slot. The special value
+    NO_RENEWAL means that this process must not restore the slot's ownership record if the store has
+    lost that record.
     """
     acknowledged: int
     """The newest version in the hash slot that the backing store has acknowledged to this
@@ -79,10 +90,11 @@ class Stamp(msgspec.Struct, frozen=True, gc=False):
 
 
 class Ledger:
-    """Tracks the versions that this process has sent and had acknowledged in each hash slot.
+    """Tracks the version numbers of this process's writes to the backing store, per hash slot.
 
-    Each backing store operation carries them in a Stamp, so that the store can detect that it has
-    lost data.
+    For each slot, it keeps the newest version sent and the newest version acknowledged. Every
+    operation carries both numbers to the store. If the store's own record of the slot is older than
+    the acknowledged version, the store has lost data.
     """
 
     def __init__(self) -> None:
@@ -109,9 +121,10 @@ class Ledger:
         self._acquired = dict.fromkeys(self._acquired, NO_RENEWAL)
 
     def stamp(self, slot: int, version: int = 0) -> Stamp:
-        """Return the owner and versions that the store must check for an operation on `slot`.
+        """Return the data that lets the store detect data loss or a new owner of hash slot `slot`.
 
-        Call this when the operation is sent. It also records `version` as sent.
+        Call this when an operation on the slot is sent. The call also records `version`, the
+        version number of the value being written, as sent.
         """
         sent = self._sent[slot]
         if version > sent:
@@ -126,6 +139,6 @@ class Ledger:
         )
 
     def acknowledge(self, slot: int, version: int) -> None:
-        """Record that the backing store has acknowledged `version` in this hash slot."""
+        """Record that the backing store has acknowledged the write numbered `version` in `slot`."""
         if version > self._acknowledged[slot]:
             self._acknowledged[slot] = version

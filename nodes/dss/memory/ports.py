@@ -3,9 +3,9 @@
 Every operation returns a future immediately, and the implementation batches the pending operations.
 All methods must be called on the event loop's thread.
 
-Keys are grouped into hash slots. Each slot has one owning process, and a sequence number that rises
-to the version of each write. A write from a former owner, or with a version that is not above the
-sequence number, has no effect.
+Keys are grouped into hash slots. Each slot has one owning process and a sequence number. Every
+write has a version number, and raises its slot's sequence number to that version. A write from a
+former owner, or with a version that is not above the sequence number, has no effect.
 
 The store may lose data: it can be flushed, evict keys, or be rolled back to an older snapshot. Lost
 values count as missing, and so do values that may be older than an acknowledged write. `read` and
@@ -67,7 +67,7 @@ class ListedKey(msgspec.Struct, frozen=True, gc=False):
 
 
 class Owner(msgspec.Struct, frozen=True, gc=False):
-    """The process that owns a hash slot ("" if none), and the newest version used in the slot."""
+    """The process that owns a hash slot ("" if none), and the slot's highest write version."""
 
     name: str
     sequence: int
@@ -86,8 +86,8 @@ class Memory(Protocol):
     kind: str
     """`redis` or `sqlite`, for status pages."""
     losses_detected: int
-    """How many times the store had lost data in a hash slot, as shown by a missing or rolled-back
-    ownership record that was then restored.
+    """The number of data losses detected in the store. One loss is counted each time a hash slot's
+    ownership record is found missing or rolled back, and is restored.
     """
 
     async def start(self) -> None:
@@ -158,8 +158,8 @@ class Memory(Protocol):
 
         The work per page is bounded, so a page may have fewer than `limit` keys, or none, without
         being the last. Redis may also return a few more, or repeat a key. A key that has a value
-        throughout the listing is always returned. A key that is created or deleted meanwhile may
-        be.
+        throughout the listing is always returned. A key that is created or deleted meanwhile may or
+        may not be returned.
 
         Raises:
             MemoryUnavailable: the store is down, or the Redis user may not run SCAN.

@@ -1,23 +1,27 @@
 """The Lua scripts of redis.py. Each checks who owns the key's hash slot, and acts atomically.
 
-KEYS are two Redis hashes: the slot's record (owner, epoch, sequence, floor) and the value (v:
-value, n: version, t: content type, x: expiry in Unix ms). `sequence` is the newest version used in
-the slot, and values with a version up to `floor` count as missing.
+KEYS are two Redis hashes. The first is the hash slot's ownership record, with the fields `owner`,
+`epoch` (the version of the hash ring), `sequence` (the newest value version used in the slot) and
+`floor` (values with a version up to it count as missing). The second is the cached value, with the
+fields `v` (value), `n` (version), `t` (content type) and `x` (expiry in Unix ms).
 
-* The acquire script takes the owner, the epoch, the minimum sequence and the expected predecessor
-  (empty for any) in ARGV. It returns the new sequence, -1 if the slot has a newer epoch, or -2 if
-  neither the predecessor nor the owner owns it.
-* The read, write, delete and fence scripts take the Stamp (owner, epoch, acquired, acknowledged,
-  sent; see ledger.py), the version and the current Unix time in ms. They return {status, whether
-  the slot's record was lost and restored, result}.
+* The acquire script makes a process the slot's owner. ARGV is the new owner, its epoch, the minimum
+  sequence and the expected previous owner (empty for any). The script returns the new sequence. It
+  returns -1 if the slot has a newer epoch, and -2 if the slot belongs to neither the expected
+  previous owner nor the new owner.
+* The read, write, delete and fence scripts take the sender's data for the ownership check (the
+  fields owner, epoch, acquired, acknowledged and sent of `ledger.Stamp`), the value's version and
+  the current Unix time in ms. They return {status, whether the slot's record was lost and restored,
+  result}.
 * The listing script takes the prefix of the slot keys, SCAN's cursor and pattern, the page size,
-  the scan limit and the number of slots. It returns {cursor, lines {Redis key, n, x, t}, slots
-  {sequence, floor}}, without slots if there are no lines. Its KEYS is the first slot's record,
-  because some hosted services refuse a script without keys.
+  the scan limit and the number of slots. It returns the next cursor, {Redis key, n, x, t} for each
+  value found, and {sequence, floor} for each slot. The slots are omitted if no value was found. The
+  first slot's record is passed in KEYS, because some hosted services refuse a script without keys.
 
-The first line of each script sets Redis 7 flags. A full Redis refuses a write before it starts, but
-still runs reads, acquisitions, deletes and fences, so that space can be freed. Redis 6 has no
-flags, so that line is removed for it, and a full Redis 6 refuses everything except reads.
+The first line of each script sets Redis 7 flags. With them, a Redis that is out of memory refuses
+the write script before the script starts. It still runs the read, acquire, delete and fence
+scripts, so that space can be freed. Redis 6 has no flags, so that line is removed for it, and a
+full Redis 6 refuses everything except reads.
 """
 
 from __future__ import annotations

@@ -101,7 +101,7 @@ class RedisServer:
     async def _open(
         self, host: str, port: int, database: int, credentials: Credentials
     ) -> Connection:
-        """Connect to the first address of `host` that accepts, such as IPv4 after IPv6."""
+        """Try each address of `host` in turn (such as IPv6, then IPv4) until one connects."""
         addresses = await self._addresses(host, port)
         # An address that drops packets uses up the whole timeout, so the next call starts after it.
         if (failed := self._failed.get((host, port))) in addresses:

@@ -77,7 +77,8 @@ def apply(
 ) -> Outcome | dict[int, int] | KeyPage | Owner | None:
     """Execute one backing store operation, and return its result.
 
-    For ACQUIRE, that is the sequence number of each acquired hash slot, or None if it was refused.
+    For ACQUIRE, the result is the sequence number of each acquired hash slot, or None if the
+    acquisition was refused.
     """
     if operation.kind == batching.ACQUIRE:
         now_us = time.time_ns() // 1_000
@@ -110,10 +111,12 @@ def acquire_slots(
 ) -> dict[int, int] | None:
     """Make `owner` the owner of these hash slots, and return their new sequence numbers.
 
-    Return None if a slot was acquired under a newer hash ring than `epoch`. If `predecessor` is
-    given, skip the slots that neither it nor `owner` owns. `at_least` is the minimum sequence
-    number. It is the Unix time in microseconds, which keeps versions from repeating after a data
-    loss (ledger.py).
+    `epoch` is the version of the caller's hash ring. Return None if a slot was already acquired
+    with a newer version. If `predecessor` (the previous owner) is given, skip the slots that
+    neither `predecessor` nor `owner` owns.
+
+    `at_least` is the minimum sequence number. It is the Unix time in microseconds, which keeps
+    versions from repeating after a data loss (ledger.py).
     """
     numbers = {}
     for slot in slots:

@@ -5,16 +5,17 @@ calls the backing store. `node.CacheNode` combines all the parts for one node.
 
 Terms used throughout this package:
 
-* The *home* of a key is the node that consistent hashing assigns to the key's *slot*. The home's
-  *directory* orders the key's operations and tracks which nodes hold a copy (the *sharers*).
-* The *agent* is the requester's side of a node. It holds copies in *lines* and sends requests.
+* The *home* of a key is the node that consistent hashing assigns to the key's hash *slot*. The
+  home's *directory* orders the key's operations and tracks which nodes hold a copy (the *sharers*).
+* The *agent* is the requester's side of a node. It holds cached copies in cache *lines*, one per
+  key, and sends requests to the keys' homes.
 * The *backing store* is Redis or SQLite (`dss.memory`). Names that contain "memory" refer to it.
 * A *boot id* (`boot`) identifies one process of a node. It changes at every restart.
-* A *copy lease* bounds how long a node may read its copies from one home.
+* A *copy lease* bounds how long a node may read the cached copies that one home granted.
 * An *ownership lease* bounds how long a home may assume that no other node serves its keys.
 * A *load lease* lets one client load a missing value. The public API calls it a `claim`.
 * A *failover home* serves the keys of a home that is down. The *successor* is the node that runs
-  it.
+  the failover home.
 * A *legacy* node runs a release below feature level 3, which has no failover and no load leases.
 
 Definitions:

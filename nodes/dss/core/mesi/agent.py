@@ -8,22 +8,26 @@ node uses has a cache line here, and each line is a small state machine. It has 
 (I, S, E, M) and three transient ones (I_S, I_M, S_M), in which a request is pending at the key's
 home. Events come from local clients (Read, Write) and from the home (Grant, Refuse, Invalidate,
 Downgrade). `_table` lists the legal transitions. Stale and duplicate messages are dropped before
-the lookup, so a pair that is missing from the table is a bug.
+the table is consulted, so an event with no transition from the current state indicates a bug.
 
 A line has at most one pending request. Operations that arrive meanwhile wait in a FIFO queue on the
 line, and are combined where possible (combining.py). If no node serves the key at the moment but
-one is expected to soon, the request is *parked* until the routes change.
+one is expected to soon, the request is *parked* (held back) until a node serves the key.
 
-All copies from one home share one lease. The agent counts the lease from the time it *sent* the
-last request or renewal that the home responded to, minus the bound on clock drift. The home counts
-from the time of arrival, plus that bound. The lease therefore always expires here first. An expired
-lease is never revived: its copies stay unreadable, and later copies get a new `Lease` object. A
-copy is served only while both its lease and its TTL hold, and the check and the read happen in one
-synchronous call.
+A cached copy is readable only under a lease from its home, and all copies from one home share one
+lease. Each request or renewal that the home responds to extends the lease. This node counts the new
+period from the time it *sent* the message, and subtracts a margin for clock drift. The home counts
+from the time the message arrived, and adds that margin. The lease therefore always expires on this
+node first.
 
-The value in a Grant is always a valid result for its request, because the home's transaction took
-place between the request and the response. The value is kept as a copy only if the lease still
-covers it and no Invalidate from a later transaction overtook the Grant (`voided_by`).
+An expired lease is never revived: its copies stay unreadable, and later copies get a new `Lease`
+object. A copy is served only while both its lease and its TTL hold, and the check and the read
+happen in one synchronous call.
+
+A Grant is the home's successful response. Its value can always be returned to the client, because
+the home executed the operation between the request and the response. The value is also cached,
+except in two cases: the lease has expired in the meantime, or an Invalidate for a later write
+arrived before the Grant (`voided_by`).
 """
 
 from __future__ import annotations
@@ -262,8 +266,8 @@ class Agent:
     def on_ownership_lease(self, until_ms: int, now_ms: int) -> None:
         """Keep cached copies of the keys whose home is this node readable until `until_ms`.
 
-        That is the expiry of the ownership lease, which guarantees that no other node serves those
-        keys.
+        `until_ms` is the expiry of this node's ownership lease, which guarantees that no other node
+        serves those keys.
         """
         self._leases.own_until_ms = until_ms
         self._leases.extend(self.me, now_ms, now_ms)
@@ -278,8 +282,8 @@ class Agent:
         """Stop holding requests back until their key's home node is available, and retry them.
 
         This is called when the node closes its cache, for example because the list of cache nodes
-        has changed. The new home nodes start serving only after that, so a held request would wait
-        in vain.
+        has changed. The new home nodes start serving only after this node has closed its cache, so
+        a held request would wait in vain.
         """
         self._parking_enabled = False
         for key in list(self._parked):
@@ -354,8 +358,8 @@ class Agent:
     def on_lease_length(self, home: str, lease_ms: int) -> None:
         """Record the length of the leases under which node `home` grants cached copies.
 
-        That node sends no invalidations after a lease expires, so this node must not rely on a
-        longer one.
+        That node stops sending invalidations once a lease of that length has expired. This node
+        must therefore not read the copies for longer, even if its own configured lease is longer.
         """
         self._leases.set_length(home, lease_ms)
 
@@ -525,8 +529,8 @@ class Agent:
         """Fail the cache line's pending request, or resend it if the home node asks for a retry.
 
         The line moves to state I (invalid). The exception is a write refused with status 412 or
-        422: the value is unchanged, so a line that still has its old copy (state S_M) returns to
-        its previous state.
+        422, which leaves the value unchanged. In that case, a line that still has its old copy
+        (state S_M) returns to its previous state.
         """
         pending = self._close_request(line)
         waited_ms = now_ms - pending.batch.since_ms
@@ -663,7 +667,7 @@ class Agent:
         self._send(node, message)
 
     def _redirect(self, line: Line, pending: PendingRequest, now_ms: int) -> None:
-        """Resend a request that was refused without effect, or hold it until its route changes."""
+        """Resend a request that a node declined to serve, or hold it until its key is served."""
         line.state = self._drop_retained_copy(line)
         if self.routes.on_refused(self._home_of(line.key), pending.node):
             self._resume(line, pending.batch, now_ms)
@@ -698,7 +702,7 @@ class Agent:
         self._drain(line, now_ms)
 
     def _retry_parked(self, home: str, now_ms: int) -> None:
-        """Retry the requests that were held back for node `home`, whose route has changed."""
+        """Retry the held-back requests for the keys of `home`, as a node may now serve them."""
         for key in [key for key, parked in self._parked.items() if parked.home == home]:
             self._unpark(key, now_ms)
 

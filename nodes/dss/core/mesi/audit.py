@@ -1,10 +1,10 @@
 """A background audit which checks that each key's home node knows of all its cached copies.
 
-A key's home node lists the nodes that cache the key in its directory, and invalidates their copies
-on a write. Each node periodically sends a sample of its copies to their homes, and a home replies
-with the ones that are missing from its directory. A copy may have been dropped in the meantime, so
-the node checks again. If the copy is still readable, the protocol has a bug: the next write would
-not invalidate it. The node counts the fault and drops the copy.
+A key's home node keeps a directory of the nodes that cache the key, and invalidates their copies on
+a write. Each node periodically sends a sample of its cached copies to their homes. A home replies
+with the copies that are missing from its directory. The node may have dropped such a copy in the
+meantime, so it checks whether the copy is still readable. If so, the protocol has a bug, because
+the next write would not invalidate that copy. The node counts the fault and drops the copy.
 
 Delayed and lost messages cause no false alarms. A home forgets a copy only after the node dropped
 it or its lease expired, and a lease always expires at the node first.

@@ -7,7 +7,7 @@ key therefore costs one request per round trip, however many clients use it.
 The results are the same as if the operations had run one after another. Each put gets its own
 version, although only the last value is sent. Each increment gets its own running total. Increments
 are merged only if their deltas have the same sign, so that no intermediate total can overflow
-unless the final one does.
+unless the final total overflows.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ class RequestBatch:
         return results
 
     def split(self, now_ms: int) -> list[RequestBatch]:
-        """Split a batch of increments that was refused, because some of them may succeed alone."""
+        """Split a refused batch of increments, so that each increment can be retried alone."""
         op = self.op
         assert type(op) is Write, op
         return [
@@ -101,6 +101,9 @@ def _combine(before: Read | Write, op: Write) -> Write | None:
 
 
 def _is_combinable(op: Write) -> bool:
-    """Return True if the write has no condition that an earlier write of its kind could change."""
+    """Return True if the write's preconditions allow merging it with other writes of its kind.
+
+    A write is not merged if an earlier write could change whether its preconditions hold.
+    """
     needs_counter = op.op == INCR and op.if_match == (ANY_VERSION,)
     return (op.if_match is None or needs_counter) and op.if_none_match is None and not op.claim

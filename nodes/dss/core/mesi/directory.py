@@ -10,9 +10,10 @@ A transaction is a state machine whose phase says what it is waiting for. The us
     read:   READING (from the backing store) or FETCHING (from a sharer) -> GRANTED
     write:  READING (if it needs the old value) -> INVALIDATING -> WRITING -> GRANTED
 
-The transaction closes when the requester sends GrantAck or its lease expires. `_table` lists the
-legal transitions. Stale and duplicate messages are dropped before the lookup, so a pair that is
-missing from the table is a bug.
+The transaction closes when the requester acknowledges the response (GrantAck), or when the
+requester's lease on its cached copies expires. `_table` lists the legal transitions. Stale and
+duplicate messages are dropped before the table is consulted, so an event with no transition from
+the current phase indicates a bug.
 
 A write is granted only after the backing store has acknowledged it. State M therefore means
 "exclusive and newest" rather than "dirty", and a crash loses nothing.
@@ -22,11 +23,13 @@ acknowledges an invalidation, evicts the copy, declines the Grant, or lets its l
 Messages are retransmitted until one of these happens, so a dead sharer delays a write by at most
 one lease.
 
-Versions start above the number that the backing store returned for the key's hash slot
-(`SlotsAcquired`), so they keep rising across deletes and restarts. A write whose outcome is unknown
-is *fenced*: in one atomic step, the backing store starts to reject all versions up to that write's,
-and reads the key. The transaction stays open until the fence succeeds, so the key serves no reads
-meanwhile.
+Each write gets a version number. When this node acquires a hash slot, the backing store returns a
+number above all earlier versions in that slot (`SlotsAcquired`). New versions start above that
+number, so they keep rising across deletes and restarts.
+
+A write whose outcome is unknown is *fenced*, so that it cannot take effect later. In one atomic
+step, the backing store reads the key and starts to reject writes with that version or a lower one.
+The transaction stays open until the fence succeeds, so reads of the key wait meanwhile.
 
 The backing store may lose a value through eviction, a flush or a rollback. Existing copies are
 still correct, so the directory fetches the value from a sharer. The key counts as missing only when
@@ -38,12 +41,12 @@ Degraded modes
 A directory that finds another process owning its slots *withdraws* permanently. It grants no copies
 and extends no leases, and its own node's copies expire immediately (node.py).
 
-An *uncached* directory still serves requests, but grants no copies, extends no leases and does not
-trust its entries. Every operation goes to the backing store, which checks that this process still
-owns the slot. The directory therefore cannot serve a stale value, even if another node has taken
-over; the requester is told to retry there. A home is uncached during a graceful shutdown and while
-it has no ownership lease (ownership.py). A directory that serves a failed node's keys
-(failover_home.py) is always uncached.
+An *uncached* directory still serves requests, but grants no copies, extends no leases and ignores
+what it remembers about each key. Every operation goes to the backing store, which checks that this
+process still owns the key's hash slot. The directory therefore cannot serve a stale value. If
+another node has taken over the slot, the requester is told to retry at that node. A home is
+uncached during a graceful shutdown and while it has no ownership lease (ownership.py). A directory
+that serves a failed node's keys (failover_home.py) is always uncached.
 """
 
 from __future__ import annotations
@@ -188,8 +191,10 @@ class Directory:
         self._draining: Entry | None = None
         self._next_txn = 1
         self._first_trusted_txn = 0
-        """Transactions with a lower id began before this node's ownership of its keys was last in
-        doubt, so what they read may be stale (see `distrust_entries`).
+        """The lowest id of a transaction whose reads of the backing store can be trusted.
+
+        Earlier transactions may have read stale values, because another node may have taken over
+        and written this node's keys since they began (see `distrust_entries`).
         """
         self.trace = trace
         self._out: list[Effect] = []
@@ -291,7 +296,7 @@ class Directory:
         return bool(self._sequences)
 
     def next_heartbeat(self) -> tuple[int, int]:
-        """Return the hash slot and a newly allocated version for the next heartbeat.
+        """Return the hash slot that the next heartbeat writes to, and the slot's new number.
 
         A heartbeat shows that this node is alive by raising that slot's sequence number in the
         backing store.
@@ -314,8 +319,8 @@ class Directory:
     def copies_until_ms(self) -> int:
         """Return the time after which no other node can read a cached copy granted from here.
 
-        That is when the last lease on such copies expires. The result is final only while caching
-        is disabled, because leases can otherwise be extended.
+        The time is the expiry of the last lease on such copies. The result is final only while
+        caching is disabled, because leases can otherwise be extended.
         """
         return self._leases.until_ms()
 

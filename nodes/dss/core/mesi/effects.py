@@ -145,8 +145,8 @@ class HeartbeatResult(msgspec.Struct, frozen=True, gc=False):
 class ProbeResult(msgspec.Struct, frozen=True, gc=False):
     """The result of a ProbeSlot, which checks in the backing store whether node `home` is alive.
 
-    That node's heartbeats raise the sequence number of its first hash slot. `sequence` is that
-    number if the process `home_boot` still owns the slot, and 0 otherwise.
+    That node's heartbeats raise the sequence number of its first hash slot. `sequence` is the
+    slot's sequence number if the process `home_boot` still owns the slot, and 0 otherwise.
     """
 
     home: str
@@ -159,7 +159,7 @@ class ProbeResult(msgspec.Struct, frozen=True, gc=False):
 
 
 class MemoryRead(msgspec.Struct, frozen=True, gc=False):
-    """The result of a read or fence in the backing store. `record` is None for a missing key."""
+    """The result of ReadMemory or FenceMemory: the key's stored `record`, or None if missing."""
 
     key: str
     txn: int
@@ -316,8 +316,8 @@ class CacheResult(msgspec.Struct, frozen=True, gc=False):
     was granted.
     """
     key: str = ""
-    """The key that the client was granted the right to load (the load lease). It lets the node
-    release that lease if the client has disconnected.
+    """The key for which the client was granted a load lease (the exclusive right to load the
+    value). The node needs the key to release that lease if the client has disconnected.
     """
 
 

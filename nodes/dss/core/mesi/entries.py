@@ -1,7 +1,7 @@
 """The data structures of the coherence directory at a key's home node.
 
-They are the entry of each key, its open transaction, its load lease (one client's right to load the
-value), and the request ids kept for deduplication.
+They are each key's directory entry, the key's open transaction, the key's load lease (one client's
+right to load the value), and the request ids kept for deduplication.
 """
 
 from __future__ import annotations
@@ -97,8 +97,9 @@ class LoadLease:
         self.entry = entry
         self.number = number
         self.first_number = first_number
-        """The oldest lease token with which a client can still store its loaded value. It is below
-        `number` if earlier leases on the key timed out, because their holders may still finish.
+        """The oldest load lease token with which a client can still store its loaded value. This is
+        below the current token (`number`) if earlier leases on the key timed out, because their
+        holders may still finish loading.
         """
         self.overdue = False
         self.end_ms = end_ms
@@ -131,9 +132,11 @@ class Entry:
         self.phase = Phase.IDLE
         self.state = State.I
         self.sharers: dict[str, tuple[int, int]] = {}
-        """Maps each node that caches the key to two numbers: the id of the transaction that granted
-        its copy, and the node's `PeerLease.number` at that time. The copy has expired if the latter
-        has changed since.
+        """Maps each node that caches the key to (transaction id, lease number).
+
+        The id is that of the transaction that granted the node's copy. The lease number is the
+        node's `PeerLease.number` at that time. If the node's lease number has changed since, its
+        lease was interrupted and the copy has expired.
         """
         self.known = False
         self.known_txn = 0

@@ -2,14 +2,14 @@
 
 Each key has a home node, which normally serves it. A failover home lets no node cache the values.
 Every read and write goes to the backing store, which checks in the same atomic step that this
-process owns the key's hash slot. A failover home therefore needs no lease and no notification to
-stay correct:
+process owns the key's hash slot. A failover home therefore stays correct without a lease, and
+without being notified when the home node returns:
 
-* No cached copies exist. Those that the old home granted were gone before the failover began
-  (handover.py, takeover.py), and a failover home grants none.
+* No cached copies exist. The copies that the home node granted had been dropped or had expired
+  before the failover began (handover.py, takeover.py), and a failover home grants none.
 * Once the home node has restarted and acquired its slots again, the next operation here is refused
   and the requester is redirected. Nothing stale is served, however late this node learns of the
-  change.
+  restart.
 
 A failover home and this node's own directory share their record of the request ids seen, because a
 peer numbers all its requests from one sequence.
@@ -23,7 +23,7 @@ from dss.core.mesi.states import State
 
 
 class FailoverHome(Directory):
-    """Serves the keys of one other cache node while it is down. It can be reused after `end`.
+    """Serves the keys of another cache node while that node is down. Reusable after `end`.
 
     Args:
         own: the coherence directory of the keys whose home is this node.

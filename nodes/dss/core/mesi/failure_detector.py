@@ -1,10 +1,10 @@
 """A timeout-based failure detector for the home nodes that this node has sent cache reads to.
 
 A node is suspected to have failed if it sends nothing for one lease period while reads are pending
-there. Halfway through that period, it is probed with a lease renewal (Renew), which a live node
-answers immediately even if its backing store is slow. The suspicion ends when any message from the
-node arrives. Until then, reads of its keys either wait for another node to take over or fail with
-503. They also trigger further probes.
+there. Halfway through that period, the node is probed with a lease renewal (Renew), which a live
+node answers immediately even if its backing store is slow. The suspicion ends when any message from
+the node arrives. Until then, reads of its keys either wait for another node to take over or fail
+with 503. Such reads also trigger further probes.
 
 A wrong suspicion is harmless, because a late response is simply declined. Writes that were already
 sent wait for their full timeout, because abandoning a write makes its outcome unknown.
@@ -63,7 +63,7 @@ class FailureDetector:
         return now_ms - self._probed_ms[node] >= self._half_ms
 
     def due_ms(self) -> int:
-        """Return the next time at which `due` returns a node."""
+        """Return the next time at which a silent node must be probed or suspected (see `due`)."""
         due = FOREVER_MS
         for node, reads in self._reads.items():
             if reads:

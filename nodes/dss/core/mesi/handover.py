@@ -1,7 +1,7 @@
 """Graceful shutdown: a cache node hands its keys over to a peer until it has restarted.
 
-The node is the *home* of those keys, and the peer is its *successor*. An *uncached* home still
-serves requests, but lets no node cache the values.
+The stopping node is the *home* of those keys (it normally serves them), and the peer is its
+*successor*. An *uncached* home still serves requests, but lets no node cache the values.
 
 Theory of operation
 -------------------
@@ -21,12 +21,13 @@ Theory of operation
     finishes its open
     transactions and exits
 
-H must wait before it sends HandoverRequest, because G does not know which nodes cache H's keys, and
-could not invalidate their copies.
+H must not send HandoverRequest while any cached copy of its keys is readable. G does not know which
+nodes cache H's keys, and so could not invalidate their copies.
 
-H's next process waits until no copy from its predecessor is readable: either every node has sent
-Hello, or one lease has passed. G keeps serving meanwhile. The new process then acquires the slots,
-whichever process owns them, and broadcasts Serving.
+After H restarts, it waits until no cached copy granted before the restart is readable. That is
+certain once every node has sent it a Hello message, or one lease period has passed. G keeps serving
+meanwhile. H then acquires its hash slots in the backing store, whichever process owns them, and
+broadcasts Serving.
 
 Safety does not depend on these messages arriving. During a handover no values are cached, and the
 backing store checks the slot's owner in every operation. A request that reaches the wrong node is
@@ -119,8 +120,9 @@ class Handover:
         self._readers = None if peers is None else dict.fromkeys(peers)
         """The peers that may still read cached copies granted by this node's previous process.
 
-        This node can start serving early once none are left. If this is None, it waits until the
-        directory's `serving_from_ms`.
+        This node can start serving as soon as no such peer is left. The value is None if the peers
+        are unknown. This node then waits until the old copies' leases have expired (the directory's
+        `serving_from_ms`).
         """
         self._acquiring = False
         self._announced = False
@@ -132,10 +134,11 @@ class Handover:
         took them over.
         """
         self._moved: dict[str, str] = {}
-        """Maps each node that has confirmed the new route of this node's keys to its boot id.
+        """The peers that have confirmed that they route this node's keys to the node that took them
+        over. Maps each peer's node id to its boot id.
 
-        This is recorded because a confirmation can arrive before the node that took over the keys
-        has announced that here.
+        Confirmations are recorded because they can arrive before the announcement of the takeover
+        reaches this node.
         """
         self._deadline_ms = FOREVER_MS
         self._out: list[Effect] = []
@@ -143,7 +146,7 @@ class Handover:
     # --- queries ----------------------------------------------------------------------------
 
     def directory_of(self, key: str) -> Directory:
-        """Return the directory on this node that handles requests for `key`, or refuses them."""
+        """Return the coherence directory on this node that must serve or refuse `key`."""
         if not self.failover_homes:
             return self._own
         return self.failover_homes.get(self._home_of(key), self._own)
@@ -311,7 +314,7 @@ class Handover:
         """At startup, acquire this node's hash slots, and then announce that it is serving.
 
         The slots are acquired only once no cached copy granted by this node's previous process is
-        readable. If a peer has taken over the keys, it serves them until then.
+        readable. If a peer has taken over the keys, that peer serves them in the meantime.
         """
         own = self._own
         if self._readers is not None and not self._readers:
@@ -387,7 +390,7 @@ class Handover:
         self._out.append(Send(peer, message))
 
     def check_invariants(self) -> None:
-        """Raise AssertionError if keys can be cached during a failover or while handed over."""
+        """Raise AssertionError if caching is enabled for keys that have moved to another node."""
         for home, failover_home in self.failover_homes.items():
             assert failover_home.uncached, home
             failover_home.check_invariants()

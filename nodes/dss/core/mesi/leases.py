@@ -50,8 +50,8 @@ class Leases:
     def set_length(self, home: str, lease_ms: int) -> None:
         """Record the length of the leases under which node `home` grants cached copies.
 
-        That node sends no invalidations after a lease expires, so this node must not rely on a
-        longer one.
+        That node stops sending invalidations once a lease of that length has expired. This node
+        must therefore not read the copies for longer, even if its own configured lease is longer.
         """
         self._lengths_ms[home] = min(self._lease_ms, less_margin_ms(lease_ms))
 
@@ -89,8 +89,8 @@ class Leases:
 class PeerLease:
     """A home node's record of the lease under which one peer may read its cached copies.
 
-    `number` increases whenever the lease is interrupted, which marks all copies granted earlier as
-    expired.
+    `number` increases whenever the lease is interrupted. Copies that were granted under an earlier
+    number count as expired.
     """
 
     __slots__ = ("end_ms", "number")

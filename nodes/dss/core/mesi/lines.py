@@ -17,7 +17,8 @@ from dss.core.mesi.states import State
 class Lease:
     """The lease under which this node reads all cached copies granted by one home node.
 
-    Once it has expired, it is replaced rather than renewed, so those copies stay unreadable.
+    An expired lease is never renewed. A new object replaces it, so the old lease's copies stay
+    unreadable.
     """
 
     __slots__ = ("end_ms", "lines", "renew_at_ms")

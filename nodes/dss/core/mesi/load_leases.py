@@ -1,13 +1,14 @@
 """Single-flight loading: a key's home node picks one client to load a missing or expiring value.
 
 This prevents a cache stampede. The home grants one *load lease* per key at a time (the public API
-calls it a `claim`), and other clients that need the missing value wait in FIFO order. The lease's
-token is allocated from the sequence that also numbers the key's versions, so it is never reused. A
-lease ends:
+calls it a `claim`), and other clients that need the missing value wait in FIFO order. Each lease
+has a token, a number from the same counter as the key's versions, so a token is never reused. A
+load lease ends:
 
 * as soon as any write or delete of the key begins. The waiters read the key again.
 * when its holder releases it. The next waiter gets a lease, unless the load failed.
-* when the home's ownership lease expires, because another node may serve the key (ownership.py).
+* when the home can no longer be sure that no other node serves the key, because its ownership lease
+  has expired (ownership.py).
 * when the home shuts down, or another process takes over its keys.
 
 When a lease times out, the next client that wants the value gets a lease too. The first holder may
@@ -62,7 +63,7 @@ class LoadLeaseTable:
         forget: Callable[[Entry], None],
     ) -> None:
         self.closed = False
-        """True if this table no longer grants leases."""
+        """True if this table no longer grants load leases."""
         self.waiting = 0
         """The number of requests that wait for a lease, across all keys."""
         self._epoch = epoch
@@ -74,8 +75,8 @@ class LoadLeaseTable:
         self._windows: dict[str, DedupWindow] = {}
         self._open: dict[LoadLease, None] = {}
         self._overdue: dict[LoadLease, None] = {}
-        """The leases that timed out while no other client was waiting, oldest first. Their holders
-        may still store a value.
+        """The load leases that timed out while no other client was waiting, oldest first. Their
+        holders may still store a value.
         """
         self._deadlines: Deadlines[LoadLease | Waiter] = Deadlines()
 
@@ -154,12 +155,12 @@ class LoadLeaseTable:
                     self._remove(lease, waiter)
 
     def close(self) -> None:
-        """Revoke all leases and grant no more, because another process is taking over the keys."""
+        """Revoke all load leases and grant no more, as another process is taking over the keys."""
         self.closed = True
         self.revoke_all()
 
     def revoke_all(self) -> None:
-        """Revoke all leases, because another node may have written their keys."""
+        """Revoke all load leases, because another node may have written their keys."""
         for lease in list(self._open):
             self.on_write(lease.entry)
             self._forget(lease.entry)
@@ -229,8 +230,8 @@ class LoadLeaseTable:
     def _grant_to_next(self, lease: LoadLease, now_ms: int, first_number: int = 0) -> None:
         """End the load lease, and grant a new one to the first waiter whose process is alive.
 
-        If the lease timed out, earlier holders may still store their value. `first_number` is then
-        the token of the oldest such holder.
+        A client whose lease timed out may still store the value that it loaded. `first_number` is
+        the token of the oldest such lease.
         """
         self._end(lease)
         while lease.waiters:
@@ -251,7 +252,7 @@ class LoadLeaseTable:
         self._deadlines.remove(lease, lease.end_ms)
 
     def _end_overdue(self) -> bool:
-        """Free capacity by ending the lease that timed out first. Return False if there is none."""
+        """End the oldest timed-out load lease, to free capacity. Return False if there is none."""
         for lease in self._overdue:
             self._end(lease)
             self._forget(lease.entry)

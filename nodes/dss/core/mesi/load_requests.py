@@ -2,12 +2,13 @@
 
 Each request starts as an ordinary read (agent.py), which locates the key's home node and caches the
 value if there is one. If the value is missing or about to expire, this node requests the load
-lease, the exclusive right to load the value, from the home (load_leases.py). That request bypasses
-the per-key queue of this node's reads and writes. It may have to wait at the home for another
-client's load, and would otherwise block the write of the loaded value.
+lease, the exclusive right to load the value, from the home (load_leases.py). The lease request
+bypasses the per-key queue of this node's reads and writes, because it may have to wait at the home
+for another client's load. If it waited in that queue, it would block the write that stores the
+loaded value.
 
-If the home cannot grant a lease, the client still gets the result of the read. It can then load the
-value without storing it.
+If the home cannot grant a lease, the client still gets the result of the read. The client can then
+load the value from its source, but does not store it in the cache.
 """
 
 from __future__ import annotations
@@ -56,8 +57,8 @@ class LeaseRequest:
 
     def __init__(self, load: LoadOperation, node: str, end_ms: int) -> None:
         self.load: LoadOperation | None = load
-        """The client's operation, or None if the client has stopped waiting. In that case, a lease
-        that is still granted is released at once.
+        """The client's operation, or None if the client has stopped waiting. In that case, if the
+        home node grants the lease anyway, this node releases it at once.
         """
         self.node = node
         self.end_ms = end_ms
@@ -159,7 +160,7 @@ class LoadRequester:
         self._agent.on_operation(Read(load.op.ref, load.op.key), now_ms)
 
     def _reread(self, load: LoadOperation, backoff_ms: int, now_ms: int) -> None:
-        """Read a missing key again after the backoff. If there was a value, return it instead."""
+        """Read the key again after the backoff, or respond now if the last read found a value."""
         assert load.read_result is not None, load.op
         if load.read_result.status == 200:
             self._respond(load, 0, "", now_ms)

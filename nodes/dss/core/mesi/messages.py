@@ -59,8 +59,9 @@ class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class GetShared(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
     """A request to a key's home node to read the key.
 
-    `floor` is the lowest id among the sender's pending requests, so the home can forget lower ids,
-    which it keeps for deduplication. The request times out after `wait_ms`.
+    The home remembers request ids for deduplication. `floor` is the lowest id among the sender's
+    pending requests, and tells the home that it can forget all lower ids. The request times out
+    after `wait_ms`.
     """
 
     key: str
@@ -254,7 +255,7 @@ class Leaving(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=False):
 
 
 class HandoverAck(msgspec.Struct, frozen=True, array_like=True, tag=21, gc=False):
-    """Tells a node that is shutting down that the sender has dropped the cached copies it granted.
+    """The reply to a node that is shutting down: the sender no longer caches that node's keys.
 
     If `moved` is True, the sender also routes that node's keys to the node that took them over.
     """
@@ -296,9 +297,9 @@ class Serving(msgspec.Struct, frozen=True, array_like=True, tag=24, gc=False):
 class Hello(msgspec.Struct, frozen=True, array_like=True, tag=25, gc=False):
     """The first message on a new link between cache nodes.
 
-    It confirms that the sender no longer reads cached copies that the receiver granted before it
-    restarted. `lease_ms` is the sender's configured lease length, which can differ between nodes
-    during a rolling restart.
+    If the receiver has restarted, this message confirms that the sender no longer reads the cached
+    copies that the receiver's previous process granted. `lease_ms` is the sender's configured lease
+    length, which can differ between nodes during a rolling restart.
     """
 
     epoch: int
@@ -352,7 +353,7 @@ class HomeFailedAck(msgspec.Struct, frozen=True, array_like=True, tag=29, gc=Fal
 
 
 class AuditRequest(msgspec.Struct, frozen=True, array_like=True, tag=33, gc=False):
-    """Sends a home node a sample of the sender's cached copies, to check that it knows of them.
+    """Asks a home node whether it knows of each copy in a sample of the sender's cached copies.
 
     Each copy is a pair of the key and the id of the transaction that granted the copy.
     """

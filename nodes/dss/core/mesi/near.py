@@ -4,23 +4,25 @@ Theory of operation
 -------------------
 
 A near cache is a cache inside a client's process. A key's home node tracks only which nodes cache
-the key, so each node is responsible for its clients' copies. An event that would drop or replace
-the node's own copy (an Invalidate, a local write, or a home that restarts or leaves) is deferred.
-It waits until every client that holds the key has acknowledged an invalidation, or until that
-client's lease has expired. The event is then processed as if it had just arrived. The copies are
-correct in the meantime, because the write has not happened yet.
+the key, so each node is responsible for its clients' copies. Some events drop or replace the node's
+own copy of a key: an Invalidate from the home, a local write, or a restart or shutdown of the home.
+The node defers such an event, and sends an invalidation to every client that caches the key. Once
+each of those clients has acknowledged it or its lease has expired, the event is processed as if it
+had just arrived. The clients' copies are still correct during the wait, because the write has not
+happened yet.
 
-A client has one lease for all its copies. The client counts it from the time it sent its renewal,
-minus the bound on clock drift. This node counts from the arrival, plus that bound. The lease never
-outlasts the leases on the node's own copies (leases.py), and it is not renewed while the client has
-an unacknowledged invalidation.
+A client has one lease for all its copies. The client counts the lease period from the time it sent
+its renewal, and subtracts a margin for clock drift. This node counts from the renewal's arrival,
+and adds that margin. A client's lease never outlasts the leases on the node's own copies
+(leases.py), and it is not renewed while the client has an unacknowledged invalidation.
 
-After an eviction, the home sends no more invalidations for the key. Cache lines that clients hold
-are therefore pinned, up to half of the node's capacity. The tracking data may take memory equal to
-another third of the capacity.
+Once this node evicts a key, the home no longer sends it invalidations for that key. Keys that
+clients cache are therefore pinned (exempt from eviction), up to half of the node's cache capacity.
+The records of which client caches which key may use additional memory, up to a third of that
+capacity.
 
-Without near clients, this module costs one comparison per step and per event. The messages to
-clients are sent by services/cache/near.py.
+If no client has a near cache, this module costs one comparison per event and per batch of events.
+The messages to clients are sent by services/cache/near.py.
 """
 
 from __future__ import annotations
@@ -73,8 +75,8 @@ class NearClient:
         """The time by which the lease has certainly expired: `until_ms` plus the drift margin."""
         self.keys: dict[str, None] = {}
         self.homes: dict[str, Lease] = {}
-        """For each home node whose keys the client caches, the lease under which this node holds
-        its own copies. The client's lease must not outlast any of them.
+        """Maps each home node whose keys the client caches to the lease under which this node reads
+        its own copies of those keys. The client's lease must not outlast any of these leases.
         """
         self.counts: dict[str, int] = {}
         """The number of keys in the client's near cache, by the id of the keys' home node."""
@@ -315,8 +317,9 @@ class NearTracker:
     def _invalidate(self, client: NearClient, key: str | None) -> int:
         """Tell a client to drop one key from its near cache, or all keys if `key` is None.
 
-        Return the number with which the client will acknowledge. To drop all keys of one home node,
-        callers pass None: that case is rare, so listing the keys is not worthwhile.
+        Return the number with which the client will acknowledge. Callers also pass None when only
+        the keys of one home node must be dropped. That case is rare, so listing those keys is not
+        worthwhile.
         """
         number = self._next_number
         self._next_number += 1

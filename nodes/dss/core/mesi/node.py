@@ -1,8 +1,9 @@
 """The entry point of the cache's coherence protocol: routes one node's events to their handlers.
 
 `CacheNode.step` takes a batch of events and returns the resulting effects: the messages to send,
-the backing store operations to run and the results for clients. Messages that the node sends to
-itself, for keys whose home it is, are delivered within the same step.
+the backing store operations to run and the results for clients. When the node is itself the home of
+a key (the node that coordinates access to it), it sends messages to itself. Those messages are
+delivered within the same call.
 """
 
 from __future__ import annotations
@@ -88,8 +89,9 @@ class CacheNode:
             It should be the same on all nodes.
         capacity_bytes: the limit on the total size of this node's cached copies.
         started_ms: the current time on CLOCK_BOOTTIME.
-        peers: the ids of all other cache nodes, if known. A restarted node can serve as soon as
-            they have all dropped its old copies, instead of waiting for their leases to expire.
+        peers: the ids of all other cache nodes, if known. With this list, a restarted node can
+            serve as soon as all peers have dropped the cached copies that it granted before the
+            restart. Without the list, it waits for the leases on those copies to expire.
         takeover_enabled: whether nodes take over the keys of a failed peer. Requires `peers`.
     """
 
@@ -332,8 +334,8 @@ class CacheNode:
     def _on_slots_taken_over(self, event: SlotsTakenOver, now_ms: int) -> None:
         """Handle this node's acquisition of another node's hash slots.
 
-        If that node handed them over in a graceful shutdown, serve them at once. If it failed,
-        first wait until its leases and the cached copies that it granted have expired.
+        If that node handed the slots over in a graceful shutdown, serve them at once. If that node
+        failed, first wait until its leases, and the cached copies that it granted, have expired.
         """
         home, boot = event.home, event.home_boot
         if self.takeovers is not None and self.takeovers.has_begun(home, boot):

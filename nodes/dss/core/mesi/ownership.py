@@ -3,23 +3,33 @@
 Theory of operation
 -------------------
 
-Each node is the *home* of some keys. A partitioned home can be replaced without noticing
-(takeover.py). It therefore grants cached copies, extends the leases on them and reads its own
-copies only while it holds its ownership lease. Either of two confirmations renews the lease,
-counted from the time at which the request was *sent*:
+Each node is the *home* of some keys: it serves them, and tracks which nodes cache them. If a
+network partition cuts a home off, a peer can take over its keys (takeover.py), and the home may not
+learn of the takeover. A home therefore allows caching only while it holds its ownership lease.
+Without that lease, it grants no cached copies, does not extend the leases on existing copies, and
+does not read its own copies.
 
-* Every other cache node replies to an OwnershipCheck that it has not started a takeover.
-* A heartbeat succeeds. This is a write to the home's first hash slot in the backing store, which
-  fails if another process owns the slot. The home sends heartbeats when a peer does not reply. They
-  also show that peer that the home is alive.
+Either of the following renews the ownership lease. The new period counts from the time at which the
+home *sent* the check or heartbeat.
 
-A home thus keeps caching if it loses a peer or the backing store, but not if it loses both. Without
-the lease, the home keeps serving, but lets no node cache its keys (directory.py). Only a heartbeat
-can restore an expired lease, because a node that took over may have restarted and forgotten that.
+* The home sends an OwnershipCheck to every other cache node, and each replies that it has not
+  started to take over the home's keys.
+* A heartbeat succeeds. A heartbeat is a write to the home's first hash slot in the backing store
+  (Redis or SQLite), and it fails if another process owns that slot. The home sends heartbeats when
+  a peer does not reply. That peer can see them in the store, and so knows that the home is alive.
 
-The backing store may lose the record of a takeover too. The home therefore distrusts everything
-that it has read when the lease expires, and again after every lease period without one. That is
-often enough, because a node that takes over waits for one lease period before its first write.
+A home thus keeps its lease if it cannot reach a peer, or cannot reach the backing store, but not if
+both are unreachable. Without the lease, the home still serves requests, directly from the backing
+store (directory.py).
+
+Only a heartbeat can restore an expired lease. The peers' replies are not enough, because a peer
+that took over the keys may have restarted since, and would not remember its takeover.
+
+A peer may also take over and write the keys, and the backing store may then lose the record of that
+takeover. When the lease expires, the home therefore marks all values that it has read from the
+store as possibly stale. It marks them again once per lease period, until the lease is restored.
+This interval is short enough, because a peer that takes over waits for one lease period before its
+first write.
 """
 
 from __future__ import annotations
@@ -67,8 +77,8 @@ class OwnershipLease:
         """The time at which the ownership lease last expired."""
         self._distrust_at_ms = now_ms
         """While the ownership lease is expired, the next time at which the directory must stop
-        relying on what it has read from the backing store, because another node may have written
-        it.
+        relying on the values that it has read from the backing store, because another node may have
+        overwritten them.
         """
         self._replaced = False
         self._links: dict[str, None] = {}
@@ -116,9 +126,10 @@ class OwnershipLease:
         The other nodes route to that peer until this node rejoins with a new boot id. This node
         must therefore stop even if the backing store has lost the record of the takeover.
 
-        It sends a heartbeat first, and stops when the result arrives. The heartbeat repairs a
-        rolled-back store that names an earlier process of this node as the keys' owner. The cache
-        service would otherwise mistake that process for a duplicate that is still running.
+        This node first writes a heartbeat to the backing store, and stops when the result arrives.
+        The heartbeat is needed because a store that was rolled back may list an earlier process of
+        this node as the keys' owner. The heartbeat corrects that record. Otherwise the cache
+        service would conclude that a second process is running with this node's id.
         """
         self._replaced = True
         self._send_heartbeat(now_ms)
@@ -126,8 +137,8 @@ class OwnershipLease:
     def on_tick(self, now_ms: int) -> None:
         """Ask all peers to confirm that they are not taking over this node's keys.
 
-        This happens three times per lease period. If the confirmations cannot renew the lease, also
-        write a heartbeat to the backing store.
+        This happens three times per lease period. If the confirmations cannot renew this node's
+        ownership lease, also write a heartbeat to the backing store.
         """
         if now_ms < self._due_ms:
             return

@@ -27,8 +27,7 @@ class Routes:
         self._successors: dict[str, str] = {}
         """Maps each node that is down to the node that has taken over its keys."""
         self._serving: dict[str, str] = {}
-        """Maps each node to the boot id of its last process that announced it was ready to
-        serve.
+        """Maps each node to the boot id from its latest announcement that it is ready to serve.
         """
         self._failover_until_ms: dict[str, int] = {}
         self._left: dict[str, str] = {}

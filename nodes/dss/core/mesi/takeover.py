@@ -3,31 +3,40 @@
 Theory of operation
 -------------------
 
-The failed node H is the *home* of those keys. Its *successor* G replaces it in these steps:
+The failed node H is the *home* of those keys: the node that normally serves them and tracks their
+cached copies. The keys are grouped into hash slots, and the backing store (Redis or SQLite) records
+each slot's owner. A peer G replaces H in these steps:
 
-1. G suspects H, because the link is down or H has sent no OwnershipCheck for one lease.
-2. G probes H's first hash slot in the backing store. If the sequence number keeps changing, H is
-   alive and sending heartbeats, and keeps its keys.
-3. Otherwise G takes over H's slots. The backing store refuses H from then on.
-4. G broadcasts HomeFailed, and the other nodes drop their copies from H.
-5. G waits until H's ownership lease has expired (ownership.py) and no copy from H is readable.
+1. G suspects that H has failed, because their link is down or H has not sent its periodic
+   OwnershipCheck message for one lease period.
+2. G probes (reads) the record of H's first hash slot in the backing store. H's heartbeats raise the
+   sequence number in that record. If the number keeps changing, H is alive and keeps its keys.
+3. Otherwise G records itself as the owner of H's slots. From then on, the backing store refuses H's
+   operations.
+4. G broadcasts HomeFailed, and the other nodes drop their cached copies of H's keys.
+5. G waits until H's ownership lease (ownership.py) has expired, and no cached copy of H's keys is
+   readable.
 6. G probes once more to confirm that it still owns H's first slot.
 7. G serves H's keys, as it would after a graceful shutdown (handover.py).
 
-The wait in step 5 is what prevents stale reads. H trusts its directory for one lease after its last
-confirmation, and the copies that it grants last for one more lease. G skips the second lease if
-every other node has acknowledged HomeFailed.
+The wait in step 5 prevents stale reads, and lasts up to two lease periods. H may keep granting
+cached copies for one period after it last renewed its ownership lease. Those copies stay readable
+for a second period. G skips the second period if every other node has acknowledged HomeFailed.
 
-The probe in step 6 proves that the wait was effective. If the backing store loses the takeover of
-the first slot, H's next heartbeat restores its ownership, and its lease and copies stay valid. A
-successor never restores a lost slot, so if G still owns the slot, every heartbeat was refused. One
-probe is enough: H's copies have expired for good, and to grant a new one H needs the slot of that
-key, which the backing store gives to only one of the two nodes.
+Step 6 is needed because the backing store can lose data. If the store loses the record that G owns
+the first slot, H's next heartbeat makes H the owner again. H's ownership lease and the cached
+copies then stay valid, despite the wait. G never restores a lost record. So if G still owns the
+slot after the wait, the store must have refused all of H's heartbeats in the meantime.
 
-Candidates are staggered in ring order by name, starting after H: each waits one lease longer than
-the previous one. If two still race, the backing store gives each slot to only one.
+G does not need to repeat that probe later, because an expired copy never becomes readable again. To
+grant a new copy, H would have to own the key's slot, and the store lets only one node own a slot.
 
-If H is alive and finds its slots taken, it rejoins with a new boot id, as if it had restarted.
+Several peers may suspect H at once. To avoid a race, they are ordered by name, starting after H's
+name and wrapping around. Before it takes over, each peer waits one lease period longer than the
+previous peer. If two peers still race, the backing store gives each slot to only one of them.
+
+If H is alive and finds its slots taken, it rejoins the cluster as if it had restarted, with a new
+boot id (the random id of a process).
 """
 
 from __future__ import annotations
@@ -105,8 +114,8 @@ class WatchedHome:
     def is_watched(self) -> bool:
         """True while this node must keep checking the peer's first hash slot in the backing store.
 
-        That is before it starts to take over the peer's keys, and while it waits for the peer's
-        leases to expire.
+        The checks run in two periods: before this node starts to take over the peer's keys, and
+        while it waits for the peer's leases to expire.
         """
         return not self.taking_over or bool(self.sequences)
 
@@ -237,12 +246,12 @@ class TakeoverMonitor:
     def on_final_probe(self, event: ProbeResult, now_ms: int) -> dict[int, int] | None:
         """Return the failed node's hash slots if this node may now serve them, and None otherwise.
 
-        It may do so after a probe of the backing store that was sent once the failed node's leases
-        had expired. The probe confirms that this node still owns the first of those slots.
+        This node may serve the slots once a probe of the backing store confirms that it still owns
+        the first of them. The probe must have been sent after the failed node's leases expired.
 
-        If it no longer does, the result is empty, and the caller must still announce the failover.
-        Peers treat the other node as failed until it rejoins, and only that announcement makes it
-        rejoin.
+        If this node no longer owns that slot, the result is an empty dict, and the caller must
+        still announce the failover. The announcement makes the supposedly failed node rejoin the
+        cluster. Until that node rejoins, its peers treat it as failed.
         """
         home = self._homes.get(event.home)
         if home is None or home.boot != event.home_boot or not home.sequences:
@@ -266,7 +275,8 @@ class TakeoverMonitor:
     def on_home_failed_ack(self, peer: str, message: HomeFailedAck) -> None:
         """Record that `peer` has dropped the cached copies that the failed node granted.
 
-        Once all peers have, this node can serve the failed node's keys one lease period sooner.
+        Once all peers have dropped them, this node can serve the failed node's keys one lease
+        period sooner.
         """
         home = self._homes.get(message.home)
         if home is None or home.boot != message.home_boot or not home.sequences:
@@ -295,8 +305,9 @@ class TakeoverMonitor:
     def _stall_timeout_ms(self, home: str) -> int:
         """Return how long the heartbeat of `home` must stall before this node takes over its keys.
 
-        The nodes that could take over are ranked by name, so that they do not race. The first waits
-        for two missed heartbeats, and each later one waits one lease period longer.
+        The nodes that could take over are ranked by name, so that they do not race. The first node
+        waits for two missed heartbeats, and each later node waits one lease period longer than the
+        previous node.
         """
         others = [peer for peer in (self._me, *self._linked) if peer != home]
         rank = sorted(others, key=lambda peer: (peer < home, peer)).index(self._me)

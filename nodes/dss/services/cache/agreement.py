@@ -83,9 +83,9 @@ class PeerListAgreement:
         """Return True if this node may start serving now.
 
         All cached copies that were granted under a different CACHE_PEERS list must have expired
-        first. A connected node that announces our list confirms that its old copies are gone. If a
-        node that had a different list is unreachable, this node waits for two lease periods. It
-        waits one lease period for any other unreachable node.
+        first. A connected node that announces the same list as this node thereby confirms that it
+        has no such copies. An unreachable node cannot confirm this, so this node waits instead: for
+        two lease periods if that node had a different list, and for one lease period otherwise.
         """
         now = time.monotonic()
         if self.problem():

@@ -4,10 +4,10 @@ When several clients miss the same key, the key's home node grants one of them a
 value, and the others wait for it. The public API calls a load lease a *claim*. core/mesi keeps the
 leases; this module combines them with tag-based invalidation (tags.py).
 
-A client receives its lease as a token. The token holds the lease number, and the generation of each
-of the value's tags when the lease was granted. A generation is a version number that changes
-whenever the tag is invalidated. The value is stored with those generations, so an invalidation
-during the load also applies to the loaded value.
+A client receives its lease as a token. Each cache tag has a *generation*, a version number that
+changes whenever the tag is invalidated. The token holds the lease number, and the generations that
+the value's tags had when the lease was granted. The loaded value is stored with those generations.
+If a tag is invalidated during the load, the value therefore counts as invalidated too.
 """
 
 from __future__ import annotations
@@ -82,7 +82,8 @@ def release(
     """Release a lease without storing a value, so that the next waiting client gets the lease.
 
     Args:
-        failed: the load produced no value. All waiting clients stop waiting instead.
+        failed: the load produced no value. No waiting client then gets the lease, and all of them
+            stop waiting.
 
     Raises:
         Invalid: `token` is not a lease token.

@@ -2,8 +2,9 @@
 
 These functions add two rules that the primitives do not know:
 
-* A value with an invalidated tag counts as missing (see tags.py). That value is still stored, so a
-  conditional write or an increment deletes it and tries again.
+* A value with an invalidated tag counts as missing (see tags.py). Such a value is still stored,
+  however. A conditional write or an increment that encounters it therefore deletes it and tries
+  again.
 * For clients, `ttl_ms` 0 means "expire immediately" and None means "never expire". For the
   primitives, 0 means "never expire".
 

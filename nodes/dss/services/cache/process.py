@@ -107,7 +107,9 @@ class CacheProcess:
         self._peers: dict[str, None] = {}
         self._target_nodes = frozenset(peer.id for peer in config.cache_peers)
         self._configured_nodes = self._target_nodes
-        """The most recently configured peer list. It takes effect once its new nodes connect."""
+        """The most recently configured peer list. It takes effect once the nodes that it adds have
+        connected.
+        """
         self._set_peers(self._target_nodes, cache_list)
         self._start_task: asyncio.Task[None] | None = None
         self._refresh_task: asyncio.Task[None] | None = None
@@ -266,9 +268,9 @@ class CacheProcess:
     async def _recover_from_failover(self) -> None:
         """React to another process having taken over this node's keys in the backing store.
 
-        If another node took them because this node was unresponsive, restart the coherence state
-        machine, which acquires them again. If a second process with this node's id took them, only
-        log an error.
+        If another node took the keys because this node was unresponsive, restart the coherence
+        state machine, which acquires the keys again. If a second process with this node's id took
+        the keys, only log an error.
         """
         reason = self.core.directory.withdrawal_reason
         owner = await self._store_driver.owner()

@@ -37,8 +37,10 @@ LINE_TIMEOUT_MS: Final = 1_000
 COPIES_CALL: Final = "cache.copies"
 COPIES_TIMEOUT_MS: Final = 3_000
 _LOADING_CURSOR_PREFIX: Final = "\U0010ffff" * (limits.NAME_BYTES_MAX // 4 + 1)
-"""A cursor prefix that makes a COPIES_CALL list the keys that are being loaded instead of the
-cached keys. It sorts after every key, so a node of an older release returns an empty page.
+"""A special cursor prefix for COPIES_CALL, the request that lists a peer's cached keys.
+
+With this prefix, the peer lists the keys whose value a client is loading instead. The prefix sorts
+after every key, so a peer of an older release returns an empty page.
 """
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -206,8 +208,8 @@ class CacheService(CacheProcess):
     async def cached_keys(self, prefix: str, after: str) -> KeyPage:
         """Return the next sorted page of the keys that any node has cached.
 
-        The backing store may have evicted these keys already. Nodes that are down and whose keys
-        another node serves are skipped, and so are nodes of an older release.
+        The backing store may have evicted these keys already. A node is skipped if it runs an older
+        release, or if it is down and another node serves its keys.
 
         Raises:
             Unavailable: a node did not respond.

@@ -1,9 +1,9 @@
-"""Tag-based invalidation: one write invalidates every cached value that has a tag.
+"""Tag-based invalidation: one write invalidates every cached value that has a given tag.
 
 Each tag is stored in the cache under a reserved key of its own. The version of that key is the
-tag's *generation*. A tagged value is stored with the generations that its tags had at the time,
-appended to its content type after the separator TAGS. The value counts as missing as soon as any of
-its tags has a different generation, or no longer exists.
+tag's *generation*. A tagged value is stored with the generations that its tags had when it was
+written. They are appended to the value's content type, after the separator TAGS. The value counts
+as missing as soon as any of its tags has a different generation, or no longer exists.
 
 `invalidate` overwrites the tag's key. The coherence protocol invalidates every cached copy of that
 key before it acknowledges the write. From then on no node serves a value with the old generation,
@@ -34,9 +34,9 @@ INVALIDATED: Final = CacheResult(0, 404, "not_found", "no such key")
 RETRIES_MAX: Final = 8
 """How many times an operation may delete a value whose tag was invalidated, and then retry.
 
-One retry is normally enough. The deletion is conditional on the value's version, so it fails if
-another client increments or touches the value first. Another client may also store a new value
-whose tag is already invalidated.
+One retry is normally enough. More are needed in two cases. The deletion fails if another client
+first increments the value or changes its TTL, because the deletion is conditional on the value's
+version. Another client may also store a new value whose tag is already invalidated.
 """
 
 Generations = dict[str, int]

@@ -79,7 +79,7 @@ class CacheStats(msgspec.Struct, frozen=True):
     states: dict[str, int]
     """The number of this node's cached keys in each MESI state, by the state's name."""
     directory_lines: int
-    """The number of keys for which this node, as their home, tracks which nodes cache them."""
+    """The number of keys whose cached copies this node tracks, because it is their home node."""
     open_requests: int
     """The number of requests that are in progress on this node."""
     memory: str
