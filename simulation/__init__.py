@@ -1,6 +1,6 @@
 """A deterministic simulator with fault injection.
 
-It runs the real cores, engine, WAL and state machines on a simulated network, disk and clock.
+It runs the real Raft implementation, WAL and state machines on a simulated network, disk and clock.
 `python -m simulation` runs a range of seeds. The product never imports this package.
 
 * `raftsim.py`: runs one seed: inject faults, heal, check convergence

@@ -1,7 +1,8 @@
 """Fault injection: crashes, partitions, pauses, disk faults, clock jumps and competing leaders.
 
-disk.py and world.py define the fault models; this module decides when to apply them. At most a
-minority of the nodes is without its data at any time, because Raft guarantees nothing beyond that.
+disk.py and world.py define the fault models; this module decides when to apply them. At any time,
+only a minority of the nodes may have lost their data, because Raft guarantees nothing if a majority
+has.
 """
 
 from __future__ import annotations
@@ -299,10 +300,10 @@ class Chaos:
     # --- disks ---
 
     def _disk_error(self) -> None:
-        """Make an upcoming disk operation fail, or else the next fsync of several sectors.
+        """Inject an I/O error into an upcoming WAL operation, or the next multi-sector fsync.
 
-        A failed fsync of several sectors is a separate case, because the next WAL record overwrites
-        only part of the data that it lost.
+        A failed multi-sector fsync is worth testing separately, because the next WAL record
+        overwrites only some of the sectors that the fsync failed to persist.
         """
         files, operations = self._pick().wal_files, self._rng.randrange(1, 20)
         if operations % 2:
@@ -324,9 +325,10 @@ class Chaos:
     def _bit_rot(self) -> bool:
         """Flip a stored bit, and kill the process so that it reads the damage on restart.
 
-        Each disk gets at most one flip, and never together with a power loss. The side file that
-        distinguishes corruption from a torn write is not synced (storage/durable_mark.py), so both
-        faults together could hide the loss of the log's tail.
+        Each disk gets at most one flip, and never together with a power loss. Recovery tells
+        corruption from a torn write by a file that records how much of the WAL is durable
+        (storage/durable_mark.py). A power loss can lose that file's latest update. Recovery could
+        then mistake the flipped bit for a torn write, and silently truncate the log.
         """
         node, rng = self._pick(), self._rng
         files = rng.choice([node.wal_files, node.wal_files, node.snapshot_files])

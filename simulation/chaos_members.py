@@ -1,9 +1,9 @@
 """Raft membership changes that an administrator makes while faults are being injected.
 
-* Replace: a node with a new disk is removed, and then added with its new incarnation (disk id).
-* Remove: a healthy voter is removed while it runs. Once that is committed, its disk is wiped, or it
-  drops only its Raft groups' data, as a queue node does when a partition moves away. It then
-  rejoins.
+* Replace: a node with a new disk is removed, and then added again with its new disk id.
+* Remove: a healthy voter is removed while it runs. Once the removal is committed, the node either
+  has its disk wiped or deletes only its Raft groups' data (as a queue node does when a partition
+  moves away). The node then rejoins.
 * Add: a node with a new id, which took no part in the bootstrap, joins at a random time.
 
 At most a minority of the nodes is absent, joining or leaving at any time, because Raft guarantees

@@ -69,7 +69,8 @@ class Invariants:
     def forget(self, node: str, raft: Raft | None = None) -> None:
         """Forget a node's term and checked commit index.
 
-        Only a planted bug needs this: the one in which a wiped node returns with its old disk id.
+        This is needed only to test the simulator with a deliberate bug, in which a wiped node
+        returns with its old disk id.
         """
         self._terms.pop(node, None)
         self._seen[node] = 0
@@ -105,9 +106,10 @@ class Invariants:
         self._seen[node] = max(seen, raft.commit_index)
 
     def check_level(self, node: str, raft: Raft, applied_index: int, level: int) -> None:
-        """Check that a state machine's feature `level` is the last one set in its applied log.
+        """Check that a state machine's feature `level` matches the log entries that it has applied.
 
-        Call this after `stepped`.
+        `level` must be the one set by the last applied entry that sets a level. Call this after
+        `stepped`.
         """
         if raft.membership.configuration.feature_level not in (BASE_LEVEL, *self._levels.values()):
             log = raft.log

@@ -93,7 +93,7 @@ class Plan:
         self.inline_rows = rng.choice([3, 3, 1_000])
         """The largest state machine, in rows, whose snapshot is encoded synchronously.
 
-        A larger one is encoded in the background, and applies no entries meanwhile.
+        A larger state machine is encoded in the background, and applies no log entries meanwhile.
         """
         if self.chunk_bytes == 100 and self.snapshot_every_entries == 20:
             # Make all nodes snapshot at the same indexes, so that a new leader can finish a

@@ -1,4 +1,4 @@
-"""Runs Raft under faults: the real cores, engine and WAL on a simulated network, disk and clock.
+"""Runs the real Raft implementation and WAL under faults, on a simulated network, disk and clock.
 
 A `Simulation` runs one seed. It draws random parameters (plan.py), runs the workloads while it
 injects faults (chaos.py), heals everything, and then requires the cluster to converge. Raft's

@@ -1,4 +1,4 @@
-"""A simulated node: the real engine, cores and WAL on a simulated disk, clock and network.
+"""A simulated node: the real Raft engine and WAL on a simulated disk, clock and network.
 
 Only the disk survives a crash.
 """
@@ -34,7 +34,7 @@ _decode = msgspec.msgpack.Decoder(RaftMessage)
 RECLAIM_CHANCE = 0.01
 """The probability of freeing old WAL segments after each engine iteration.
 
-A real node does so on a timer.
+A real node frees them on a timer.
 """
 
 
@@ -93,7 +93,7 @@ class SimNode:
         return group.raft if group is not None else None
 
     def machine(self, gid: int) -> Machine:
-        """Return this node's state machine for a Raft group, without its `Observed` wrapper."""
+        """Return this node's real state machine for a Raft group, without the checking wrapper."""
         assert self.engine is not None
         observed = self.engine.groups[gid].machine
         assert isinstance(observed, Observed)
@@ -257,9 +257,9 @@ class SimNode:
                 self.has_left(gid)
 
     def times_left(self, peer: str, gid: int) -> int:
-        """Return how often this node and `peer` together have left the Raft group `gid`.
+        """Return how often this node has left the Raft group `gid`, plus how often `peer` has.
 
-        Messages carry this count, so that those sent before either node left can be discarded.
+        Messages carry this count, so that messages sent before either node left can be discarded.
         """
         other = self.sim.nodes.get(peer)
         return self.left.get(gid, 0) + (other.left.get(gid, 0) if other is not None else 0)
@@ -381,11 +381,13 @@ class SimNode:
     # --- incoming messages and requests ---
 
     def receive(self, sender: str, payload: tuple[str, int, bytes]) -> None:
-        """Handle a datagram from a peer: (its disk id, its `times_left` count, a Raft message).
+        """Handle a datagram from a peer, which holds a Raft message.
 
-        A message is discarded if either node has left the Raft group and deleted its data since the
-        message was sent. A real cluster cannot deliver such a message: links preserve order, and a
-        node is contacted before it is added again.
+        The payload is (the peer's disk id, the `times_left` count at sending, the message). That
+        count reveals whether either node has left the Raft group and deleted its data since the
+        message was sent. If so, the message is discarded. A real cluster cannot deliver such a
+        stale message, because its links preserve order, and a node is contacted before it is added
+        to a group again.
         """
         incarnation, left, data = payload
         message = _decode.decode(data)

@@ -1,7 +1,7 @@
-"""The Tally workload: acknowledged commands must not be lost, duplicated or missed by a read.
+"""The workload for `Tally`, a test state machine that records the id of every command.
 
-Clients prefer any node that believes it leads, so that a deposed leader's log diverges. They never
-retry a command.
+Acknowledged commands must not be lost, duplicated or missed by a read. Clients prefer any node that
+believes it leads, in order to make a deposed leader's log diverge. Clients never retry a command.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class TallyWorkload:
         self._proposed = 0
         self._done: dict[int, None] = {}
         self._newest = (0, 0)
-        """The (position in the Tally, id) of the acknowledged command that was applied last."""
+        """The (position in apply order, id) of the acknowledged command that was applied last."""
 
     # --- entry checks ---
 

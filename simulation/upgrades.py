@@ -58,8 +58,8 @@ class Upgrades:
     def replaced(self, node: SimNode) -> None:
         """Possibly give a node with a new disk the old release, and schedule its upgrade.
 
-        Until that upgrade, only a Raft group that is still at the lowest feature level may add the
-        node.
+        The old release supports only the lowest feature level. Until the node is upgraded, only a
+        Raft group that is still at that level may add it.
         """
         if self.scenario == OLD or not self._sim.chaos.active or self._rng.random() < 0.5:
             return
@@ -81,8 +81,8 @@ class Upgrades:
         """Stop a node that received log entries too new for its release, until it is upgraded.
 
         This happens to a node that came back with a new disk and the old release, while its node id
-        is still in the Raft membership. A real node would exit with code 78, but is not sent any
-        log entries before it is added.
+        is still in the Raft membership. A real node would exit with code 78 on such entries. In a
+        real cluster, however, the node receives no log entries until it has been added again.
         """
         self._sim.chaos.counts["stopped_by_a_level"] += 1
         self._stopped[node.node_id] = None
@@ -124,7 +124,7 @@ class Upgrades:
         node.guard(lambda: engine.raise_level(gid, level, done))
 
     def _announced_level(self, node: SimNode, member: Member) -> int:
-        """Return the highest feature level that `member` supports, or 0 if `node` has no link."""
+        """Return `member`'s highest supported feature level, or 0 if `node` cannot reach it."""
         other = self._sim.nodes[member.node_id]
         linked = other.alive and not self._sim.net.is_cut(node.node_id, other.node_id)
         return other.supported_level if linked and other.incarnation == member.incarnation else 0

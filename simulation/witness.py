@@ -1,8 +1,9 @@
 """Checks that all replicas of a state machine produce the same results and the same state.
 
-Each simulated node's state machine is wrapped in `Observed`, which reports to the group's
-`Witness`. The first replica to apply an entry passes it to the workload's checks. Every other
-replica must then produce identical results (state machine safety).
+Each simulated node's state machine is wrapped in `Observed`, which reports each result to the Raft
+group's checker, `Witness`. When the first replica applies a log entry, the entry and its results
+are passed to the workload's checks. Every other replica must then produce identical results (state
+machine safety).
 """
 
 from __future__ import annotations
@@ -77,7 +78,7 @@ class Witness:
 
 
 class _Watched(list[Any]):
-    """A list of commands that calls `after` each time the iterating state machine finishes one."""
+    """A list of commands that calls `after` each time the state machine has applied one of them."""
 
     def __init__(self, commands: Sequence[Any], after: Callable[[], None]) -> None:
         super().__init__(commands)
@@ -90,9 +91,9 @@ class _Watched(list[Any]):
 
 
 class Observed:
-    """Wraps a state machine so that a `Witness` can compare its results with other replicas'.
+    """Wraps a state machine, and reports its results for comparison with the other replicas'.
 
-    Implements `Machine`.
+    The Raft group's `Witness` does the comparison. Implements `Machine`.
     """
 
     def __init__(self, node: str, inner: Machine, witness: Witness) -> None:
@@ -154,7 +155,7 @@ class Observed:
 
 
 class ObservedInPieces(Observed):
-    """The `Observed` wrapper for a state machine that can encode its snapshots in pieces."""
+    """Wraps a state machine like `Observed`, and also supports encoding snapshots in pieces."""
 
     def snapshot_rows(self) -> int:
         assert isinstance(self.inner, PiecewiseMachine)

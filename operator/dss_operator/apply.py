@@ -1,13 +1,16 @@
 """Executes a plan with server-side apply, and distinguishes drift from field conflicts.
 
-Every apply is first sent without force. If another manager changed one of the operator's fields,
-the operator forces the field back once. Fields that another manager added are likewise removed
-once. If the same change returns within ten minutes, it is deliberate: the operator reports a
-conflict and leaves the field alone. Later reconciles keep applying without force. That is harmless,
-because a 409 changes nothing, and it succeeds as soon as the other manager releases the field.
+Every apply is first sent without force. If another field manager changed one of the operator's
+fields, the operator reverts the field once, with a forced apply. Fields that another manager added
+are likewise removed once.
 
-The object that an apply returns is compared with the desired object again, so that a mutating
-webhook is reported instead of causing an endless loop of writes.
+If the other manager repeats its change within ten minutes, the operator treats the change as
+deliberate: it reports a conflict and leaves the field alone. Later reconciles keep applying without
+force. Such an apply fails with a 409 and changes nothing, until the other manager releases the
+field.
+
+The object that an apply returns is compared with the desired object again. If a mutating webhook
+has changed it, the operator reports the difference instead of writing the object endlessly.
 """
 
 from __future__ import annotations
@@ -25,7 +28,7 @@ from dss_operator.observe import api_of
 from dss_operator.state import CLUSTER_LABEL, FIELD_MANAGER, Action, Key, Object, owner_uid
 
 CONFLICT_WINDOW_S: Final = 600.0
-"""If another field manager repeats a change this soon after its revert, that is a conflict."""
+"""A change that another field manager repeats this soon after it was reverted is a conflict."""
 UNKNOWN_MANAGER: Final = "another manager"
 """The field manager name to report for fields that someone else added to an object.
 
@@ -179,7 +182,8 @@ class Applier:
         """Remove the fields of a live object that are not in the desired object.
 
         An apply removes the fields that the operator itself declared earlier. Fields added by other
-        managers need a merge patch. If they return afterwards, they are reported as a conflict.
+        managers need a merge patch. If a manager adds the fields again, they are reported as a
+        conflict.
         """
         key = (action.kind, action.name)
         added = [
@@ -246,8 +250,9 @@ class Applier:
         """Record the action as done, or as refused if the live object differs from the desired one.
 
         A remaining difference means that a webhook or the API server rewrites the object, so a
-        retry would not help. Undeclared fields count only for a `strip` action, whose job is to
-        remove them. After any other action they are left for the next reconcile.
+        retry would not help. Extra fields in the live object count as a difference only after a
+        `strip` action, whose job is to remove them. After any other action, they are left for the
+        next reconcile to remove.
         """
         remaining = differences(action.obj, live) if live is not None else []
         changed = [str(each) for each in remaining if action.verb == "strip" or not each.extra]

@@ -226,7 +226,7 @@ class ClusterReconciler:
         return alive
 
     def _next_reconcile_at(self) -> float:
-        """Return the time of the next reconcile, which is earlier if a status write is waiting."""
+        """Return the time of the next reconcile, moved earlier if a status write is pending."""
         return min(self._next_scheduled_at(), self._status_writer.due)
 
     def _next_scheduled_at(self) -> float:
@@ -431,9 +431,9 @@ class ClusterReconciler:
         return [*secrets, *render_stages(context, stages)]
 
     def _test_mode(self, resource: Resource) -> tuple[str, str]:
-        """Return the election fault that the `dss.io/test-mode` annotation enables, or "".
+        """Read the `dss.io/test-mode` annotation, which enables an election fault for tests.
 
-        The second value is the reason if the annotation was refused.
+        The result is (the fault's name, why the annotation was refused). Either may be "".
         """
         requested = resource.annotations.get(TEST_MODE, "")
         if not requested:

@@ -41,7 +41,8 @@ QUANTITIES: Final = frozenset({"limits", "requests", "sizeLimit"})
 ITEM_KEYS: Final = ("name", "mountPath", "uid", "topologyKey", "port", "containerPort")
 """The keys that can identify an item in a list of maps, such as a container by its `name`.
 
-Declared and live items are paired by the first of these keys that is present and unique in all.
+Declared and live items are paired by the first of these keys that has a distinct value in every
+item.
 """
 OPEN_LISTS: Final = frozenset({"ownerReferences", "finalizers", "secrets"})
 """The lists to which other managers may add items without causing drift."""
@@ -117,7 +118,7 @@ def _is_addition(path: Path, key: str) -> bool:
 def _blank(value: Any) -> Any:
     """Return an empty value of the same type as `value`, to stand in for a missing live field.
 
-    The field's declared children are then compared, and reported, one by one.
+    Each nested field of the declared value is then reported as a separate difference.
     """
     return {} if isinstance(value, dict) else [] if isinstance(value, list) else None
 

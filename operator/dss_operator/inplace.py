@@ -3,7 +3,8 @@
 Each pod has a label that names the ControllerRevision it was created from. If that revision differs
 from the current template only in labels and annotations, the pod is patched with the new metadata
 and the current revision's name. Both the StatefulSet controller and rollout.py then consider the
-pod up to date. A pod that is evicted before the patch is recreated from the current template.
+pod up to date. If a pod is evicted before it is patched, it is simply recreated from the current
+template.
 """
 
 from __future__ import annotations

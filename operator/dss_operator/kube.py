@@ -1,8 +1,8 @@
 """A thin Kubernetes API client over `kubernetes.aio`, with retries. Objects are plain dicts.
 
-Every API call goes through `Kube.request`, which counts it, rejects writes once the Lease is lost,
-and lets crash tests end the process at a chosen call. Only kopf's two watches use a separate
-connection.
+Every API call goes through `Kube.request`, which counts the call, and rejects writes once the
+leader election Lease is lost. Crash tests can also make that method exit the process at a chosen
+call. Only kopf's two watches use a separate connection.
 """
 
 from __future__ import annotations
@@ -155,10 +155,12 @@ class Kube:
     """The Kubernetes API client, limited to the verbs that the operator uses.
 
     Args:
-        lease_remaining_s: returns for how many more seconds the Lease is held. It caps the timeout
-            of every write, except to the Lease itself, so that no write outlives the Lease.
+        lease_remaining_s: returns for how many more seconds the leader election Lease is held. That
+            time caps the timeout of every write, so that no write outlives the Lease. Writes to the
+            Lease itself are exempt.
         on_call: called with (verb, plural, status) after every attempt.
-        exit_at_call: the exit point for crash tests; see `Settings.exit_at_call`.
+        exit_at_call: makes the process exit at a chosen API call, in crash tests; see
+            `Settings.exit_at_call`.
     """
 
     def __init__(

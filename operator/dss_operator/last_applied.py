@@ -2,9 +2,10 @@
 
 A changed `spec.image` must start an upgrade, whereas a manually edited StatefulSet must be
 reverted. The live object alone cannot distinguish the two cases. The operator therefore records
-what it last applied in annotations on each StatefulSet. It keeps a second copy on the ConfigMap of
-peer lists, which survives if a StatefulSet is deleted. The modules in changes/ advance this state
-step by step. In the annotation names, "founded" means last applied.
+what it last applied in annotations on each StatefulSet. It keeps a second copy of the record on the
+ConfigMap of peer lists, in case a StatefulSet is deleted. During an upgrade or scaling, the modules
+in changes/ move the recorded values towards the spec step by step. In the annotation names,
+"founded" means last applied.
 """
 
 from __future__ import annotations
@@ -83,9 +84,10 @@ def with_counts(spec: DSSCluster, counts: Mapping[str, int]) -> DSSCluster:
 
 
 def with_current_members(spec: DSSCluster, observed: Observed) -> DSSCluster:
-    """Return `spec` with each replica count set to the members that are not joining or leaving.
+    """Return `spec` with each node role's replica count set to its current number of members.
 
-    The counts differ from the requested ones while the cluster is scaling.
+    Members that are joining or leaving are not counted. The counts differ from the requested ones
+    while the cluster is scaling.
     """
     stages = {role: stage_of(spec, observed, role) for role in ROLES}
     return with_counts(spec, {role: each.pods - each.in_transit for role, each in stages.items()})
@@ -94,7 +96,8 @@ def with_current_members(spec: DSSCluster, observed: Observed) -> DSSCluster:
 def with_stage_annotations(obj: Object, stage: Stage) -> Object:
     """Return a rendered StatefulSet with two values from `stage` added as annotations.
 
-    They are the cap on the feature level, and the number of pods that are joining or leaving.
+    The values are the highest feature level that the nodes may use, and the number of pods that are
+    joining or leaving.
     """
     annotated = {LEVEL_MAX: stage.level_max, IN_TRANSIT: stage.in_transit}
     notes = {name: str(number) for name, number in annotated.items() if number}
@@ -104,9 +107,10 @@ def with_stage_annotations(obj: Object, stage: Stage) -> Object:
 def with_preserved_fields(
     rendered: Object, observed: Observed, refused: list[str], *, forming: bool = False
 ) -> Object:
-    """Return a copy of a rendered StatefulSet that keeps the fields that must not change.
+    """Return a copy of a rendered StatefulSet, with live values in fields that must not change.
 
-    The copy also gets the last-applied annotations.
+    These fields are the selector, the PVC templates and Redis's `maxmemory`. The copy also gets
+    annotations that record its images and replica count as last applied.
 
     Args:
         refused: receives a message for each requested change that cannot be made.

@@ -260,7 +260,8 @@ def leader_of(
 def groups_of(member_status: MemberStatus | None) -> list[dict[str, Any]]:
     """Return the Raft groups for which a member has data.
 
-    A group that the member has left or is just joining lists no members, and is omitted.
+    A group that the member has left, or is only just joining, has an empty member list in the
+    status response. Such groups are omitted.
     """
     return [
         group

@@ -41,7 +41,7 @@ class NodeClient(Protocol):
     async def get(self, host: str, path: str, token: str) -> dict[str, Any]: ...
 
     async def read(self, host: str, path: str, token: str) -> bytes:
-        """GET a body that is not JSON."""
+        """Send a GET request, and return the response body without parsing it as JSON."""
 
     async def post(self, host: str, path: str, token: str, body: dict[str, Any]) -> None: ...
 

@@ -1,8 +1,9 @@
 """Reads a cluster's observed state from the API server.
 
-Objects are listed by label, and Secrets are read by name. There is no cache: every LIST starts
-after it was requested, so a reconcile never acts on state that went stale during an outage.
-Concurrent requests for clusters in the same namespace are batched into shared LISTs.
+Objects are listed by label, and Secrets are read by name. There is no cache: each reconcile gets
+the results of LIST calls that started after it asked for them. It therefore never acts on state
+that went stale during an outage. Concurrent reconciles of clusters in the same namespace share LIST
+calls.
 """
 
 from __future__ import annotations
@@ -70,8 +71,8 @@ def parse_resource(obj: Object) -> Resource:
 def _belongs(secret: Object, cluster: str) -> bool:
     """Return True if a Secret has the cluster's label or its owner reference.
 
-    Either is enough, because the operator would generate new values for a Secret that it wrongly
-    considered missing.
+    Either is enough. If the operator wrongly considered the Secret missing, it would generate new
+    values for it.
     """
     meta = secret["metadata"]
     owners = meta.get("ownerReferences") or []
@@ -93,7 +94,10 @@ class Observer:
         self._kube = kube
         self._clock = clock
         self._missing: dict[tuple[str, str], float] = {}
-        """When listing an optional kind failed, by (namespace, kind), as RBAC is per namespace."""
+        """Maps (namespace, kind) to the time at which listing that optional kind failed.
+
+        The key includes the namespace because RBAC permissions can differ between namespaces.
+        """
         self._pending: dict[str, dict[str, asyncio.Future[ListResult]]] = {}
         self._readers: dict[str, asyncio.Task[None]] = {}
 
@@ -135,7 +139,7 @@ class Observer:
         return await asyncio.shield(future)
 
     async def _read(self, namespace: str) -> None:
-        """List the objects of one namespace's waiting clusters, in batches, until none waits."""
+        """List Kubernetes objects in batches, for each cluster in `namespace` awaiting a read."""
         try:
             while pending := self._pending.get(namespace):
                 batch = {name: pending.pop(name) for name in list(pending)[:BATCH_CLUSTERS_MAX]}

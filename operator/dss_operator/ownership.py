@@ -2,8 +2,9 @@
 
 `status.operator` holds the Lease (`namespace/name`) of the managing operator. Other operators
 ignore the cluster while that Lease is renewed, and for a grace period afterwards, because its
-holder may only be restarting. A namespace-scoped operator takes precedence over a cluster-wide one:
-it was installed for that namespace on purpose, and it may not be allowed to read Leases elsewhere.
+holder may only be restarting. An operator that watches specific namespaces takes precedence over
+one that watches all of them. The namespace-scoped operator was installed for that namespace on
+purpose, and it may lack permission to read the other operator's Lease.
 
 Leader election among the replicas of a single installation is in lease.py.
 """

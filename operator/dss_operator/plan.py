@@ -1,7 +1,7 @@
 """Computes the actions that turn the observed state into the desired state. No I/O.
 
-Planning is level-based: the same inputs always give the same actions, and none if there is no
-drift.
+The plan depends only on the current state: the same inputs always give the same actions. If there
+is no drift, the plan is empty.
 """
 
 from __future__ import annotations
@@ -29,8 +29,9 @@ DIGEST_CHARS: Final = 16
 DECLARED: Final = "dss.io/declared"
 """The annotation with a digest of the desired object. It is set on everything but Secrets.
 
-A comparison cannot detect that a field was dropped from the desired object. The digest changes,
-however, which triggers a server-side apply that removes the field.
+Comparing the desired object with the live one cannot detect that a field was dropped from the
+desired object. Dropping a field does change the digest, and that triggers a server-side apply that
+removes the field.
 """
 
 IMMUTABLE_FIELDS: Final[Mapping[str, tuple[tuple[str, ...], ...]]] = {
@@ -45,7 +46,7 @@ IMMUTABLE_FIELDS: Final[Mapping[str, tuple[tuple[str, ...], ...]]] = {
 
 
 class DesiredState(msgspec.Struct, frozen=True, kw_only=True):
-    """The desired objects of a cluster, without the changes that cannot be made."""
+    """The desired Kubernetes objects of a cluster, leaving out unsupported spec changes."""
 
     objects: tuple[Object, ...]
     unsupported: tuple[str, ...] = ()

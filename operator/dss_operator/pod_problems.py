@@ -34,7 +34,7 @@ Binding volumes and mounting Secrets take time.
 STARTING: Final = ("ContainerCreating", "PodInitializing")
 PULL_ERRORS: Final = ("ErrImagePull", "ImagePullBackOff")
 _PREEMPTION: Final = re.compile(r" (no new claims to deallocate, )?preemption: .*")
-"""The end of a scheduler message, which only says that preemption does not help either."""
+"""Matches the part of a scheduler message that only says that preemption would not help."""
 _CREATES: Final = re.compile(r"^create Pod \S+ in StatefulSet \S+ failed error: ")
 
 

@@ -129,8 +129,8 @@ def plan_pvcs(desired: Iterable[Object], observed: Observed) -> list[Action]:
     """Plan the deletion of outdated pending PVCs, and the removal of the instance label.
 
     A pending PVC that differs from the current template is deleted, so that the StatefulSet
-    controller recreates it. The instance label is removed from all other PVCs, because Argo CD
-    treats objects with that label as part of its application.
+    controller recreates it. The `app.kubernetes.io/instance` label is removed from all other PVCs,
+    because Argo CD treats objects with that label as part of its application.
     """
     actions = []
     for obj in desired:

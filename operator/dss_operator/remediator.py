@@ -114,7 +114,7 @@ class Remediator:
         """Load the remediation record from the status, where another process may have left it.
 
         Args:
-            merge: merge it with the record in memory instead of replacing that.
+            merge: merge it with the record in memory instead of replacing the record in memory.
         """
         try:
             stored = Record.from_status(status.get("remediation"))

@@ -5,7 +5,7 @@ nodes of that role can tolerate its loss, and all of them are healthy. Otherwise
 must decide.
 
 The decision is stateless. The result of each step is visible in the nodes' responses, so an
-operator that restarts at any point finds the remaining step. replacer.py executes the steps.
+operator that restarts at any point can work out the next step. replacer.py executes the steps.
 """
 
 from __future__ import annotations
@@ -39,9 +39,10 @@ class ReplacementStep(msgspec.Struct, frozen=True):
 
 
 def is_empty(member_status: MemberStatus | None) -> bool:
-    """Return True if a member responds, but has no Raft group or an uninitialised one.
+    """Return True if a member responds, but reports no Raft group, or a group without data.
 
-    A member that was removed on purpose still has its data, so it is not empty.
+    Such a member may have lost its disk. A member that was removed on purpose still has its data,
+    so it does not count as empty.
     """
     if member_status is None or member_status.body is None:
         return False
@@ -87,9 +88,9 @@ def plan_replacement(
 def _lost(empty: Collection[str], view: Mapping[str, Any]) -> dict[str, Verb]:
     """Return the next replacement step for each member that has no data and must be replaced.
 
-    A member must be replaced if its disk ID differs from the one in the cluster's membership, or if
-    it is a lock node that is missing from a Raft group. Other members without data are still
-    bootstrapping or catching up.
+    A member must be replaced if its disk ID differs from the disk ID recorded for it in the
+    cluster's membership, or if it is a lock node that is missing from a Raft group. Other members
+    without data are still bootstrapping or catching up.
     """
     if "nodes" in view:
         lost = {row["node_id"] for row in view["nodes"] if row["lost_disk"]}

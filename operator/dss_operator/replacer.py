@@ -109,8 +109,8 @@ class MemberReplacer:
     async def _execute(self, step: ReplacementStep, address: str, token: str) -> str:
         """Execute one replacement step. On failure, return text to append to the status message.
 
-        The call is awaited, so it completes before the next reconcile starts. A removal that
-        arrived late could otherwise remove the member after it had rejoined with its new disk.
+        The call is awaited, so it completes before the next reconcile starts. Otherwise a delayed
+        removal request could remove the member after it had rejoined with its new disk.
         """
         change, member = self._nodes.change, step.member
         try:

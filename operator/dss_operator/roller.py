@@ -52,8 +52,8 @@ class PodRoller:
         self._unproven: set[str] = set()
         """The pods that were healthy until their restart, and have not been ready since.
 
-        The new pod template may be the cause, so the rollout halts for them however long they stay
-        unready.
+        The new pod template may be the cause, so the rollout waits for these pods however long they
+        stay unready.
         """
         self._inplace = InPlaceUpdater(kube)
         self._progress_at = float("-inf")
@@ -164,9 +164,9 @@ def max_unavailable(
 ) -> dict[str, int]:
     """Return the `maxUnavailable` of each node role's PodDisruptionBudget.
 
-    The value is one, plus the number of pods that have been unready for `GONE_AFTER_S`. Otherwise a
-    lost member would block node drains forever. Values above one are capped at the number of
-    failures that the role tolerates.
+    The value is one, plus the number of pods that have been unready for `GONE_AFTER_S`. Without
+    that allowance, a lost member would block Kubernetes node drains forever. Values above one are
+    capped at the number of failures that the role tolerates.
     """
     gone = gone_pods(observed, now)
     limits = {}

@@ -1,13 +1,14 @@
 """Plans rolling restarts: which outdated pods may restart now, and which must wait. No I/O.
 
-The StatefulSets use the `OnDelete` strategy, and the operator restarts the pods itself. The
-StatefulSet controller would restart a second member while the first is down, whenever a change
-coincides with an unfinished rollout or a lost machine. It would also restart pods for a changed
-label (see inplace.py).
+The StatefulSets use the `OnDelete` strategy, and the operator restarts the pods itself. With
+`RollingUpdate`, the StatefulSet controller could restart a member while another is already down, if
+the template changed during an unfinished rollout or while a machine was lost. The controller would
+also restart pods when only a label changed (see inplace.py).
 
-Here a pod restarts only while all other members of its role are healthy: ready, connected to their
-peers, and caught up. The plan is stateless, since the remaining work is always the set of pods with
-an old revision. Redis has no replica, so it restarts last, after all DSS nodes.
+This module lets a pod restart only while all other members of its role (lock, queue or cache) are
+healthy: ready, connected to their peers, and caught up. The plan is stateless, since the remaining
+work is always the set of pods with an old revision. Redis has no replica, so it restarts last,
+after all DSS nodes.
 """
 
 from __future__ import annotations
@@ -283,8 +284,8 @@ def _next_restarts(
 def _displaced(new: MemberState, old: MemberState) -> bool:
     """Return True if the pod of `new` is unschedulable, and a spec change may be the cause.
 
-    That is the case if its placement rules differ from those of `old`'s pod, or if both pods have
-    the same node role but different resources.
+    A spec change may be the cause if the pods of `new` and `old` have different placement rules, or
+    have the same node role but different resources.
     """
     if new.pod is None or old.pod is None or not unschedulable(new.pod):
         return False
@@ -300,8 +301,8 @@ def _is_serving(
 ) -> bool:
     """Return True if the lock, queue or cache service may still be available.
 
-    Its unready pods must then not be restarted all at once, because an unready lock or queue node
-    can still vote.
+    While the service may be available, its unready pods must not all be restarted at once, because
+    an unready lock or queue node can still vote.
     """
     if component == "cache":
         return any(not state.problem for state in states)

@@ -50,8 +50,10 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     resync_s: float = 30.0
-    """The seconds between periodic reconciles. Drift in unwatched kinds is repaired within this
-    time. About 15 reads every 30 s is a light load for the API server.
+    """The seconds between periodic reconciles.
+
+    Drift in kinds of object that the operator does not watch is repaired within this time. The
+    default makes about 15 reads every 30 s, which is a light load for the API server.
     """
 
     sample_s: float = 5.0
@@ -62,8 +64,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     lease_s: float = 15.0
-    """The Lease duration in seconds, and so the failover time of the operator. It covers three
-    renewals, so one lost renewal does not cause a failover.
+    """The Lease duration in seconds, and so the failover time of the operator. The holder tries to
+    renew three times per duration, so one lost renewal does not cause a failover.
     """
 
     metrics_port: int = 8_080
@@ -80,8 +82,10 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """The log format: `text` or `json`."""
 
     exit_at_call: int = 0
-    """A crash point for tests, which requires ALLOW_TEST_MODE. With 2n-1 the process exits before
-    its n-th API call, and with 2n after it, with code 137 as if killed. 0 disables it.
+    """Makes the process exit at a chosen Kubernetes API call, for crash tests. 0 disables it.
+
+    The value 2n-1 exits just before the n-th call, and 2n just after it. The exit code is 137, as
+    if the process were killed. The setting requires ALLOW_TEST_MODE.
     """
 
     @property

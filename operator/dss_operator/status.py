@@ -52,7 +52,7 @@ FAILED_RECONCILES_MAX: Final = 4
 """How many reconciles in a row may fail before the Progressing condition reports it.
 
 A few seconds of API server trouble are not worth a condition change. While a spec change is
-pending, the first failure is reported.
+pending, however, even the first failure is reported.
 """
 
 
@@ -143,7 +143,8 @@ def compute(inputs: StatusInputs, now: str) -> dict[str, Any]:
 def _applied_generation(inputs: StatusInputs) -> int:
     """Return the latest spec generation that has been fully applied and rolled out.
 
-    A refused or blocked change does not advance the generation. A later failure does not lower it.
+    A refused or blocked spec change does not advance the result, and a later failure does not lower
+    it.
     """
     resource, outcome = inputs.resource, inputs.outcome
     last = int(resource.status.get("observedGeneration") or 0)

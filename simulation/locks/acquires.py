@@ -42,7 +42,7 @@ class Effect(NamedTuple):
     """The effect of a command on one lock. Equivalent requests, such as retries, compare equal.
 
     Attributes:
-        token: the token of the hold that the command referred to, or 0 for an acquire.
+        token: the fencing token of the held lock that the command referred to, or 0 for an acquire.
         dedup_ids: the command's deduplication ids, if any, so that its retries count only once.
     """
 
@@ -109,7 +109,7 @@ class AcquireRules:
         self._changed = False
         self._level = 1
         self._expected: dict[tuple[int, int], Result] = {}
-        """The results due to retries that shared a wait which has just ended.
+        """The results expected for retries of an acquire whose wait for the lock has just ended.
 
         The key is each retry's (log index, position in the entry).
         """
@@ -127,7 +127,8 @@ class AcquireRules:
     ) -> None:
         """Check the results that a lock command delivers to earlier, waiting requests (`wakes`).
 
-        If the command is an acquire, also check its own result, in causal order with the others.
+        If the command is an acquire, also check its own result. All results are checked in the
+        order in which the state machine must have produced them.
         """
         unchecked = request is not None
         for wake in wakes:
@@ -190,7 +191,7 @@ class AcquireRules:
         return True
 
     def _continues_wait(self, wait: Wait, request: AcquireCommand, result: Result) -> bool:
-        """Return True if the owner's new `request` inherits its `wait` instead of ending it."""
+        """Return True if an owner's new `request` takes over its existing `wait` in the queue."""
         if result[0] or not request.wait_ms:
             return False
         new = self._wait_of(request, wait.at)
@@ -311,7 +312,7 @@ class AcquireRules:
         self._touched.update(dict.fromkeys(_names(command)))
 
     def _wait_of(self, command: AcquireCommand, at: tuple[int, int]) -> Wait:
-        """Build the wait that `command` would start, at its reserved queue position if any."""
+        """Build the wait that `command` would start, using any queue position kept for a retry."""
         names = _names(command)
         holder = _holder_of(command)
         kind = {Acquire: "one", AcquireMany: "many", Upgrade: "upgrade"}[type(command)]
@@ -448,7 +449,7 @@ class AcquireRules:
         return bool(status == 200)
 
     def _remove_ended_sessions(self) -> None:
-        """Remove the sessions that the current command ends, with all of their holds."""
+        """Remove the sessions that the current command ends, and release all of their locks."""
         raise NotImplementedError
 
 

@@ -77,7 +77,10 @@ class ClientSession:
         return self._newest
 
     def mark_completed(self, number: int) -> None:
-        """Record that command `number` got its response, and advance the cumulative `ack`."""
+        """Record that command `number` got its response, and advance `ack` if possible.
+
+        `ack` is the sequence number up to which all of the session's commands have completed.
+        """
         self._completed[number] = None
         while self.ack + 1 in self._completed:
             self.ack += 1

@@ -48,8 +48,9 @@ class DeduplicationModel:
         """Predict how the lock state machine handles the command with deduplication id `name`.
 
         Returns:
-            For a retry, the stored result or the still pending wait that it must join. For an
-            invalid id, the error result. For a new command, which must be executed, None.
+            None if the command is new and must be executed. A retry gets the first attempt's stored
+            result, or that attempt's wait if it is still waiting for a lock. An invalid id gets an
+            error result.
         """
         refused = self._key(name[1], digest, now_ms) if not name[0] else self._number(name, ack)
         if refused is not None:

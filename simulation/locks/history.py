@@ -1,8 +1,9 @@
 """Records the clients' operations on each lock, as input for linearize.py.
 
-If a response was lost, the request's outcome is taken from the log, because each unknown outcome
-would otherwise double the search space. A deduplicated command is one operation, however often it
-was retried. It lasts from the first attempt to the first response that the client received.
+If a response was lost, the request's outcome is taken from the Raft log, because each unknown
+outcome would otherwise double the linearizability checker's search space. A deduplicated command is
+one operation, however often it was retried. That operation lasts from the first attempt to the
+first response that the client received.
 """
 
 from __future__ import annotations

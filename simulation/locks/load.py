@@ -3,8 +3,9 @@
 There are four checks, in addition to the log-order checks in rules.py:
 
 * Mutual exclusion in real time: no conflicting grant is made while a client may believe that it
-  holds a lock, which is until it releases the lock, learns of the loss, or passes `safe_until`.
-  This is checked only in runs whose clock drift is within the documented bound.
+  holds a lock. A client believes so until it releases the lock or learns that it lost the lock, or
+  until its session may have expired (`safe_until`). This is checked only in runs whose clock drift
+  is within the documented bound.
 * Exactly-once: every response to a deduplicated command matches the result in the log, whichever
   node sends it and however often the command is retried.
 * Linearizability of each lock's operations (history.py, linearize.py, spec.py).
@@ -123,9 +124,10 @@ class LockWorkload:
         node.run_now(lambda: node.propose(self.gid, self.next_number(), command, self))
 
     def respond(self, request_id: int, status: int, body: Any) -> None:
-        """Count each session that `burst` or `probe` created as an acknowledged command.
+        """Count each successful session creation by `burst` or `probe` as an acknowledged command.
 
-        Implements `engine.ports.Sink`.
+        Those two methods create sessions only to give the Raft group commands to commit. This
+        method implements `engine.ports.Sink`.
         """
         self.acknowledged += status == 201
 

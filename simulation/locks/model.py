@@ -25,7 +25,11 @@ Node = int | HolderId
 
 
 class Hold(msgspec.Struct, eq=False):
-    """A granted lock. It is revoked at `confirm_by_ms`, if nonzero, unless the client confirms."""
+    """A granted lock.
+
+    If `confirm_by_ms` is nonzero, the lock is revoked at that time unless the client has confirmed
+    that it received the grant.
+    """
 
     token: int
     mode: str
@@ -91,9 +95,9 @@ def _sort_key(wait: Wait) -> tuple[int, int, int]:
 
 
 def conflicts(holders: dict[HolderId, Hold], holder: HolderId, hold: Hold) -> list[HolderId]:
-    """Return the other holders whose holds are incompatible with `hold`.
+    """Return the other holders of a lock that conflict with granting `hold` to `holder`.
 
-    If `hold` would exceed a semaphore's limit, return all the other holders.
+    If the grant would exceed a semaphore's limit, return all the other holders.
     """
     others = {each: held for each, held in holders.items() if each != holder}
     if hold.mode == "exclusive":
@@ -110,7 +114,7 @@ def conflicts(holders: dict[HolderId, Hold], holder: HolderId, hold: Hold) -> li
 
 
 def requested_hold(wait: Wait, token: int = 0, confirm_by_ms: int = 0) -> Hold:
-    """Return the hold that `wait` would become if it were granted."""
+    """Return the `Hold` (granted lock) that `wait` would become if it were granted."""
     return Hold(token, wait.mode, wait.permits, wait.limit, confirm_by_ms)
 
 
@@ -192,10 +196,11 @@ class LockModel:
         """Return what blocks `wait`, as its outgoing edges in the wait-for graph.
 
         Returns:
-            A tuple (vertices, semaphore holds, missing permits). The vertices are the waits and
-            owners that block `wait`. The last ones are the owners of the semaphore holds, in the
-            same order; only enough of those to free the missing permits have to finish. Every
-            other vertex has to finish.
+            A tuple (vertices, semaphore grants, missing permits). The vertices are the waits and
+            lock owners that block `wait`. If `wait` needs semaphore permits, the vertex list ends
+            with the owners of the semaphore grants, in the same order as the grants. `wait` can be
+            granted once those owners have released the missing number of permits, and all other
+            vertices have stopped blocking it.
         """
         nodes: list[Node] = []
         shares: dict[HolderId, Hold] = {}

@@ -1,17 +1,19 @@
-"""Checks the lock group's guarantees against every log entry, using a naive reference model.
+"""Checks the lock service's guarantees against every Raft log entry, using a reference model.
 
-* Fencing tokens strictly increase across the whole group, and each identifies one holder.
+* Fencing tokens strictly increase across all locks, and each identifies one holder.
 * Conflicting holders never coexist, and a semaphore never exceeds its limit. A multi-lock request
   is granted all of its locks in one entry.
-* Only live sessions get grants. A session ends only on request or after its TTL, which a new leader
-  restarts. Only an ended session gets `session_expired`.
+* Only live sessions get grants. A session ends only on request or when its TTL expires. A new
+  leader restarts every TTL. Only an ended session gets `session_expired`.
 * Waiters are served in order of arrival, adjusted for priority, so none starves. No request waits
   for a lock that it could be granted.
-* A wait ends by a grant, its timeout (never early), a cancel, the end of its session, or as the
-  youngest wait in a real deadlock. No deadlock survives the entry that created it.
+* A wait ends only when it is granted, times out (never early) or is cancelled, when its session
+  ends, or when it is aborted as the youngest wait in a real deadlock. Every deadlock is resolved
+  within the log entry that created it.
 * A command with a `seq` or an idempotency key is executed once and has one result
   (deduplication.py).
-* An unconfirmed grant is revoked at its deadline and not before. A confirmed grant is not.
+* If a grant requires the client's confirmation and does not get it, the grant is revoked at its
+  deadline and not before. A confirmed grant is not revoked at that deadline.
 
 The checker shares only the command structs with the real state machine.
 """
@@ -141,8 +143,9 @@ class LockRules(AcquireRules):
     def _join(self, wait: Wait, at: tuple[int, int], wakes: Sequence[Wake]) -> None:
         """Check that a retry of a waiting acquire shares the existing `wait`.
 
-        The oldest attempt must get a `superseded` error if too many share the wait. Below feature
-        level 2, attempts cannot share a wait, so the previous one always gets that error.
+        If too many attempts of the acquire share the wait, the oldest must get a `superseded`
+        error. Below feature level 2, attempts cannot share a wait, so each retry gives the previous
+        attempt that error.
         """
         if self._level >= 2:
             wait.duplicates.append(wait.at)
@@ -159,8 +162,9 @@ class LockRules(AcquireRules):
         """Strip any idempotency key wrapper from a command, and check whether it is a retry.
 
         Returns:
-            The inner command, its deduplication id, and the result that it must get or the wait
-            that it must join (None if it must be executed).
+            A tuple (inner command, deduplication id, expectation). For a retry, the expectation is
+            the result that it must get, or the pending lock wait that it must join. For a command
+            that must be executed, the expectation is None.
         """
         digest: bytes = b""
         name: DedupId
@@ -180,7 +184,7 @@ class LockRules(AcquireRules):
     # --- holding ---
 
     def _check_hold(self, command: Release | Downgrade | Confirm, result: Result) -> Hold | None:
-        """Return the hold that `command` refers to, or None if it was (correctly) rejected."""
+        """Return the held lock that `command` refers to, or None if it was correctly rejected."""
         if self._check_session(command.session, result):
             return self._check_holder(command, held=True)
         if result[1]["code"] == "not_holder":
@@ -317,7 +321,7 @@ class LockRules(AcquireRules):
                 self._ending[name] = None
 
     def _remove_ended_sessions(self) -> None:
-        """Remove the sessions that the current command ends, with all of their holds."""
+        """Remove the sessions that the current command ends, and release all of their locks."""
         ending, self._ending = self._ending, {}
         for session in ending:
             for name, lock in self.model.locks.items():

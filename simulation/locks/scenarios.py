@@ -1,6 +1,7 @@
 """The scenarios in which a simulated client uses locks. Each is a generator run by client.py.
 
-Every scenario ends with nothing held. A client that cannot be sure of that abandons its session.
+Every scenario ends with all of its locks released. If a client cannot be sure that they were
+released, it abandons its session.
 """
 
 from __future__ import annotations
@@ -40,7 +41,8 @@ Exchange = Generator[float | Call, Response, Response]
 def run_scenario(client: LockClient, session: ClientSession, owner: str) -> Task:
     """Run a random lock scenario among those that the seed enables.
 
-    If `owner` is empty, the session itself owns the locks, and only the plain scenario runs.
+    If `owner` is empty, the session itself owns the locks, and only the plain acquire-and-release
+    scenario runs.
     """
     plan, rng = client.load.sim.plan, client.rng
     kinds = [kind for kind in plan.lock_uses if kind in _OPTIONAL_SCENARIOS]
@@ -105,7 +107,7 @@ def _believe(client: LockClient, session: ClientSession, request: Acquire, token
 
 
 def _release(client: LockClient, session: ClientSession, held: Belief) -> Task:
-    """Release a hold exactly once, unless the session is already closed."""
+    """Release a held lock exactly once, unless the session is already closed."""
     if session.closed:
         return
     client.load.drop_belief(held)
@@ -170,7 +172,8 @@ def _send_with_retries(
 ) -> Generator[float | Call, Response, tuple[int, Response]]:
     """Send an acquire, and retry while its outcome is unknown.
 
-    A retry takes over the earlier wait, or acquires re-entrantly if the lock was already granted.
+    A retry takes over the earlier attempt's place in the wait queue, or acquires re-entrantly if
+    the lock was already granted.
 
     Returns:
         The number of retries, and the last response.
@@ -191,7 +194,8 @@ def _release_all(
 ) -> Task:
     """Release a re-entrant lock until it is no longer held.
 
-    Unless `certain` is set, retried acquires may have raised its re-entrancy count.
+    `certain` is False if the lock's re-entrancy count is unknown, because retried acquires may have
+    raised it.
     """
     command = Release(session.id, acquired.name, token, acquired.owner)
     for _ in range(2 * ATTEMPTS_MAX):

@@ -1,8 +1,9 @@
 """The sequential specification of one lock, for the linearizability checker in linearize.py.
 
 The end of a session is an operation on every lock that it used, and a multi-lock request is one
-operation on each lock. A holder whose acquire had an unknown outcome has token 0, which matches any
-token. Every grant's token must be larger than all tokens observed before it.
+operation on each lock. If the outcome of an acquire is unknown, its holder gets the placeholder
+fencing token 0, which matches any token. Every grant's token must be larger than all tokens
+observed before it.
 
 Both the simulator and the fault tests of real nodes (tests/processes) use this specification.
 """
@@ -94,8 +95,8 @@ class VerifyOp(msgspec.Struct, frozen=True):
     """A check of whether a fencing token is currently valid.
 
     Attributes:
-        own: the token was granted to the caller, so it cannot belong to a holder whose token is
-            unknown.
+        own: True if the token was granted to the caller itself. The token then cannot belong to a
+            holder whose token is unknown because its acquire's response was lost.
         newest: the lock's largest token, according to the response.
     """
 

@@ -34,7 +34,8 @@ _encode = msgspec.msgpack.Encoder().encode
 class LockNodes:
     """Simulates all lock nodes, which store the cluster metadata and serve it to queue nodes.
 
-    It also replaces Raft for `QueueNodes`, the service that adds and removes queue nodes.
+    It also acts as the Raft layer under the real `QueueNodes` service, which adds and removes queue
+    nodes.
     """
 
     def __init__(self, sim: Moving, config: NodeConfig, first: list[str]) -> None:

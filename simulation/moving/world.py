@@ -39,8 +39,8 @@ INITIAL_NODES: Final = 3
 def _slow_rejoin(plan: Plan) -> None:
     """Configure `plan` so that a rejoining node replays its log slowly, amid network partitions.
 
-    With a replication factor of 1, old configuration entries in that log list the node as the only
-    voter. The slow replay tests that the node does not act on them.
+    With a replication factor of 1, old configuration entries in that log name the node as the only
+    voter. The slow replay tests that the node does not act on those outdated entries.
     """
     plan.workloads = ("queues",) * 2
     plan.settings = msgspec.structs.replace(

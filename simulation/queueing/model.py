@@ -67,7 +67,8 @@ class PartitionModel:
     def leader_changed(self, index: int, log_ms: int) -> None:
         """Do nothing: a leader change does not affect message leases.
 
-        They expire by the clock recorded in the Raft log, which stands still without a leader.
+        Leases expire by the leader's clock as recorded in the Raft log, and that clock does not
+        advance while there is no leader.
         """
 
     def level_raised(self, index: int, log_ms: int, level: int) -> None:
@@ -299,7 +300,8 @@ class PartitionModel:
     def _redrive(self, queue: QueueModel, command: Redrive) -> BulkResult:
         """Requeue dead letters, by default into the queue in which they failed.
 
-        This includes messages that other queues moved here as their dead-letter queue.
+        If `queue` is the dead-letter queue of other queues, the messages that they moved into it
+        are requeued too.
         """
         letters, result = self._take_letters(queue, command)
         redriven = {sequence: letter.message for sequence, letter in letters.items()}

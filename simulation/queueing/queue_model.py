@@ -15,9 +15,10 @@ class ModelMessage(msgspec.Struct):
 
     Attributes:
         until_ms: the end of the message's lease or delay, or 0 if it has neither.
-        failed: the number of failed attempts. A release does not count.
-        not_before_ms: the end of the delay that the producer requested. In an ordered queue, it
-            applies once no earlier message has the same key.
+        failed: the number of failed attempts. A message that a consumer returns unprocessed has not
+            failed.
+        not_before_ms: the end of the delay that the producer requested. In an ordered queue, the
+            delay is applied once no earlier message with the same ordering key remains.
         dead_headers: the headers that the message got when it moved to a dead-letter queue.
     """
 

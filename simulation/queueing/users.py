@@ -199,7 +199,8 @@ def acknowledge(load: QueueWorkload, queue: str, receipts: Deliveries) -> User:
 def _release(queue: str, receipts: Deliveries) -> User:
     """Return messages to the queue without counting a failed attempt.
 
-    Below feature level 3 that command is refused, so nack them instead, as the real service does.
+    Below feature level 3 the `Release` command is refused, so nack the messages instead, as the
+    real queue service does.
     """
     status, _ = yield Release(queue, receipts)
     if status == 409:
@@ -209,8 +210,8 @@ def _release(queue: str, receipts: Deliveries) -> User:
 def batcher(load: QueueWorkload) -> User:
     """Send batches of messages without options, receive many at once, and ack random ranges.
 
-    Some messages are acknowledged twice and some never. The other consumers take single messages
-    out of the same stored batches.
+    Some messages are acknowledged twice and some never. Meanwhile, the other simulated consumers
+    receive single messages from the batches that this user sent.
     """
     rng = load.rng
     while True:

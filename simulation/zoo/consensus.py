@@ -128,7 +128,8 @@ def old_terms_count_as_committed() -> Iterator[None]:
 def deferred_entries_count_as_acknowledged() -> Iterator[None]:
     """Planted bug: count log entries as acknowledged by a follower that was not sent them yet.
 
-    This affects the followers outside the fastest quorum, which get entries in delayed batches.
+    The leader sends entries immediately only to the fastest followers that form a quorum. The bug
+    affects the other followers, which get entries in delayed batches.
     """
 
     def broken(self: Leadership) -> None:

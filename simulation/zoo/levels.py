@@ -1,7 +1,8 @@
 """Deliberate bugs in the handling of feature levels, which the simulator must detect.
 
-They show up as a state machine whose level differs from the log's, or as a node that receives a
-level that it does not support.
+A feature level is the version of a Raft group's replicated data format. Each bug either gives a
+state machine a different level than its log has set, or makes a node receive a level that it does
+not support.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from dss.storage.group_logs import GroupState
 
 @contextlib.contextmanager
 def quorum_raises_the_level() -> Iterator[None]:
-    """Planted bug: raise a Raft group's feature level once a quorum, not all, supports it."""
+    """Planted bug: raise the feature level once a quorum supports it, instead of all members."""
 
     def broken(group: Group, own: int, supports: Callable[[Member], int]) -> int:
         raft = group.raft

@@ -50,7 +50,10 @@ def upgrade_beside_another_reader() -> Iterator[None]:
 
 @contextlib.contextmanager
 def upgrade_keeps_its_token() -> Iterator[None]:
-    """Planted bug: an upgrade keeps its fencing token, although a later reader's is larger."""
+    """Planted bug: upgrading a shared lock to exclusive does not issue a new fencing token.
+
+    A reader that acquired the lock later then has a larger token than the exclusive holder.
+    """
 
     def broken(self: LockWaitQueues, lock: Lock, hold: Hold, session: Session) -> Result:
         self._clear_confirm_deadline(hold)
@@ -132,7 +135,7 @@ def confirmation_lost_in_a_snapshot() -> Iterator[None]:
 
 @contextlib.contextmanager
 def window_drops_a_result() -> Iterator[None]:
-    """Planted bug: drop a result that is stored for retries before the client acknowledges it."""
+    """Planted bug: drop a command's stored result while the client may still retry the command."""
     original = LockDeduplication._deduplicate
 
     def broken(self: LockDeduplication, session: Session, command: Any, *args: Any) -> Result:

@@ -76,7 +76,10 @@ def expiry_is_unconditional() -> Iterator[None]:
 
 @contextlib.contextmanager
 def new_leader_gives_no_full_ttl() -> Iterator[None]:
-    """Planted bug: a new leader does not restart session TTLs, so leaderless time counts."""
+    """Planted bug: a new leader does not restart session TTLs.
+
+    The time without a leader then counts against each session's TTL.
+    """
     original = LockMachine.leader_changed
 
     def broken(self: LockMachine, index: int, log_ms: int) -> None:
@@ -90,7 +93,10 @@ def new_leader_gives_no_full_ttl() -> Iterator[None]:
 
 @contextlib.contextmanager
 def lease_by_a_local_clock() -> Iterator[None]:
-    """Planted bug: time log entries by each leader's own clock, so time jumps at an election."""
+    """Planted bug: timestamp log entries with each leader's own clock.
+
+    The time recorded in the Raft log then jumps at an election.
+    """
 
     def broken(self: Leadership, now_ms: int) -> int:
         return max(now_ms, self._log.last_log_ms)
@@ -101,9 +107,9 @@ def lease_by_a_local_clock() -> Iterator[None]:
 
 @contextlib.contextmanager
 def token_lost_in_a_snapshot() -> Iterator[None]:
-    """Planted bug: after a snapshot restore, fencing tokens continue from the largest one held.
+    """Planted bug: a snapshot restore resets the fencing token counter to the largest held token.
 
-    They should continue from the last one issued.
+    The counter should continue from the last token that was issued, even if that lock was released.
     """
     original = LockMachine.restore
 

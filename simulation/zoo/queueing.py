@@ -97,7 +97,7 @@ def one_attempt_too_few() -> Iterator[None]:
 
 @contextlib.contextmanager
 def retry_unblocks_its_key() -> Iterator[None]:
-    """Planted bug: messages overtake one with the same ordering key that awaits its retry."""
+    """Planted bug: while a message awaits its retry, deliver later ones with its ordering key."""
     original = QueueMachine._delay
 
     def broken(self: QueueMachine, queue: Queue, record: Record, until_ms: int) -> None:
@@ -211,7 +211,7 @@ def leased_message_is_withdrawn() -> Iterator[None]:
 
 @contextlib.contextmanager
 def redriven_message_keeps_its_tries() -> Iterator[None]:
-    """Planted bug: a redrive keeps the attempt count, so one failure dead-letters it again."""
+    """Planted bug: a redriven message keeps its attempt count, so one failure dead-letters it."""
     original = QueueMachine._enqueue_letter
 
     def broken(
@@ -287,9 +287,9 @@ def paused_queue_delivers() -> Iterator[None]:
 
 @contextlib.contextmanager
 def range_ack_starts_at_its_batch() -> Iterator[None]:
-    """Planted bug: apply a range ack from the start of the stored batch that contains the range.
+    """Planted bug: extend an ack of a message range back to the start of its stored batch.
 
-    This deletes other consumers' messages.
+    This deletes earlier messages of the batch, which other consumers may hold.
     """
     original = QueueMachine._remove_range
 

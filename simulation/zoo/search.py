@@ -21,7 +21,7 @@ SECONDS: Final = 20.0
 SEEDS: Final = 500
 """How many seeds are tried before a bug is reported as not found."""
 BROKEN_PATCH_ERRORS: Final = (AttributeError, ImportError, NameError)
-"""Errors that mean that a planted bug's patch is out of date, and not that it was detected."""
+"""Errors that show that a planted bug's patch is out of date. They do not count as detection."""
 
 ZOO: dict[str, Callable[[], contextlib.AbstractContextManager[None]]] = {
     bug.__name__: bug

@@ -1,18 +1,20 @@
 """Chooses the next remediation action from the diagnoses, the policy and the history.
 
-Each Raft group escalates separately: `backoff` (a competing candidate stops campaigning for a
-while), then `restart` of the candidate, then `alert`, then nothing more. Each step is taken at most
-once per episode, whatever its outcome. An *episode* lasts from the first action for a group until
-the group has a leader again. It is derived from the history alone, so a caller that restarts loses
-nothing. A group that has been leaderless for two observation windows (`Policy.window_ms`) without a
-split vote only gets an `alert`.
+Each Raft group escalates separately: first `backoff` (a competing candidate stops campaigning for a
+while), then `restart` of the candidate, and finally `alert`. Each step is taken at most once per
+episode, whatever its outcome. An *episode* lasts from the first action for a group until the group
+has a leader again. Episodes are derived from the action history alone, so a caller that restarts
+loses nothing.
+
+A diagnosis covers a recent period called the observation window (`Policy.window_ms`). A group that
+has been leaderless for two such windows without a split vote only gets an `alert`.
 
 Three limits apply:
 
 * A full observation window passes between two actions, so the next diagnosis uses only samples
   taken after the previous action.
-* A restart starts a cooldown. Each further restart doubles it, until the cluster has been recovered
-  for an hour.
+* A restart starts a cooldown, during which no member is disrupted. Each further restart doubles the
+  cooldown. The doubling is reset an hour after the affected groups have regained a leader.
 * The number of actions per hour is capped. At the cap an alert is raised, and escalation resumes
   when the hour has passed.
 """
@@ -26,10 +28,11 @@ from dss.remediation.model import HISTORY_MAX, Action, ActionKind, Attempt, Diag
 
 HOUR_S: Final = 3_600.0
 ACTIONS_PER_HOUR_MAX: Final = HISTORY_MAX - 4
-"""The upper bound on `Policy.max_per_hour`, so that the action history is never too short.
+"""The upper bound on `Policy.max_per_hour`, so that an hour's actions fit in the history.
 
-The history must hold an hour's backoffs and restarts, and four more rows: this Raft group's alert,
-and the backoff, restart and alert of the other lock node group if that has not recovered yet.
+Besides an hour's backoffs and restarts, the history needs four more rows. One is for the alert
+about the stuck Raft group. The lock nodes also run a second Raft group, which needs three rows
+(backoff, restart and alert) if it has not regained a leader either.
 """
 DRY_RUN: Final = "dry-run"
 DISRUPTIVE: Final[tuple[ActionKind, ...]] = ("backoff", "restart")
@@ -138,7 +141,8 @@ def _disrupted_recently(rows: Sequence[Attempt], policy: Policy, now: float) -> 
 def _in_flight(rows: Sequence[Attempt], policy: Policy, now: float) -> Action | None:
     """Return a `none` action while an earlier backoff or restart has time left to take effect.
 
-    Each gets one observation window (`policy.window_ms`), during which no Raft group is acted on.
+    A backoff or restart gets `policy.window_ms` to take effect. During that time, no Raft group is
+    acted on.
     """
     effect_s = policy.window_ms / 1000
     for row in rows:
@@ -157,10 +161,10 @@ def _while_busy(
     busy: str,
     now: float,
 ) -> Action:
-    """Choose the action while disruption is forbidden, for example during a rollout.
+    """Choose the remediation action while no member may be disrupted, such as in a rollout.
 
     The action is `none`, or `alert` if a Raft group has long had no leader. The alert is not
-    postponed, because the cluster may stay busy forever.
+    postponed, because the rollout or other activity may never finish.
     """
     for diagnosis in leaderless:
         long = diagnosis.leaderless_ms >= 2 * policy.window_ms

@@ -2,7 +2,7 @@
 
 A split vote is diagnosed only if nothing else explains the samples: every voter responds, is
 connected to a quorum and follows no leader, and terms rise because at least two candidates compete.
-Missing information makes a group `Uncertain`, never `ElectionStuck`.
+If information is missing, the diagnosis is `Uncertain`, never `ElectionStuck`.
 
 Source: Raft thesis §3.4 (split votes), §9.3.
 """
@@ -32,10 +32,11 @@ def diagnose(
     volatile: frozenset[str] = frozenset(),
     groups: Sequence[int] = (META_GROUP, LOCK_GROUP),
 ) -> list[Diagnosis]:
-    """Return one diagnosis for each of `groups`, in the same order.
+    """Diagnose the election state of each Raft group in `groups`, in the same order.
 
     Args:
-        samples: the samples of all members in any order, as from `SampleWindow.samples()`.
+        samples: the Raft status samples of all members in any order, as from
+            `SampleWindow.samples()`.
         members: the configured members. Each group's voters are taken from the samples.
         volatile: the members whose Raft state is not on a persistent volume. They are never chosen
             for an action.
@@ -95,8 +96,8 @@ class _Window(msgspec.Struct, frozen=True):
     def gap_ms(self) -> int:
         """The longest allowed gap between two status samples of a member.
 
-        It is two thirds of the observation window, so a caller that polls only the minimum number
-        of times may still poll a little late.
+        The limit is two thirds of the observation window (the period that a diagnosis covers). That
+        leaves room for a slightly late poll, even if the caller polls as rarely as is allowed.
         """
         return self.policy.window_ms * 2 // 3
 

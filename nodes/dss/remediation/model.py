@@ -66,7 +66,7 @@ class Diagnosis(msgspec.Struct, frozen=True, kw_only=True):
     On a tie, it is the one whose ID ends in the highest number.
     """
     boot_id: str = ""
-    """The ID of the candidate's current process, so that no action is applied after a restart."""
+    """The ID of the candidate's current process, so that the action is skipped if it restarts."""
     term: int = 0
     leaderless_ms: int = 0
     """For how long the status samples show no leader, or 0 if the Raft group has one."""

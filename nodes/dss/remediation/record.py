@@ -71,8 +71,8 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     def merged(self, other: Record) -> Record:
         """Return the union of both histories, with the higher value of each counter.
 
-        Neither of two writers may lose the other's actions. For a row that both records have, a
-        final outcome takes precedence over `started`.
+        Merging keeps two operator processes from overwriting each other's actions. If both records
+        have the same action, its final outcome takes precedence over the outcome `started`.
         """
 
         def key_of(row: Attempt) -> tuple[float, int, str]:
@@ -137,8 +137,8 @@ def _trimmed(rows: Sequence[Attempt], now: float) -> tuple[Attempt, ...]:
     """Trim the history to `HISTORY_MAX` rows, dropping first those that `decide` does not need.
 
     `decide` needs the last hour's actions (at most `ACTIONS_PER_HOUR_MAX`), and the actions for
-    Raft groups that have not regained a leader. Of the alerts, it needs only each group's newest.
-    The newest row is always kept.
+    Raft groups that have not regained a leader. It needs only the newest alert of each group. The
+    newest row is always kept.
     """
     kept = list(rows)
     while len(kept) > HISTORY_MAX:

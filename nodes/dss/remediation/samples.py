@@ -13,9 +13,10 @@ from dss.remediation.model import GroupSample, Sample
 SAMPLES_MAX: Final = 2_048
 """The most status samples kept per member.
 
-Two observation windows must fit. At one sample every 5 s, that allows windows of 85 minutes, and
-the longest configurable window is an hour. If a caller samples so often that a window does not fit,
-the window is never complete and no action is taken.
+The kept samples must span two observation windows (a window is the period that an election
+diagnosis covers). At one sample every 5 s, this limit allows windows of 85 minutes, and the longest
+configurable window is an hour. If a caller polls so often that the kept samples span less than one
+window, no remediation action is taken.
 """
 
 
@@ -86,9 +87,9 @@ def failed_sample(member: str, at_ms: int, reason: str) -> Sample:
 class SampleWindow:
     """Keeps each member's recent Raft status samples.
 
-    It keeps those of the last two observation windows (`window_ms` each), and the newest sample
-    before them. A diagnosis uses only the latest window. The earlier one shows for how long a Raft
-    group has had no leader.
+    It keeps the samples of the last two observation windows (`window_ms` each), plus the newest
+    sample from before those windows. A diagnosis uses only the latest window. The earlier one shows
+    for how long a Raft group has had no leader.
     """
 
     def __init__(self, window_ms: int) -> None:

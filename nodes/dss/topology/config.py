@@ -22,7 +22,7 @@ from dss.topology.tokens import parse_tokens
 from dss.topology.variables import BY_NAME, PEER_LISTS, VARIABLES, BadValue, Variable
 
 WATCHED_FILES: Final = ("AUTH_TOKENS", *PEER_LISTS, "CLUSTER_SECRET", "MEMORY_URL")
-"""The variables whose `*_FILE` a running node watches for changes."""
+"""The variables that a running node reloads when the file named by `<variable>_FILE` changes."""
 
 
 class Problem(msgspec.Struct, frozen=True):

@@ -15,7 +15,8 @@ VOLUME_BYTES_MIN: Final = "128Mi"
 NAME_PATTERN: Final = "^[a-z]([-a-z0-9]{0,38}[a-z0-9])?$"
 """A valid cluster name: a DNS label of at most 40 characters.
 
-The revision label of a StatefulSet adds 11 characters to its name, and may not exceed 63.
+The cluster name is part of each StatefulSet's name. Kubernetes appends 11 characters to that name
+to form the pods' revision label, which may not exceed 63 characters.
 """
 _KEY: Final = "^([a-z0-9]([-a-z0-9.]*[a-z0-9])?/)?[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?$"
 _RESOURCE: Final = (

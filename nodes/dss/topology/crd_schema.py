@@ -1,7 +1,8 @@
 """Derive a CRD's structural OpenAPI schema from msgspec structs.
 
-The schema includes types, ranges, descriptions and defaults at every level. A pattern that has a
-`message` becomes a CEL rule, because the API server would otherwise show users the raw regex.
+The schema includes types, ranges, descriptions and defaults at every level. If a field's regex
+pattern comes with a custom error `message`, the pattern becomes a CEL rule, because the API server
+would otherwise show users the raw regex.
 """
 
 from __future__ import annotations

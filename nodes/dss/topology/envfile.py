@@ -2,9 +2,10 @@
 
 A line is `NAME=value` or `NAME: value`, optionally preceded by `export`. A name without a value
 takes the shell's value. Values are unquoted, single-quoted (literal) or double-quoted (with
-escapes), and quoted values may span lines. After an unquoted value, a comment must start with a
-space and `#`; with a tab, it becomes part of the value. Variable references (references.py) are
-expanded outside single quotes, and the shell's variables take precedence.
+escapes), and quoted values may span lines. After an unquoted value, `#` starts a comment only if a
+space precedes it. If a tab precedes it, the `#` and the text after it are part of the value.
+Variable references (references.py) are expanded outside single quotes, and the shell's variables
+take precedence.
 
 This parser is stricter in one respect: text after a closing quote is an error, whereas Compose
 reads it as another name. The rules follow compose-go's `dotenv/parser.go`.

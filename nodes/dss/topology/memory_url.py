@@ -63,8 +63,8 @@ def parse_memory_url(text: str) -> tuple[SqliteLocation | RedisLocation, Credent
     """Return the backing store's location and credentials.
 
     Raises:
-        ValueError: the URL is invalid. The message completes the phrase "found ...", and never
-            contains the password.
+        ValueError: the URL is invalid. The message describes the invalid part, for use in an
+            "expected ..., found ..." error. It never contains the password.
     """
     scheme = text.split(":", 1)[0]
     try:

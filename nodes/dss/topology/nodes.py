@@ -60,12 +60,12 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     election_min_ms: int = 300
     election_max_ms: int = 900
     queue_memory_mib: int = 0
-    """The memory budget of a queue node; 0 derives it from the container or machine."""
+    """The memory budget of a queue node. If 0, it is derived from the available memory."""
     cache_capacity_mib: int = 64
     cache_lease_ms: int = 1_000
     snapshot_every_entries: int = 50_000
     feature_level_max: int = FEATURE_LEVEL
-    """The highest feature level that this node advertises."""
+    """The highest feature level (replicated data format version) that this node advertises."""
     log_level: str = "info"
     log_format: str = "text"
     """The log format: `text` or `json`."""

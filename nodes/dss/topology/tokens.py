@@ -21,7 +21,7 @@ _SHA256: Final = re.compile(r"[0-9a-f]{64}")
 
 
 def parse_tokens(text: str) -> tuple[tuple[TokenSpec, ...], list[Fault]]:
-    """Return the parsed tokens and any errors. Errors never quote a possible token."""
+    """Return the parsed tokens and any errors. Errors never quote text that could be a token."""
     reader = _TokenReader(text)
     if reader.read(chars_max=SETTING_FILE_BYTES_MAX):
         if not reader.tokens and not reader.faults:

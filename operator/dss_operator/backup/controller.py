@@ -136,9 +136,10 @@ class BackupController:
         return state.reason == "Running" or any(not run.finished_at for run in runs)
 
     async def _runs(self, backup: Backup) -> list[Run]:
-        """Return the state of the backup's Jobs, and delete pending Jobs of an outdated spec.
+        """Return the state of the backup's Jobs, and delete pending Jobs made from an older spec.
 
-        A Job with a mistyped PVC name would otherwise block its replacement until its deadline.
+        A Job with a mistyped PVC name would otherwise stay pending until its deadline, and keep the
+        corrected Job from starting.
         """
         labels = f"{BACKUP_LABEL}={backup.name}"
         jobs = await self._kube.list(JOBS, backup.namespace, labels=labels)

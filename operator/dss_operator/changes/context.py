@@ -29,7 +29,7 @@ class Findings(msgspec.Struct, kw_only=True):
     layout: dict[str, int] = {}
     """The queue `partitions` and `replicationFactor` of the data on the volumes.
 
-    Empty except in the reconcile that first reads them from the queue nodes.
+    The dict is empty except in the reconcile that first reads these values from the queue nodes.
     """
     restored: tuple[bool, str] | None = None
     """Whether the backup in `spec.restoreFrom` was restored, and a message for the status.
@@ -69,7 +69,7 @@ class ReconcileContext(msgspec.Struct, frozen=True, kw_only=True):
         return {m: pod["status"]["podIP"] for m, pod in sorted(pods.items()) if pod_ready(pod)}
 
     def retained_members(self, role: str, stage: Stage) -> list[str]:
-        """Return the members of a node role that have fully joined and that the spec also keeps."""
+        """Return a node role's members that have fully joined and that the spec does not drop."""
         return member_ids(role, min(self.spec.replicas(role), stage.pods - stage.in_transit))
 
     async def describe_unhealthy(self, members: Iterable[str]) -> str:

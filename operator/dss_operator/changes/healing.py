@@ -2,8 +2,8 @@
 
 A PVC is deleted only if its pod is unschedulable, its volume is on one machine, and that machine
 has been gone (machines.py) for `spec.healing.afterSeconds`. In every other case the operator keeps
-the volume and reports what to do. The empty member then rejoins through member replacement
-(replacement.py).
+the volume and reports what to do. A member whose PVC was deleted starts with an empty volume, and
+rejoins the cluster through member replacement (replacement.py).
 """
 
 from __future__ import annotations
@@ -45,7 +45,8 @@ class Healer:
         """When each PVC's machine was first found gone, by PVC UID.
 
         The pod's own timestamps cannot be used, because it may have been pending for another
-        reason. The wait restarts if the machine reappears or the operator restarts.
+        reason. The timer for deleting the PVC is reset if the machine reappears or the operator
+        restarts.
         """
 
     async def heal(self, context: ReconcileContext) -> None:

@@ -1,9 +1,11 @@
 """Compares a new DSSCluster with the data that an earlier cluster may have left on its volumes.
 
-If the data has other member counts than the spec, the cluster starts with the data's counts and is
-then scaled as usual (scaling.py). The partition count and the replication factor cannot change: the
-data's values are recorded in the status, and status.py reports if the spec differs. Once they are
-recorded, the comparison is not repeated.
+If the stored data lists a different number of nodes than the spec, the cluster starts with the
+stored number, and is then scaled to the spec as usual (scaling.py).
+
+The queue partition count and the replication factor cannot change. Their stored values are recorded
+in the resource's status, and status.py reports if the spec differs from them. Once these two values
+are recorded, the comparison is not repeated.
 """
 
 from __future__ import annotations
@@ -24,9 +26,10 @@ from dss_operator.replacer import QUEUE_NODES
 async def adopt_layout(
     context: ReconcileContext, stages: Mapping[str, Stage], nodes: NodeClient
 ) -> dict[str, Stage]:
-    """Return `stages` with each node role's pod count corrected to the members in the stored data.
+    """Return `stages` with each node role's pod count set to the number of members on the volumes.
 
-    The counts differ if a new DSSCluster reuses the volumes of an earlier one.
+    `stages` holds the image and pod count of the lock, queue and cache nodes. The membership stored
+    on the volumes can differ from it if a new DSSCluster reuses the volumes of an earlier one.
     """
     after = dict(stages)
     recorded = "partitions" in context.status.get("queue", {})
@@ -54,9 +57,10 @@ async def adopt_layout(
 
 
 async def _lock_stage(context: ReconcileContext, stage: Stage) -> tuple[Stage, str]:
-    """Correct the lock pod count in `stage` to the Raft membership stored on the volumes.
+    """Adjust the number of lock pods in `stage` to match the Raft membership on the volumes.
 
-    Return the corrected stage, and the ID of the lock group's leader or "" if there is none.
+    Return the adjusted `stage`, and the ID of the leader of the Raft group for locks ("" if there
+    is no leader).
     """
     views = [
         (member, group)

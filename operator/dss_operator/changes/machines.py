@@ -1,7 +1,7 @@
 """The state of the machine that holds a volume, from PersistentVolume and Node objects.
 
-Scheduler messages are never evidence: they read the same for a lost machine, a full machine and a
-mistyped node selector. Anything that cannot be read or understood counts as unknown.
+Scheduler messages are not used, because they are the same for a lost machine, a full machine and a
+mistyped node selector. If an object cannot be read or interpreted, the machine's state is unknown.
 """
 
 from __future__ import annotations
@@ -63,7 +63,8 @@ def _pin(volume: Object, pvc: Object) -> tuple[str, str] | None:
     """Return the Node label and value that tie a volume to a single machine.
 
     Drivers of local disks use the hostname label, or their own label with the Node's name. A zone
-    does not count: an autoscaler may remove all its Nodes while the volume is intact.
+    label does not count, because an autoscaler may remove all of a zone's Nodes while the volume
+    stays intact.
     """
     affinity = (volume["spec"].get("nodeAffinity") or {}).get("required") or {}
     terms = affinity.get("nodeSelectorTerms") or []

@@ -1,7 +1,8 @@
 """Finds out whether `spec.restoreFrom` restored the cluster, for the condition `Restored`.
 
-The init containers skip a volume that has data, so their success proves nothing. The cluster's
-metadata is the evidence: it names the backup and the time of the restore.
+The init containers that restore a backup skip any volume that already has data, so their success
+does not prove a restore. This module reads the cluster's replicated metadata instead, which names
+the restored backup and the time of the restore.
 """
 
 from __future__ import annotations

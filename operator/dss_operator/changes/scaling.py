@@ -1,10 +1,11 @@
 """Scales the lock, queue or cache nodes.
 
-Members are added after their pods start, and removed before their pods stop. First an annotation on
-the StatefulSet marks its highest-numbered pods as *in transit*, that is, joining or leaving. Each
-reconcile then makes at most one membership call, which adds or removes one of those members as the
-spec currently requests. A change can therefore be reversed at any time. Once the nodes report that
-the membership change is complete, the annotation and any surplus pods are removed.
+A node is added to the cluster's membership after its pod starts, and is removed from the membership
+before its pod stops. First an annotation on the StatefulSet marks its highest-numbered pods as *in
+transit*, that is, joining or leaving. Each reconcile then makes at most one membership call, which
+adds or removes one of those members as the spec currently requests. The user can therefore reverse
+a scaling change at any time. Once the nodes report that the membership change is complete, the
+annotation and any surplus pods are removed.
 """
 
 from __future__ import annotations
@@ -116,8 +117,8 @@ class _ScalingStep:
     async def _caches(self) -> str:
         """Return a progress message until every cache node has loaded the new peer list, then "".
 
-        If a removed node stopped while still in their peer lists, the other cache nodes would wait
-        for it.
+        A removed cache node must not stop while the other cache nodes still list it as a peer,
+        because they would wait for it.
         """
         for member, address in self._context.addresses().items():
             if member.startswith("cache-"):

@@ -67,7 +67,7 @@ def render_stages(context: ReconcileContext, stages: Mapping[str, Stage]) -> lis
 
 
 def _with_running_defaults(spec: DSSCluster, context: ReconcileContext) -> DSSCluster:
-    """Fill in unset Redis, Prometheus and Grafana images with the last-applied ones.
+    """Fill in unset Redis, Prometheus and Grafana images with the ones that are deployed.
 
     An operator upgrade that brings newer default images then restarts nothing.
     """

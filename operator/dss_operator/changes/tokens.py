@@ -1,8 +1,8 @@
 """Loads API tokens from user-provided Secrets (`spec.auth.tokenSecrets`).
 
-A token that is removed from its Secret stays valid for `spec.auth.overlapSeconds`. The only state
-is the list of token hashes that the nodes mount: a removed token stays in that list, under a name
-that records when it was removed.
+A token that is removed from its Secret stays valid for `spec.auth.overlapSeconds`. To track that
+period, the operator keeps the removed token in the list of token hashes that the nodes mount, under
+a name that records the time of removal. No other state is stored.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """Upgrades the lock, queue and cache nodes one role after another, and refuses incompatible images.
 
 A role's pod template keeps the old image until the preceding roles have finished, so a pod that is
-lost in the meantime comes back with its old image. Within a role, rollout.py chooses the order. The
-lock nodes go first, so an image in their template has already passed the version check (trial.py).
+lost in the meantime comes back with its old image. Within a role, rollout.py chooses the order in
+which pods restart. The new image's version is checked (trial.py) only before the lock nodes get it,
+because they are upgraded first.
 """
 
 from __future__ import annotations

@@ -3,8 +3,8 @@
 Rendering is deterministic and never contacts the API server. Comparing the result with the live
 objects is the job of `dss_operator`.
 
-Take care when changing how a pod template is rendered, or a ConfigMap whose checksum is in a pod
-template: the next operator upgrade then restarts those pods in every cluster.
+If you change how a pod template is rendered, the next operator upgrade restarts those pods in every
+cluster. The same applies to a ConfigMap whose checksum is in a pod template.
 """
 
 from __future__ import annotations

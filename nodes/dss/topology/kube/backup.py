@@ -52,7 +52,11 @@ class Backup(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def folder(self) -> str:
-        """The destination folder, unique per DSSBackup so that pruning spares others' backups."""
+        """The backup's destination folder.
+
+        Each DSSBackup has its own folder, so that pruning old backups never deletes those of
+        another DSSBackup.
+        """
         return "/".join(filter(None, (self.spec.to.path, self.namespace, self.name)))
 
     @property

@@ -18,7 +18,8 @@ CRD: Final = f"{PLURAL}.{GROUP}"
 BACKUP_CRD: Final = f"{backup_crd.PLURAL}.{GROUP}"
 """The name of the DSSBackup CRD.
 
-It is protected from deletion too, so that clusters that outlive an uninstall are still backed up.
+Like the DSSCluster CRD, it is protected from deletion, so that scheduled backups continue after the
+operator is uninstalled.
 """
 MANIFEST_POLICY: Final = f"keep-{CRD}.once"
 """The name of the CRD-protecting admission policy that ships in the manifests."""

@@ -183,8 +183,8 @@ def service_monitor(ref: ClusterRef) -> Object:
 def nodes_endpoint() -> Object:
     """Return a ServiceMonitor endpoint that scrapes each node once and sets its labels.
 
-    Each role has two Services. Only the headless one is scraped, because it also lists the nodes
-    that are not ready, and the `up` metric must cover those.
+    Each node role (lock, queue or cache) has two Services. Only the headless one is scraped,
+    because it also lists the nodes that are not ready, and the `up` metric must cover those.
     """
     roles = "|".join(ROLES)
     service, pod = "__meta_kubernetes_service_name", "__meta_kubernetes_pod_name"
@@ -205,7 +205,8 @@ def nodes_endpoint() -> Object:
 def operator_endpoint() -> Object:
     """Return a ServiceMonitor endpoint that scrapes the operator.
 
-    The operator's series keep their own labels, which name the DSS cluster that each is about.
+    The operator's time series keep their own labels, because those labels name the DSS cluster that
+    a series describes.
     """
     return {
         "port": "metrics",

@@ -14,7 +14,7 @@ KIND: Final = "DSSCluster"
 MANAGER: Final = "dss-operator"
 CLUSTER_LABEL: Final = "dss.io/cluster"
 INSTANCE_LABEL: Final = "app.kubernetes.io/instance"
-"""Argo CD treats an object as its own if this label matches its application's name."""
+"""The standard instance label. Argo CD claims objects on which it names an Argo application."""
 CLAIMED: Final = "dss.io/claimed"
 """The PVC annotation that records the requested size and StorageClass.
 

@@ -131,7 +131,10 @@ def node_stateful_set(cluster: DSSCluster, ref: ClusterRef, role: str) -> Object
 
 
 def node_environment(cluster: DSSCluster, ref: ClusterRef, role: str) -> list[Object]:
-    """Return the environment of a role's pods. Secrets and peer lists are passed as files."""
+    """Return the environment of the lock, queue or cache pods.
+
+    Secrets and peer lists are passed as files.
+    """
     index = {"fieldRef": {"apiVersion": "v1", "fieldPath": f"metadata.labels['{POD_INDEX_LABEL}']"}}
     plain = {
         "NODE_ID": f"{role}-$(POD_INDEX)",
@@ -180,7 +183,7 @@ def memory_url(ref: ClusterRef, password: str) -> str:
 
 
 def _default_resources(cluster: DSSCluster, role: str) -> tuple[Object, Object]:
-    """Return a role's default resource requests and limits (docs/operations/production.md)."""
+    """Return a node role's default resource requests and limits (docs/operations/production.md)."""
     limit_mib = 512
     if role == "cache":
         limit_mib = 256 + cluster.cache.capacity_mib * 3 // 2
@@ -188,7 +191,7 @@ def _default_resources(cluster: DSSCluster, role: str) -> tuple[Object, Object]:
 
 
 def disruption_budget(ref: ClusterRef, role: str) -> Object:
-    """Return a role's PodDisruptionBudget, which by default allows one eviction at a time.
+    """Return a node role's PodDisruptionBudget, which by default allows one eviction at a time.
 
     An unready pod can always be evicted; otherwise it would block the drain of its machine.
     """

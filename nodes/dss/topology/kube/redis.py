@@ -31,7 +31,7 @@ exec redis-server /tmp/auth.conf --dir /data --bind '* -::*' --appendonly yes \\
   --appendfsync always --maxmemory MAXMEMORYmb --maxmemory-policy POLICY --save ''
 """
 VOLUME_TO_MAXMEMORY_RATIO: Final = 4
-"""The volume must be this many times larger than `maxmemory`, because Redis exits on a full disk.
+"""The minimum ratio of the Redis volume's size to `maxmemory`. Redis exits on a full disk.
 
 The append-only file grows to twice the data size before a rewrite, and during the rewrite the old
 and the new file both exist.

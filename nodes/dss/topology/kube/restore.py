@@ -1,9 +1,9 @@
 """Render `spec.restoreFrom`: an init container restores each lock and queue node's volume.
 
 The pod template is the same during and after the restore, so no pod restarts when the restore ends.
-A ConfigMap records whether the cluster has ever been ready, which first happens after every node
-has loaded the backup. From then on the init container exits immediately, and a member with an empty
-volume gets its data from the other members.
+A ConfigMap records whether the cluster has ever been ready, which it can be only after every node
+has loaded the backup. Once the cluster has been ready, the init container exits immediately, and a
+member with an empty volume gets its data from the other members.
 
 The nodes do not mount the backup's PVC, because most PVCs attach to one machine and would force all
 members onto it. Instead, one pod mounts the PVC and serves the backup over HTTP until the cluster

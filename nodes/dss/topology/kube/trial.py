@@ -16,7 +16,7 @@ from dss.topology.model import DSSCluster
 
 TRIAL: Final = "trial"
 TRIED: Final = "dss.io/tried"
-"""The annotation with a digest of the spec of the pod that checks an image's version.
+"""The annotation on the pod that checks an image's version. It holds a digest of the pod's spec.
 
 If the digest changes, for example with a new image or pull secret, the check is run again.
 """
