@@ -6,7 +6,7 @@
 * `wait_queues.py`: granting locks, waiting for them and resolving deadlocks
 * `deduplication.py`: exactly-once execution by sequence number or idempotency key
 * `acquires.py`: the acquire, acquire-many and upgrade commands
-* `revocations.py`: ending waits and holds by cancellation, shutdown, break or timeout
+* `revocations.py`: cancelling and timing out waits, and taking locks away from their holders
 * `machine.py`: command dispatch, sessions, release and expiry proposals
 
 Supporting modules:
@@ -17,7 +17,7 @@ Supporting modules:
 * `wait_graph.py`: deadlock detection on the wait-for graph
 * `idempotency_keys.py`: the stored results of requests with an `Idempotency-Key`
 * `sizes.py`: deterministic size estimates for the memory limits
-* `history.py`: holds, and the recent history of each lock
+* `history.py`: the record of each grant, and the recent holders of each lock
 * `journal.py`: recent events, for event streams and push notifications
 * `views.py`: read-only queries
 * `snapshots.py`: the snapshot format

@@ -124,7 +124,8 @@ class LockAcquires(LockDeduplication):
         """Handle an acquire from an owner that is already waiting for the lock.
 
         A request with the same parameters takes over the existing wait and keeps its position in
-        the wait queue. Any other request ends that wait and is then handled as new.
+        the wait queue. A request with other parameters ends the existing wait, and is then handled
+        as a new request.
         """
         same = (
             older.kind == "one"

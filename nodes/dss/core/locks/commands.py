@@ -174,11 +174,11 @@ class _OnHold(_Command, frozen=True):
 
 
 class Release(_OnHold, frozen=True):
-    """Release a lock. A re-entrant hold ends after one release for each acquire."""
+    """Release a lock. An owner that acquired it several times must release it as many times."""
 
 
 class Upgrade(_Command, frozen=True):
-    """Convert a shared hold to an exclusive one, as soon as no other holder remains."""
+    """Convert the owner's shared lock to an exclusive one, once no other holder remains."""
 
     session: SessionId
     name: LockName
@@ -190,7 +190,7 @@ class Upgrade(_Command, frozen=True):
 
 
 class Downgrade(_OnHold, frozen=True):
-    """Convert an exclusive hold to a shared one."""
+    """Convert the owner's exclusive lock to a shared one."""
 
 
 class Confirm(_Command, frozen=True):
@@ -205,10 +205,10 @@ class Confirm(_Command, frozen=True):
 class Cancel(_Command, frozen=True):
     """Cancel the owner's wait for the lock `name`.
 
-    A node sets `before_ms` when it cancels on behalf of a disconnected client. It is the time of
-    the disconnect, on the leader's clock as recorded in the Raft log. If the client has repeated
-    its request since then, the cancel is ignored, so a client that reconnected keeps its queue
-    position. With `before_ms` 0, the cancel is unconditional.
+    A node sets `before_ms` when it cancels on behalf of a disconnected client. `before_ms` is the
+    time of the disconnect, on the leader's clock as recorded in the Raft log. If the client has
+    retried its acquire since then, the cancel is ignored, so a client that reconnected keeps its
+    queue position. If `before_ms` is 0, the cancel is unconditional.
     """
 
     session: SessionId
@@ -250,7 +250,7 @@ class ExpireSessions(_Command, frozen=True):
 class ExpireWaits(_Command, frozen=True):
     """Time out lock waits and reserved wait queue positions whose deadlines have passed.
 
-    `tickets` holds the serial numbers that identify them.
+    `tickets` lists the serial numbers of those waits and reserved positions.
     """
 
     tickets: list[int]
@@ -263,12 +263,12 @@ class ExpireGrants(_Command, frozen=True):
 
 
 class Withdraw(_Command, frozen=True):
-    """Withdraw the waiting requests of a node that is shutting down.
+    """Withdraw the waiting lock requests of the clients of a node that is shutting down.
 
     Each request gets 503 `stopping`, and its position in the wait queue is reserved for the
-    client's retry. `places` identifies the requests by (log index, position in the entry), not by
-    owner and lock, so a wait that the client has already resumed through another node is
-    unaffected.
+    client's retry. `places` identifies each request by (log index, position in the log entry), not
+    by owner and lock name. A wait that the client has already resumed through another node is
+    therefore unaffected.
     """
 
     places: list[tuple[int, int]]

@@ -53,8 +53,8 @@ class LockDeduplication(LockWaitQueues):
     ) -> Result:
         """Run `handler` for a new sequence number, or return the stored result for a duplicate.
 
-        A result is kept until the client acknowledges it. When storage is full, new commands are
-        rejected rather than old results evicted.
+        A result is kept until the client acknowledges it. When the limit on stored results is
+        reached, new commands are rejected; old results are never evicted.
         """
         stored = session.results
         if stored is None:
@@ -109,9 +109,9 @@ class LockDeduplication(LockWaitQueues):
     def _join(self, waiter: Waiter, position: int) -> Result:
         """Attach a retried request to the existing `waiter`, so that all attempts get its result.
 
-        Earlier attempts stay attached, because a stalled node may forward an old attempt late. The
-        attempt that arrives last is therefore not always the one whose client is still connected.
-        Below feature level 2, the earlier attempts fail with `superseded` instead.
+        Earlier attempts stay attached because the client may still be waiting on one of them: a
+        stalled node can forward an old attempt after the client's latest retry has arrived. Below
+        feature level 2, the earlier attempts fail with `superseded` instead.
         """
         if self.level < 2:
             return self._supersede(waiter, position)
@@ -122,7 +122,7 @@ class LockDeduplication(LockWaitQueues):
         return self._attach_request(waiter, position)
 
     def _supersede(self, waiter: Waiter, position: int) -> Result:
-        """Attach the current request to the wait, and fail its earlier ones with `superseded`."""
+        """Attach the current request to `waiter`, and fail earlier attempts with `superseded`."""
         self._wake_requests(waiter, rejections.superseded(waiter.names))
         waiter.duplicates = None
         return self._attach_request(waiter, position)

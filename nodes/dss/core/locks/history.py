@@ -20,15 +20,17 @@ ENDED: Final = "session_ended"
 UNCONFIRMED: Final = "unconfirmed"
 UPGRADED: Final = "upgraded"
 BROKEN: Final = "broken"
-"""The prefix of the end reason `broken by <administrator>: <reason>`."""
+"""The prefix of the reason that the lock history records for a forced release: `broken by
+<administrator>: <reason>`.
+"""
 
 
 class Hold(msgspec.Struct, array_like=True, eq=False, gc=False):
-    """One owner's possession of one lock. After it ends, the same object is the history record.
+    """One owner's possession of one lock. Once released, the object becomes a history record.
 
     Snapshots encode the fields by position, so a new field must go last and have a default. The
-    identifying fields never change, because buffered lock events refer to this object. Upgrading a
-    shared lock to exclusive therefore creates a new `Hold`.
+    fields that identify the grant never change, because buffered lock events refer to this object.
+    Upgrading a shared lock to exclusive therefore creates a new `Hold`.
     """
 
     name: str
@@ -40,7 +42,7 @@ class Hold(msgspec.Struct, array_like=True, eq=False, gc=False):
     token: int
     since_ms: int
     count: int = 1
-    """The re-entrancy count: the number of releases needed to end the hold."""
+    """The re-entrancy count: how many times the owner must release the lock to give it up."""
     permits: int = 1
     confirm_by_ms: int = 0
     """The deadline by which the client must confirm the grant, or it is revoked. 0 means no
@@ -48,18 +50,18 @@ class Hold(msgspec.Struct, array_like=True, eq=False, gc=False):
     """
     until_ms: int = 0
     end_reason: str = ""
-    """The reason the hold ended, or "" while the lock is still held."""
+    """Why the owner's possession of the lock ended, or "" while the lock is still held."""
 
 
 class History:
-    """The history of past lock holders: one `Hold` per ended grant, oldest first.
+    """The history of past lock holders: one `Hold` record per ended grant, oldest first.
 
-    Compaction keeps at most HISTORY_PER_LOCK_MAX holds per lock, so a busy lock cannot evict the
-    history of the others.
+    Compaction keeps at most HISTORY_PER_LOCK_MAX records per lock, so a busy lock cannot evict the
+    history of the other locks.
 
     Attributes:
-        record: appends a hold. It is the list's bound `append` for speed, because every release
-            calls it.
+        record: appends a `Hold` to the history. It is the list's bound `append` for speed,
+            because every release calls it.
     """
 
     def __init__(self) -> None:
@@ -95,7 +97,7 @@ class History:
         self._clear_index()
 
     def for_lock(self, name: str) -> Sequence[Hold]:
-        """Return the most recent ended holds of the lock `name`, oldest first."""
+        """Return the records of the most recent past holders of the lock `name`, oldest first."""
         index = self._index
         for hold in islice(self._ended, self._indexed, None):
             index.setdefault(hold.name, []).append(hold)
@@ -107,7 +109,7 @@ class History:
         self._indexed = 0
 
     def rows(self) -> list[Hold]:
-        """Return all ended holds, for encoding in a snapshot."""
+        """Return the records of all past lock holders, for encoding in a snapshot."""
         return self._ended
 
     def restore(self, rows: Iterable[Hold]) -> None:

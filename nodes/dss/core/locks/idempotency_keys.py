@@ -68,7 +68,10 @@ class IdempotencyKeys:
         )
 
     def add(self, key: str, digest: bytes, now_ms: int, result: tuple[int, Any]) -> None:
-        """Add a key with a provisional result. It counts as RESULT_BYTES until `set_result`."""
+        """Add an idempotency key with a provisional result.
+
+        The result's size is assumed to be RESULT_BYTES until `set_result` stores the final one.
+        """
         size = _size(key, digest, RESULT_BYTES)
         self._entries[key] = KeyEntry(digest, now_ms + IDEMPOTENCY_KEEP_MS, result, size)
         self.bytes += size

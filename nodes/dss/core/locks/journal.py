@@ -50,8 +50,9 @@ class Journal:
         self._losses: deque[Loss] = deque(maxlen=EVENTS_MAX)
         self.record: Callable[[JournalEvent], None] = self._events.append
         self.resets = 0
-        """How often a snapshot has replaced the lock state. A snapshot skips log entries, so after
-        this count changes, sessions and locks may have ended without being recorded here.
+        """How many times a snapshot has replaced the lock state. Installing a snapshot skips log
+        entries, so sessions may have ended and locks may have been lost without an event in this
+        journal.
         """
 
     @property

@@ -7,15 +7,17 @@ package docstring lists the other parts.
 The rules (docs/guides/locks.md, docs/guides/guarantees.md):
 
 * A holder is a `(session, owner)` pair. Different owners in one session exclude each other.
-* Locks are re-entrant. A holder that acquires again in the same mode gets the same token and must
-  release once more. In another mode it would wait for itself, so it gets 409 `deadlock`.
-* Shared holders exclude exclusive ones. The holders of a semaphore share its limit.
+* Locks are re-entrant. A holder that acquires again in the same mode gets the same fencing token
+  and must release once more. A holder that acquires in another mode would wait for itself, so it
+  gets 409 `deadlock`.
+* Shared holders exclude exclusive ones. The permits held on a semaphore never exceed its limit.
 * Waiters of equal priority are served in FIFO order.
-* Fencing tokens come from one group-wide counter. A lock's tokens therefore strictly increase, even
+* All locks share one fencing token counter. A lock's tokens therefore strictly increase, even
   though its state is deleted whenever it has no holder or waiter.
-* A session ends by `session.end`, or by an expiry that is conditional on its renewal count and
-  deadline. Its waits end first, then its locks are released.
-* A new leader restarts the TTL of every session. `_floor_ms` records this once for all sessions.
+* A session ends by `session.end` or by expiry. An expiry is ignored if the session's deadline has
+  not passed, or if the session was renewed after the expiry was proposed. When a session ends, its
+  waits end first, then its locks are released.
+* A new leader restarts the TTL of every session. `_floor_ms` stores the time of that restart.
 * A command with a sequence number or idempotency key is executed once. Retries get the same result.
 
 Source: Gray & Reuter 1992 ch. 7-8 (lock queues); Burrows 2006 (Chubby: sessions, sequencers);
@@ -63,17 +65,18 @@ from dss.core.locks.waiters import Reservation, Waiter
 from dss.core.machine import CommandCodec, Result, SnapshotData, Wake
 
 HOLDS_PER_EXPIRY: Final = 4
-"""When the leader batches session expiries, every this many locks that a session holds or waits for
-count as one more item towards EXPIRY_BATCH_MAX.
+"""The weight of a session's locks in a batch of session expiries, which is limited to
+EXPIRY_BATCH_MAX items. A session counts as one extra item for each group of this many locks that it
+holds or waits for.
 """
 
 
 class LockMachine(LockRevocations):
     """The state machine of the lock Raft group. Implements `core.machine.Machine`.
 
-    For metrics, `grants`, `releases`, `timeouts`, `expirations`, `deadlocks` and
-    `expired_reservations` count what this process has applied since it started. `held`, `waiting`,
-    `sessions` and `locks` are current values.
+    Several attributes serve as metrics. The counters `grants`, `releases`, `timeouts`,
+    `expirations`, `deadlocks` and `expired_reservations` count events since this process started.
+    The gauges `held`, `waiting`, `sessions` and `locks` describe the current state.
     """
 
     def __init__(self) -> None:
@@ -131,7 +134,7 @@ class LockMachine(LockRevocations):
     def leader_changed(self, index: int, log_ms: int) -> None:
         """Restart every session's TTL at `log_ms`, so that a failover does not expire sessions.
 
-        One timestamp is stored for all sessions, so the sessions are not visited.
+        This stores a single timestamp that applies to all sessions, instead of updating each one.
         """
         self._index = index
         self._now_ms = log_ms

@@ -19,7 +19,7 @@ from dss.core.machine import Result, Wake
 
 
 class LockRevocations(LockAcquires):
-    """The part of `LockMachine` that cancels waits and revokes holds."""
+    """The part of `LockMachine` that cancels waits and takes locks away from their holders."""
 
     def _cancel(self, command: Cancel, position: int) -> Result:
         session = self._sessions.get(command.session)
@@ -84,7 +84,7 @@ class LockRevocations(LockAcquires):
         return 200, {"broken": broken}
 
     def _revoke(self, hold: Hold, reason: str) -> Lock:
-        """Take a lock away from its holder, and record that so that the client is notified."""
+        """Take a lock away from its holder, and record the loss so that the client is notified."""
         self.journal.record_loss((hold.session, hold.name, hold.token, hold.owner, reason))
         return self._end_hold(hold, self._sessions[hold.session], reason)
 

@@ -37,8 +37,9 @@ class Lock(msgspec.Struct, eq=False, gc=False):
 class Session(msgspec.Struct, eq=False, gc=False):
     """A client session, with the locks that it holds and waits for.
 
-    `holds` is keyed by fencing token. `waits` is keyed by owner and then by lock name, so a waiter
-    for several locks appears once under each name.
+    `holds` maps a fencing token to the held lock that it was issued for. `waits` maps an owner and
+    then a lock name to the waiting request, so a request for several locks appears once under each
+    name.
     """
 
     id: str
@@ -52,13 +53,13 @@ class Session(msgspec.Struct, eq=False, gc=False):
     acked_seq: int = 0
     """The client has acknowledged the results of all commands up to this sequence number."""
     results: dict[int, tuple[int, Any]] | None = None
-    """The stored (status, body) results that the client has not acknowledged yet, by the command's
-    sequence number. Retries are served from here.
+    """Maps a command's sequence number to its (status, body) result, until the client acknowledges
+    that result. A retried command gets its result from here.
 
     A command that is still waiting for a lock has the entry (0, bytes reserved for its result).
     """
     reservations: dict[tuple[str, tuple[str, ...]], Reservation] | None = None
-    """Reserved wait queue positions by (owner, lock names), for requests that will be retried."""
+    """Maps (owner, lock names) to the wait queue position reserved for that request's retry."""
     results_bytes: int = 0
     """The estimated size of `results`. It is derived, so snapshots omit it."""
     default_holder: tuple[str, str] = ("", "")
@@ -249,7 +250,7 @@ class LockState:
         self._due = entries
 
     def _deadline_of(self, item: Expiring) -> int | None:
-        """Return the item's current deadline, or None if the item no longer exists."""
+        """Return the deadline of an expiry heap item, or None if the item no longer exists."""
         if isinstance(item, Session):
             alive = self._sessions.get(item.id) is item
             return self.session_deadline_ms(item) if alive else None

@@ -1,17 +1,21 @@
-"""Deadlock detection on the wait-for graph, which is derived from the state on demand.
+"""Deadlock detection on the wait-for graph, which is derived from the lock state on demand.
 
-A node is either a wait (identified by its ticket) or an agent (a session and owner). An edge from A
-to B means that A cannot proceed until B does:
+A graph node is either a waiting request or an agent. A waiting request is identified by its ticket
+(serial number). An agent is a lock owner, identified by (session, owner). An edge from A to B means
+that A cannot proceed until B proceeds:
 
-* An agent has an edge to each of its waits.
-* The head of a wait queue has an edge to each agent that holds the lock, unless it is compatible
-  with them. A semaphore request needs only enough holders to release their permits.
-* Every other waiter has an edge to the wait directly ahead of it. If the two cannot hold the lock
-  together, it also has an edge to that wait's agent.
+* An agent has an edge to each of its waiting requests.
+* The request at the head of a wait queue has an edge to each agent that holds the lock, unless the
+  request is compatible with the holders.
+* Every other request has an edge to the request directly ahead of it. If the two cannot hold the
+  lock together, it also has an edge to the agent that made the request ahead.
 
-A deadlock is a cycle, except that a semaphore waiter is stuck only if the holders that can still
-proceed have too few permits between them. Only the head of a queue has edges to the holders, so a
-waiter is checked again when it becomes the head.
+A deadlock is a cycle in this graph. Semaphores are an exception, because a semaphore request does
+not need all holders to release. It is deadlocked only if the holders that can still proceed would
+free too few permits.
+
+Only the head of a wait queue has edges to the holders, so a request is checked again when it
+becomes the head.
 
 Source: Holt 1972 (general resource systems), Knapp 1987.
 """

@@ -44,10 +44,10 @@ so that a retry is executed again and can succeed.
 class LockWaitQueues(LockState):
     """The part of `LockMachine` that grants locks and manages their wait queues.
 
-    `_index`, `_now_ms` and `_key` are the log index, leader's timestamp and idempotency key of the
-    command being applied. `_suspects` lists the waiters to check for deadlock after that command.
-    `_edges_left` is how many more wait-for graph edges deadlock detection may visit for this log
-    entry.
+    Three attributes describe the command being applied: `_index` is its log index, `_now_ms` is the
+    leader's timestamp for it, and `_key` is its idempotency key. `_suspects` lists the waiters to
+    check for deadlock after that command. `_edges_left` is the number of wait-for graph edges that
+    deadlock detection may still visit for this log entry.
     """
 
     def __init__(self) -> None:
@@ -124,8 +124,8 @@ class LockWaitQueues(LockState):
     def _upgrade_now(self, lock: Lock, hold: Hold, session: Session) -> Result:
         """Upgrade a shared lock to exclusive, and issue a new fencing token for it.
 
-        The old token cannot be reused: a later reader may have presented a larger one to the
-        protected resource.
+        The old token cannot be reused. Another client that acquired the shared lock later may
+        already have presented its larger token to the protected resource.
         """
         self._clear_confirm_deadline(hold)
         del session.holds[hold.token]
@@ -347,7 +347,7 @@ class LockWaitQueues(LockState):
     # --- deadlocks ----------------------------------------------------------------------
 
     def _resolve_deadlocks(self) -> None:
-        """Check recently affected waiters for deadlocks, and fail the youngest wait in each."""
+        """Check recently affected waiters for deadlocks. Fail each deadlock's newest request."""
         suspects: dict[int, Waiter] = {}
         while True:
             suspects |= {waiter.ticket: waiter for waiter in self._suspects}

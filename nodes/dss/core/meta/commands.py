@@ -49,9 +49,9 @@ class Member(msgspec.Struct, frozen=True, omit_defaults=True):
     """A node that is registered in the cluster metadata.
 
     `incarnation` is the unique id of the node's data directory. It is empty for a lock node,
-    because the lock nodes' own Raft groups track their disks. `lost_disks` lists any other
-    directory ids that tried to register under this node id, which suggests that the original disk
-    was lost.
+    because Raft membership already records the data directories of lock nodes. `lost_disks` lists
+    the ids of any other data directories with which this node has tried to register. Such an
+    attempt suggests that the node lost its original disk.
     """
 
     node_id: str
@@ -77,7 +77,7 @@ class QueueEntry(msgspec.Struct, frozen=True, omit_defaults=True):
 class RegisterNode(msgspec.Struct, frozen=True, omit_defaults=True):
     """Register a node with the id of its data directory (`incarnation`).
 
-    This fails if the node is already registered with a different data directory.
+    This fails if the node id is already registered with another data directory id.
     """
 
     node_id: NodeName
@@ -124,8 +124,8 @@ class SetTable(msgspec.Struct, frozen=True, omit_defaults=True):
 class MoveTable(msgspec.Struct, frozen=True, omit_defaults=True):
     """Reassign queue partitions to nodes, if the assignment is still at `expected_version`.
 
-    This also sets `State.founded`, so that newly assigned nodes join each partition's existing Raft
-    group instead of bootstrapping a new one.
+    This also marks all partitions as bootstrapped (`State.founded`), so that newly assigned nodes
+    join each partition's existing Raft group instead of bootstrapping a new one.
     """
 
     since_level: ClassVar[int] = 3
@@ -173,7 +173,7 @@ class DeleteQueue(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class ExpireQueue(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Delete an unused queue, unless it was changed or recreated after `version`."""
+    """Delete an unused queue, unless it was changed or recreated after settings `version`."""
 
     since_level: ClassVar[int] = 3
 
@@ -211,8 +211,8 @@ class State(msgspec.Struct, frozen=True, omit_defaults=True):
     founded: bool = False
     """True once every partition's Raft group is known to be bootstrapped; it then stays True.
 
-    From then on, a node that is assigned a partition must join its group and never bootstrap it.
-    Otherwise two new replicas could elect a leader with an empty log.
+    From then on, a node that is assigned a partition must join the existing Raft group and never
+    bootstrap it. Otherwise two new replicas could elect a leader with an empty log.
     """
     origin: Origin | None = None
     """The backup from which the cluster was restored, or None. Never set below feature level 3."""

@@ -1,10 +1,12 @@
 """The metadata state machine: registered nodes, partition assignments and queue definitions.
 
-A single `version` counts all changes, so that a watcher can wait for any state newer than its own.
-The partition table says which queue nodes should replicate each partition. Each partition's leader
-changes its Raft membership to match (core/ring/moves.py). A node that returns with a different disk
-is refused and recorded in `lost_disks`, until an administrator confirms the loss with
-`ReplaceDisk`.
+A single `version` counts all changes, so that a node can wait for metadata that is newer than its
+own copy. The partition table says which queue nodes should replicate each partition. Each
+partition's leader changes its Raft membership to match that table (core/ring/moves.py).
+
+If a node registers again with a different disk id than the first time, it is refused and the new id
+is recorded in `lost_disks`. The node is accepted once an administrator confirms the loss of the old
+disk with `ReplaceDisk`.
 """
 
 from __future__ import annotations

@@ -18,11 +18,12 @@ from dss.core.queueing.partition import Partition
 from dss.core.queueing.records import GONE, LEASED, READY, Queue, Record, RecordBatch
 
 EXPAND_CHUNK: Final = 16
-"""When one message of a batch needs a record of its own, this many are split off together.
+"""When one message of a record batch (many messages stored as one record) needs a record of its
+own, this many messages are split off together.
 
-Splitting up the whole batch would be slow for a command that names one message in each of many
-batches. Splitting off single messages would be slow for a command that names all messages of one
-batch, because each split has to index the front part again.
+The value is a compromise. Splitting up the whole batch would be slow for a command that names one
+message in each of many batches. Splitting off single messages would be slow for a command that
+names all messages of one batch, because each split re-indexes the messages before the split point.
 """
 
 
@@ -49,7 +50,7 @@ class RecordBatches(Partition):
         return part
 
     def _reinsert(self, queue: Queue, parts: Sequence[Record | RecordBatch]) -> None:
-        """Reschedule the parts that were split off a batch.
+        """Reschedule the messages in `parts`, which were split off a record batch.
 
         Leased parts get their visibility timer back. Visible parts are queued for delivery again.
         """
@@ -74,7 +75,7 @@ class RecordBatches(Partition):
         return part
 
     def _to_records(self, queue: Queue, batch: RecordBatch) -> list[Record]:
-        """Replace `batch` in `queue.records` with one record per message, and return those.
+        """Replace `batch` in `queue.records` with one record per message, and return the records.
 
         The caller must set their timers or queue them for delivery.
         """
@@ -100,8 +101,8 @@ class RecordBatches(Partition):
     ) -> tuple[list[Record], tuple[int, ...]]:
         """Look up the leased messages for (sequence number, delivery count) pairs.
 
-        Return their records, and the positions in `deliveries` of the stale pairs, whose lease has
-        already ended. A pair that is listed twice is stale the second time.
+        Return the messages' records, and the positions in `deliveries` of the stale pairs. A pair
+        is stale if its lease has already ended, or if the same pair appears earlier in the list.
         """
         leased: dict[int, Record] = {}
         stale = []

@@ -140,7 +140,8 @@ class Configure(msgspec.Struct, frozen=True, omit_defaults=True):
     """Create a queue in this partition, or update its settings.
 
     `incarnation` distinguishes queues that reuse a name, and `version` orders changes of the
-    settings. The command is ignored if the partition already has a newer one of either.
+    settings. The command is ignored if the partition already has a newer incarnation of the queue,
+    or a newer version of its settings.
     """
 
     queue: Name
@@ -162,8 +163,9 @@ class Drop(msgspec.Struct, frozen=True, omit_defaults=True):
 class Send(msgspec.Struct, frozen=True, omit_defaults=True):
     """Append messages to a queue atomically.
 
-    `incarnation` distinguishes queues that reuse a name. The send fails if the partition's value
-    differs from the sending node's, because one of the two has missed a recreation of the queue.
+    `incarnation` distinguishes queues that reuse a name. The send fails if the partition has
+    another incarnation of the queue, because then either the partition or the sending node has not
+    yet learned that the queue was recreated.
     """
 
     queue: Name
@@ -293,7 +295,10 @@ class Nack(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Fail(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A `Nack` with a longer maximum delay, and a `reason` that is stored if it dead-letters."""
+    """Report failed attempts like `Nack`, but allow a longer delay and take a `reason`.
+
+    The reason is stored with any message that becomes a dead letter.
+    """
 
     since_level: ClassVar[int] = 3
 
@@ -333,10 +338,10 @@ class Extend(msgspec.Struct, frozen=True, omit_defaults=True):
 class Redrive(msgspec.Struct, frozen=True, omit_defaults=True):
     """Requeue dead letters, so that they are delivered again.
 
-    `sequences` selects them by sequence number. If it is empty, all that were dead-lettered by the
-    time `until_ms` are selected, at most SWEEP_ITEMS_MAX per command. The messages keep their
-    sequence numbers, and their attempt count is reset. If `queue` is a dead-letter queue, the
-    messages that were moved to it return to their original queues.
+    `sequences` selects the dead letters by sequence number. If it is empty, the command selects all
+    messages that were dead-lettered by the time `until_ms`, up to SWEEP_ITEMS_MAX of them. The
+    messages keep their sequence numbers, and their attempt count is reset. If `queue` is a
+    dead-letter queue, the messages that were moved to it return to their original queues.
     """
 
     since_level: ClassVar[int] = 3
@@ -348,8 +353,8 @@ class Redrive(msgspec.Struct, frozen=True, omit_defaults=True):
     command's Raft log entry is used, and returned in the result's `until`.
     """
     to: Name | None = None
-    """The queue that receives the messages instead of their own. It must not be an ordered
-    queue.
+    """The queue to which the dead letters are requeued, instead of their original queue. It must
+    not be an ordered queue.
     """
 
 
@@ -371,9 +376,9 @@ class Expire(msgspec.Struct, frozen=True, omit_defaults=True):
     """Make overdue leases, delays and TTLs expire. Only the leader proposes this.
 
     A partition's clock advances only with the timestamps of log entries, so an idle partition needs
-    this empty command. It names no messages: the state decides what is due when the entry is
-    applied. An ack or extend earlier in the log therefore wins, and a late or duplicate `Expire` is
-    harmless.
+    this empty command. The command names no messages. Whatever is overdue when the entry is applied
+    expires. An ack or extend earlier in the log therefore still takes effect, and a late or
+    duplicate `Expire` is harmless.
     """
 
 
@@ -489,7 +494,8 @@ class Withdrawn(msgspec.Struct, frozen=True, gc=False):
 class BulkResult(msgspec.Struct, frozen=True, gc=False):
     """The result of a purge, redrive or dead-letter drop: `count` messages were affected.
 
-    If `more` is True, the caller continues by sending the command again with `until` as its bound.
+    If `more` is True, messages remain, and the caller sends the command again. The repeat passes
+    `until`, a sequence number or time, as its cutoff, so that newer messages are left alone.
     """
 
     count: int

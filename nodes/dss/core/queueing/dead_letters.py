@@ -2,9 +2,10 @@
 
 By default a dead letter stays in its queue and partition, separate from the deliverable messages.
 
-If the queue has a `dead_letter_queue`, the message moves there instead. All queues share the same
-partitions, so the move is atomic with the final failure, and the message keeps its sequence number.
-It is an ordinary message in that queue, and redriving that queue returns it to its original queue.
+If the queue has a `dead_letter_queue`, the message moves there instead. Every partition holds a
+part of every queue, so the message stays in its partition. The move is therefore atomic with the
+final failure, and the message keeps its sequence number. In the dead-letter queue it is an ordinary
+message, and a redrive returns it to its original queue.
 """
 
 from __future__ import annotations
@@ -126,7 +127,8 @@ class DeadLetters(Partition):
     ) -> Iterator[Record]:
         """Yield the messages in a dead-letter queue that `command` can move to another queue.
 
-        Leased messages are skipped. Without a `target`, so are those whose original queue is gone.
+        Leased messages are skipped. If there is no `target` queue, messages whose original queue no
+        longer exists are skipped too.
         """
         if target is queue:
             return iter(())

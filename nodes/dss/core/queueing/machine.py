@@ -4,14 +4,14 @@ A message is READY, LEASED, DELAYED or, in an ordered queue, BEHIND an earlier m
 key. Visible messages of equal priority are delivered in FIFO order. Messages with the same key
 share a partition, so they keep their order.
 
-Leases, delays and TTLs are measured in log time (the leader's clock as recorded in the Raft log).
-The first entry at or after a deadline fires the timer before its own commands run. If no entry
-arrives, `due` has the leader propose an `Expire`. Log time stands still during a failover, so a
-lease may end late, but never early.
+Leases, delays and TTLs are measured in log time (the leader's clock as recorded in the Raft log). A
+timer fires when the first log entry at or after its deadline is applied, before that entry's
+commands run. If no entry arrives, the leader proposes an `Expire` command (see `due`). Log time
+does not advance during a failover, so a lease may end late, but never early.
 
 The command handlers are in sends.py, receives.py, settlements.py and dead_letters.py. Choosing a
-partition and long polling belong to the queue service. Only `Record`, `RecordBatch` and
-`DeadLetter` hold bodies, so that bodies could later be replaced by positions in the WAL.
+partition and long polling belong to the queue service. Message bodies are stored only in `Record`,
+`RecordBatch` and `DeadLetter`, so that a future release could store WAL offsets there instead.
 """
 
 from __future__ import annotations
@@ -226,7 +226,7 @@ class QueueMachine(Sends, Receives, Settlements):
     def top_priority(self, queue: str) -> int:
         """Return the highest priority among the visible messages of `queue`, or 0.
 
-        The result can be too high, because removed messages leave the priority heap only lazily.
+        The result can be too high, because the priority heap may still contain removed messages.
         """
         found = self._queues.get(queue)
         if found is None or not found.by_priority or found.settings.paused:

@@ -50,8 +50,8 @@ class Partition:
 
     Args:
         prioritized: collects the names of queues that have had a visible message with a priority.
-            All partitions of a node share it. It only helps a receive to choose which partition to
-            try first, and does not affect replicated state.
+            All partitions of a node share this collection. It only helps a receive to choose which
+            partition to try first, and does not affect replicated state.
     """
 
     def __init__(self, partition: int, prioritized: dict[str, None]) -> None:
@@ -188,10 +188,10 @@ class Partition:
         self._set_state(queue, record, BEHIND)
 
     def _demote_head(self, queue: Queue, blocked: list[tuple[int, Record]], first: Record) -> None:
-        """Block `first`, the next message of its key, behind an older one that was requeued.
+        """Block the message `first` behind an older message with the same key that was requeued.
 
-        This happens in an ordered queue when a dead letter is redriven. `first` must not be leased.
-        If it is delayed, it keeps the remainder of its delay.
+        This happens in an ordered queue when a dead letter is redriven. `first` was next in line
+        for its key, and must not be leased. If it is delayed, it keeps the remainder of its delay.
         """
         options = first.options
         if first.state == DELAYED:

@@ -17,8 +17,9 @@ from dss.core.queueing.records import LEASED, QUEUES_LEVEL, READY, Queue, Record
 from dss.core.queueing.sizes import metadata_size
 
 ABANDONED_MAX: Final = 1_000
-"""The most receive commands that a node remembers after giving up on their result. An outage leaves
-one for each long poll in progress, and most of them are never applied.
+"""The maximum number of timed-out or cancelled receive commands that a node tracks, in order to
+release their messages if they are applied later. An outage adds one such command for each long poll
+in progress, and most of them are never applied.
 """
 
 

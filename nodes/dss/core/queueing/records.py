@@ -23,8 +23,9 @@ QUEUES_LEVEL: Final = 3
 dead-lettering. Snapshots below this level cannot store them.
 """
 BACKLOG_LEVEL: Final = 4
-"""The feature level from which two rules apply. A message whose TTL expires after a failed attempt
-becomes a dead letter. A queue that holds little may still accept sends when its partition is full.
+"""The feature level from which two rules apply. First, a message whose TTL expires after a failed
+attempt becomes a dead letter. Second, a queue with few messages may still accept sends when its
+partition is full.
 """
 
 READY: Final = 0
@@ -237,8 +238,8 @@ class Queue:
         self.version = version
         self.settings = settings
         self.records: dict[int, Record | RecordBatch] = {}
-        """The messages by sequence number, in insertion order, so a requeued dead letter comes
-        after newer messages. A `RecordBatch` appears once for each of its messages.
+        """Maps sequence numbers to messages. The dict is in insertion order, so a requeued dead
+        letter comes after newer messages. A `RecordBatch` appears once for each of its messages.
         """
         self.counts = [0] * len(STATES)
         """The number of messages in each state."""
@@ -256,8 +257,8 @@ class Queue:
         self.key_queues: dict[str, list[tuple[int, Record]]] | None = (
             {} if settings.ordered else None
         )
-        """For each key that has messages, a heap of those blocked behind its first message. None if
-        the queue is not ordered.
+        """Maps each message key to a heap of the messages that are blocked behind that key's first
+        message. None if the queue is not ordered.
         """
         self.key_heads: dict[str, Record] = {}
         """For each message key of an ordered queue, the one message that is not blocked by
@@ -270,7 +271,9 @@ class Queue:
         self.dead: dict[int, DeadLetter] = {}
         """The dead letters by sequence number, in the order in which they were dead-lettered."""
         self.moved: dict[str, dict[int, Record]] = {}
-        """The messages moved here as dead letters, by original queue and in order of arrival."""
+        """The messages that were moved to this dead-letter queue. Maps the name of each original
+        queue to its messages, in order of arrival.
+        """
         self.dedup_ids: dict[str, tuple[int, int]] = {}
         """For each deduplication id, the (sequence number, send time) of the message that used it,
         oldest first. Some may have expired.

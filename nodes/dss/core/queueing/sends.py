@@ -1,8 +1,9 @@
 """The commands that add messages to a partition, and those that withdraw or purge them.
 
-Duplicates are detected with `Queue.dedup_ids`. Expired ids are removed in bulk, and replicas may do
-so at different times: one that was restored from a snapshot may hold fewer. This is safe because
-each lookup compares the id's timestamp with the deduplication window.
+Duplicates are detected with the deduplication ids in `Queue.dedup_ids`. Expired ids are removed in
+bulk, and not at the same moment on every replica. For example, a replica that was restored from a
+snapshot may hold fewer expired ids. The replicas still agree on what is a duplicate, because a
+lookup ignores any id that is older than the deduplication window.
 """
 
 from __future__ import annotations
@@ -116,8 +117,8 @@ class Sends(RecordBatches):
     def _fits(self, added: int, in_queue: int, in_partition: int, limit: int) -> bool:
         """Return True if `added` more messages, bytes or dedup ids fit the partition's `limit`.
 
-        A queue that holds little may exceed the limit slightly. Otherwise one queue's backlog would
-        fill the partition and block the messages of all other queues that hash to it.
+        A queue that uses only a small share of the limit may take the partition slightly over it.
+        Otherwise one queue's backlog could fill the partition and block sends to all other queues.
         """
         return in_partition + added <= limit or (
             self.level >= BACKLOG_LEVEL
@@ -238,10 +239,11 @@ class Sends(RecordBatches):
             self._schedule_ids(queue)
 
     def _schedule_ids(self, queue: Queue) -> None:
-        """Schedule the removal of the queue's expired dedup ids, delayed so as to remove many.
+        """Schedule the removal of the queue's expired deduplication ids.
 
-        Removal needs its own timer. It cannot be left to the next send, because a node whose memory
-        is full of dedup ids refuses all sends.
+        The removal runs some time after the oldest id expires, so that it removes many ids at once.
+        It needs its own timer and cannot be left to the next send, because a node whose memory is
+        full of deduplication ids refuses all sends.
         """
         oldest = next(iter(queue.dedup_ids.values()), None)
         if oldest is not None:

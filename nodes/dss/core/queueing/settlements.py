@@ -155,9 +155,10 @@ class Settlements(DeadLetters, RecordBatches):
     def _fire_timers(self) -> None:
         """Fire the timers that are due, stopping after about DUE_ITEMS_MAX messages.
 
-        All timers of the same millisecond fire together, in sequence order. A replica that replayed
-        the log and one that was restored from a snapshot group their heap entries differently, and
-        that must not affect the outcome.
+        All timers of the same millisecond fire together, in order of the messages' sequence
+        numbers. This keeps replicas identical. The timer heap of a replica that was restored from a
+        snapshot groups messages differently from that of a replica that replayed the log, so the
+        result must not depend on the grouping.
         """
         fired = 0
         while self._timers and self._timers[0][0] <= self._log_ms and fired < DUE_ITEMS_MAX:

@@ -28,7 +28,8 @@ DEAD_LETTER_HEADERS_BYTES: Final = 512
 """The memory of the headers that a message gains in a dead-letter queue, excluding the reason."""
 FREE_REASON_BYTES: Final = 64
 """A dead letter's failure reason of up to this many ASCII characters is not counted as extra
-memory. MESSAGE_BYTES includes space for a timer, which a dead letter does not need.
+memory. It fits in the space that MESSAGE_BYTES allows for a timer, because a dead letter has no
+timer.
 """
 
 _STRING_BYTES: Final = 64

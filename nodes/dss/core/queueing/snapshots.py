@@ -66,9 +66,10 @@ class QueueState(msgspec.Struct, frozen=True, array_like=True):
 class PartitionState(msgspec.Struct, frozen=True, array_like=True):
     """The top-level structure of a snapshot in format 3.
 
-    Older formats are prefixes of the same arrays. Format 2 ends a record before `tries`, the
-    counters before `released`, a queue before `ids`, and this struct before `token`. Format 1 also
-    omits `level`. A new field must go last and have a default.
+    Structs are encoded as arrays, and older formats omit trailing fields. Format 2 omits a record's
+    fields from `tries` on, the counters from `released` on, a queue's fields from `ids` on, and
+    this struct's fields from `token` on. Format 1 also omits `level`. A new field must go last and
+    have a default.
     """
 
     format: int

@@ -32,10 +32,11 @@ def next_step(
 ) -> Step | None:
     """Return the next change towards the `desired` voters, or None if there is nothing to do now.
 
-    A member that has lost its disk is removed first: it cannot vote, and its node cannot rejoin
-    while it is listed. Then new members are added one by one. Surplus members are removed only when
-    all new ones vote, so a move never reduces the number of replicas. An unreachable learner is
-    removed if a reachable node is waiting to be added.
+    A member that has lost its disk is removed first, because it cannot vote, and its node cannot
+    rejoin while the old member is in the Raft configuration. Then new members are added one by one.
+    Surplus members are removed only once all new members are voters, so a move never reduces the
+    number of replicas. An unreachable learner is removed if a reachable node is waiting to be
+    added.
     """
     listed = {member.node_id: member for member in current.voters + current.learners}
     for member in desired:

@@ -92,11 +92,11 @@ def _even_out(table: Table, rows: list[list[str]], load: dict[str, int]) -> bool
 def _move_new(new: dict[str, list[list[str]]], source: str, target: str) -> bool:
     """Shift one newly assigned replica from `source` to `target`. Return False if impossible.
 
-    A breadth-first search also finds chains, in which each intermediate node takes one new replica
-    and passes on another.
+    If no replica can move directly, a breadth-first search looks for a chain of nodes. Each
+    intermediate node in the chain receives one newly assigned replica and gives up another.
 
     Args:
-        new: for each node, the table rows to which it was newly assigned.
+        new: maps each node to the partitions newly assigned to it, each as its list of nodes.
     """
     parents: dict[str, tuple[str, list[str]]] = {}
     reached = [source]

@@ -19,8 +19,8 @@ from typing import Final
 VIRTUAL_NODES: Final = 128
 """Points on the ring per node. The nodes' shares differ by about 1/sqrt(128) = 9%."""
 SLOTS: Final = 1_024
-"""The number of hash slots that cache keys map to: enough to balance 9 nodes, and few enough to
-list.
+"""The number of hash slots that cache keys map to. It is large enough to spread keys evenly over 9
+nodes, and small enough that all slots can be listed.
 """
 LOAD_PERCENT_MAX: Final = 125
 """The maximum load of a node, as a percentage of the mean."""

@@ -1,7 +1,7 @@
 """Opaque pagination cursors for lock listings.
 
-A cursor is a lock name with a checksum, so an invalid cursor can be rejected. Treated as a plain
-name, it could silently end the listing early.
+A cursor is a lock name with a checksum, so an invalid cursor can be rejected. Without the checksum,
+an invalid cursor would be taken for a lock name, and could silently end the listing early.
 """
 
 from __future__ import annotations

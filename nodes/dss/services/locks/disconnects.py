@@ -1,9 +1,9 @@
 """Cleanup after clients that disconnect before they receive the result of an acquire.
 
-After RECONNECT_GRACE_MS, the client's waits are cancelled and its undelivered grants
-are released. A client that reconnects to any node within that time keeps its position in the wait
-queue. A grant is not released if the request has an Idempotency-Key or a `seq`, because a retry
-will receive it.
+RECONNECT_GRACE_MS after the disconnect, the client's waits are cancelled, and any lock whose grant
+never reached the client is released. A client that reconnects to any node within that time keeps
+its position in the wait queue. A lock is not released if the request has an Idempotency-Key or a
+sequence number (`seq`), because the client's retry will receive the grant.
 """
 
 from __future__ import annotations
@@ -30,7 +30,9 @@ grant. The delays add up to more than a leader election takes.
 
 
 class DisconnectCleanup:
-    """Cancels the waits of disconnected clients, and releases locks they never learned they got.
+    """Cleans up after disconnected clients: cancels their waits, and releases undelivered grants.
+
+    A grant is undelivered if the client got the lock but disconnected before the response arrived.
 
     Args:
         write: proposes a lock command (`LockService.write`).

@@ -100,11 +100,12 @@ class LockService:
                 await task
 
     async def end_waits(self) -> None:
-        """Withdraw the waits of this node's clients, so that they retry on another node.
+        """Withdraw the lock waits of this node's clients, so that they retry on another node.
 
-        Call this during graceful shutdown, after leadership has been transferred. The waits end
-        through a log entry, so each client gets a definite result: 503 `stopping`, or a grant that
-        committed first. Without a quorum, they fail with 504 when consensus stops.
+        Call this during graceful shutdown, after leadership has been transferred. The withdrawal is
+        a Raft command, so each client gets a definite result: 503 `stopping`, or the lock if its
+        grant committed first. Without a quorum, the waiting requests fail with 504 when the node's
+        Raft groups stop.
         """
         loop = asyncio.get_running_loop()
         until = loop.time() + self._read_timeout_ms / 1_000

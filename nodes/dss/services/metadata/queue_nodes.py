@@ -42,7 +42,9 @@ class QueueNodeView(msgspec.Struct):
     up: bool
     """True if the node is connected and has the registered data directory."""
     lost_disk: bool
-    """True if the node is connected with a different data directory, and needs to be replaced."""
+    """True if the node is connected, but with a data directory other than the one it registered.
+    The node then needs to be replaced.
+    """
 
 
 class Copy(msgspec.Struct):
@@ -230,8 +232,8 @@ class QueueNodes:
         """Raise unless it is safe to reassign partitions for the first time.
 
         After the first reassignment, nodes only join existing Raft groups and never bootstrap one.
-        Every partition must therefore have a leader already, and all its members must run a release
-        that follows this rule.
+        Every partition must therefore have a leader already. All queue nodes that have partitions
+        must also run a release that is new enough to join instead of bootstrapping.
         """
         if machine.bootstrapped:
             return

@@ -119,8 +119,8 @@ class MetadataView:
     def is_current(self) -> bool:
         """True if the local metadata includes everything committed before this process registered.
 
-        Until then the metadata may come from a lock node that lags arbitrarily, so it must not be
-        used to bootstrap a partition or to delete a replica.
+        While this is False, the metadata may have come from a lock node that is arbitrarily far
+        behind. It must then not be used to bootstrap a partition or to delete a replica.
         """
         return self._registered_at is not None and self.version >= self._registered_at
 
@@ -138,7 +138,7 @@ class MetadataView:
         return self.problem or None
 
     def on_change(self, listener: Callable[[], None]) -> None:
-        """Call `listener` whenever this node's copy of the metadata changes, or it registers."""
+        """Call `listener` whenever this node registers or its copy of the metadata changes."""
         self._listeners.append(listener)
 
     async def propose(
@@ -210,7 +210,7 @@ class MetadataView:
         return min(delay_s * 2, RETRY_MAX_S)
 
     async def _register(self) -> None:
-        """Register this node, and do so again whenever the metadata lacks its address."""
+        """Register this node, and register it again whenever the metadata lacks its address."""
         delay_s = RETRY_MIN_S
         address = address_of(self._config.me)
         while True:

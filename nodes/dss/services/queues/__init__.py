@@ -23,7 +23,7 @@ Receiving:
 * `leased.py`: the result of a receive.
 * `polls.py`: long polls, and waking them across nodes.
 * `balancing.py`: which partition or node a receive tries first.
-* `in_flight.py`: uncommitted sends that a receive can follow in the log.
+* `in_flight.py`: tracking uncommitted sends, so that a receive can share their log write.
 * `piggyback.py`: acks that wait to share the next log write.
 * `receive_budget.py`: backpressure for consumers.
 
@@ -42,7 +42,7 @@ Each log write costs a disk sync, so throughput depends on how many commands sha
 are batched in seven places, from the client to the disk:
 
 1. The SDK's consumer sends one ack for all messages finished by its next event-loop iteration. It
-   yields once before receiving, so that the ack and the receive travel together.
+   yields once before receiving, so that the ack and the receive share a WebSocket message.
 2. The SDK merges body-only sends made in one iteration into a producer batch, if there are at least
    RECORD_BATCH_MESSAGES_MIN. The partition stores it as one record batch.
 3. The SDK's stream writes the requests of one iteration as one WebSocket message.
@@ -51,7 +51,8 @@ are batched in seven places, from the client to the disk:
 5. An ack that arrives together with a long poll is piggybacked: it waits up to 2 ms for another
    proposal (piggyback.py).
 6. On a queue node, the first proposal delays the next engine cycle (one pass of Raft log writing
-   and replication) by three iterations, so that related proposals can join it (consensus/host.py).
+   and replication) by three event-loop iterations, so that related proposals are included in that
+   cycle (consensus/host.py).
 7. The engine cycle makes one log entry of each partition's pending proposals, and syncs all
    partitions together (group commit).
 

@@ -1,10 +1,11 @@
 """Admission control: a partition's leader refuses a send if a replica lacks the capacity for it.
 
 The check runs before a command is proposed and never in `apply`, because replicas differ in their
-memory and disk. Only sends are checked, so a full node can always be drained.
+memory and disk. Only sends are checked, so consumers can always drain a full node.
 
-A queue may grow while it is smaller than QUEUE_HEADROOM_RATIO times the remaining capacity. A large
-queue is therefore refused before the node is full, and smaller queues continue to work.
+A queue may grow while it is smaller than QUEUE_HEADROOM_RATIO times the node's remaining capacity.
+Sends to a large queue are therefore refused before the node is full, and smaller queues continue to
+work.
 """
 
 from __future__ import annotations
@@ -118,9 +119,9 @@ class Admission:
     def _measure(self, queue: str) -> tuple[int, int]:
         """Return the queue's memory, and the extra memory if all its messages were dead-lettered.
 
-        Moving a message to a dead-letter queue adds headers to it. This node's replicas serve as an
-        estimate for those of other nodes. The result is cached until this node's usage is measured
-        again.
+        The extra memory is for the headers that a message gains when it moves to a dead-letter
+        queue. Both figures are measured on this node's replicas, and also serve as estimates for
+        other nodes. They are cached until this node's usage is measured again.
         """
         own = self._capacity.own()
         if own is not self._measured_with:

@@ -1,8 +1,9 @@
 """Receive balancing: choosing which partition or node a receive tries first.
 
-A receive normally takes this node's partitions in round-robin order. It starts at another node if
-that node has a higher priority or a much larger backlog, and occasionally at random for fairness.
-This node's follower replicas provide a slightly stale view of the other nodes' backlogs.
+A receive normally tries this node's partitions in round-robin order. It tries another node first if
+that node has a higher-priority message or a much larger backlog. For fairness, it also occasionally
+starts at a random node. This node estimates the other nodes' backlogs from its own follower
+replicas, which are slightly stale.
 """
 
 from __future__ import annotations

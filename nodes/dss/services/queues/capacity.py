@@ -1,4 +1,4 @@
-"""How much more a queue node can store, and what its peers report about themselves.
+"""How much more a queue node can store, and the usage reports that queue nodes exchange.
 
 A node divides its memory limit as follows:
 
@@ -8,14 +8,16 @@ A node divides its memory limit as follows:
     capacity              the rest: all partitions, plus a copy of the largest one for snapshots,
                           backups and catching up (engine/copy_slot.py)
 
-Usage is computed from the partitions' contents, because the resident size does not fall reliably
-when messages leave. The resident size corrects the result in two ways. Memory that stays
-unexplained reduces the capacity: after a backlog of small messages, Python keeps arenas that large
-messages cannot use. And a node whose resident size reaches into the reserve for requests is full,
-whatever the estimate says.
+Memory usage is estimated from the partitions' contents, because the process's resident size (RSS)
+does not fall reliably when messages are deleted. The RSS corrects that estimate in two ways:
 
-On disk, sends leave DISK_RESERVE_BYTES free (at most 1/8 of the volume), plus the space to rewrite
-every snapshot. Each stored byte therefore takes two.
+* If the RSS stays higher than the messages and Raft logs account for, the excess is treated as
+  fragmentation and subtracted from the capacity. For example, after a backlog of small messages,
+  Python keeps arenas that large messages cannot use.
+* If the RSS leaves less than the 1/8 for requests free, the node counts as full.
+
+On disk, sends must leave DISK_RESERVE_BYTES free (at most 1/8 of the volume), plus the space to
+rewrite every snapshot. Each stored byte therefore counts as two bytes of disk.
 """
 
 from __future__ import annotations
@@ -36,10 +38,11 @@ from dss.transport.ports import Peer, Transport
 REPORT: Final = "queue.capacity"
 REPORT_EVERY_S: Final = 0.2
 REPORT_STEP_BYTES: Final = 256 * KIB
-"""A node reports again when its free capacity has changed by this much."""
+"""A node sends its peers a new usage report when its free capacity has changed by this much."""
 FRAGMENTATION_REPORTS: Final = 15
-"""Resident memory that messages and logs do not explain counts as fragmentation once it has
-persisted for this many report intervals. That is longer than a snapshot's temporary buffer exists.
+"""Resident memory that messages and Raft logs do not account for is treated as fragmentation once
+it has persisted for this many usage report intervals. That time is long enough that a snapshot's
+temporary buffer is not mistaken for fragmentation.
 """
 MEASUREMENT_TTL_S: Final = 0.01
 """How long a measurement of this node's usage is cached."""

@@ -1,8 +1,8 @@
 """Background maintenance: dropping excess dead letters and deleting unused queues.
 
-This enforces the settings `max_dead_letters` and `expires_ms`; queues without them cost nothing.
-The leader of partition 0 does the work. It consults all other queue nodes first, and deletes
-nothing while any of them fails to respond.
+This enforces the queue settings `max_dead_letters` and `expires_ms`, and skips queues that have
+neither. So that only one node does the work, it runs on the leader of queue partition number 0.
+That node first queries all other queue nodes, and deletes nothing if any of them fails to respond.
 """
 
 from __future__ import annotations
@@ -70,14 +70,16 @@ class Maintenance:
         self._others = others
         self._started_s = self._expiry_checked_s = 0.0
         self._used: dict[str, tuple[int, float]] = {}
-        """For each queue with `expires_ms`: (settings version, time of last use on this node).
+        """Maps each queue that has `expires_ms` to (settings version, time of last use on this
+        node).
 
-        Seeing a new version also counts as a use, so a queue that was just created or changed does
-        not expire.
+        A new settings version also counts as a use, so a queue that was just created or changed
+        does not expire.
         """
         self._seen_s: dict[str, float] = {}
-        """When each other queue node was last known to be part of the cluster. A node without
-        partitions stops counting while it is unreachable, but may have used a queue until then.
+        """When each other queue node was last known to be part of the cluster. An unreachable node
+        without partitions is no longer asked when it last used a queue, so any queue may have been
+        used on that node up to this time.
         """
         self._task: asyncio.Task[None] | None = None
 
@@ -175,7 +177,10 @@ class Maintenance:
                 await self._partitions.submit(partition, DropDead(queue, some))
 
     def _oldest_dead(self, queue: str, count: int) -> DeadLetterSummary:
-        """Return the number of dead letters, and the `count` oldest, per partition led here."""
+        """Return each partition's number of dead letters, and its `count` oldest dead letters.
+
+        Only the partitions that this node leads are included.
+        """
         found: DeadLetterSummary = {}
         for partition in self._partitions.led:
             machine = self._partitions.machines[partition]

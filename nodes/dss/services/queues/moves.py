@@ -1,13 +1,15 @@
 """Partition moves: adding and removing replicas until each partition is on its assigned nodes.
 
 The partition table in the cluster metadata assigns partitions to queue nodes. Each leader moves its
-own partitions step by step (core/ring/moves.py). It adds one replica at a time, and a node accepts
-at most two at a time. There is no stored plan, so a move resumes after any crash.
+own partitions step by step (core/ring/moves.py). A leader adds one replica at a time, and a node
+receives at most two replicas at a time. Each step is computed from the current state, not from a
+stored plan, so a move resumes after any crash.
 
-A node deletes its replica only when both the partition's leader and the table say that it was
-removed. Its copy of the table must be no older than its own process. A node rejoins a Raft group
-only after its table assigns it the partition again, so it never deletes entries that it
-acknowledged after rejoining.
+A node deletes its replica only when both the partition's leader and the node's copy of the
+partition table say that the node was removed. That copy must include every change made before the
+node's process started. A node rejoins a Raft group only after its copy of the table assigns it the
+partition again. A late confirmation of an earlier removal therefore cannot make the node delete log
+entries that it acknowledged after rejoining.
 """
 
 from __future__ import annotations
@@ -46,8 +48,8 @@ IDLE_INTERVAL_S: Final = 1.0
 the delay before a failed membership change is retried.
 """
 RESERVATION_S: Final = 2.0
-"""After a node agrees to receive a replica, how long that counts towards JOINS_MAX even though the
-partition's leader has not contacted the node yet.
+"""After a node agrees to receive a replica, the transfer counts towards the limit on concurrent
+transfers (JOINS_MAX) for this long, even if the partition's leader has not started it yet.
 """
 JOINS_MAX: Final = 2
 """The maximum number of replicas that a node receives at once. More would take too much disk and
@@ -215,8 +217,9 @@ class Moves:
     async def _successor(self, partition: int) -> str | None:
         """Choose the next leader: the first reachable voter among the partition's assigned nodes.
 
-        An unresponsive target would block the partition until the transfer times out. Return None
-        if no voter is assigned, and raise Unavailable if none of the assigned ones is reachable.
+        Reachability matters because a leadership transfer to an unresponsive node blocks the
+        partition until it times out. Return None if none of the assigned nodes is a voter. Raise
+        Unavailable if some are voters but none of those is reachable.
         """
         voters = self._partitions.members(partition).voters
         candidates = [member.node_id for member in self.desired(partition) if member in voters]
@@ -244,9 +247,9 @@ class Moves:
     def _is_joining(self, partition: int) -> bool:
         """Return True if this node is receiving a replica of `partition`, or has just agreed to.
 
-        A large partition arrives as a snapshot, and its Raft membership is unknown until that is
-        complete. A transfer is therefore taken to be in progress if this node knows the partition's
-        leader.
+        A large partition arrives as a snapshot, and this node does not know the partition's Raft
+        membership until the whole snapshot has arrived. Until then, knowing the partition's leader
+        is taken as the sign that a transfer is in progress.
         """
         if self._partitions.is_voter(partition):
             return False

@@ -205,11 +205,11 @@ class Partitions:
         return None
 
     def _check_caught_up(self) -> tuple[list[int], int]:
-        """Return the partitions assigned to this node, and the number in which it is a voter.
+        """Return the partitions assigned to this node, and how many of them it is a voter in.
 
-        Once the node votes in all of them, this sets `_caught_up`, so that the node stays ready
-        while it receives further partitions. Until then, a node with a replaced disk is not ready,
-        because its partitions are one replica short.
+        Once the node is a voter in all of them, this sets `_caught_up`, so that the node stays
+        ready while it receives further partitions. A node with a replaced disk is not ready before
+        `_caught_up` is set, because its partitions are still one replica short.
         """
         assigned = [p for p, row in enumerate(self._view.table) if self._me in row.nodes]
         voting = sum(self.is_voter(partition) for partition in assigned)
@@ -272,7 +272,8 @@ class Partitions:
     def _seems_removed(self, partition: int) -> bool:
         """Return True if this node's replica seems to be left over from a move to other nodes.
 
-        That is, it knows no leader, and the partition is no longer assigned to this node.
+        That is the case if the replica knows no leader and the partition is no longer assigned to
+        this node.
         """
         return (
             self.leader(partition) is None
@@ -307,7 +308,7 @@ class Partitions:
         return partition in self.machines and self.machines[partition].level >= QUEUES_LEVEL
 
     def check_level(self, settings: QueueSettings) -> None:
-        """Refuse settings that some queue node may not understand, because every node reads them.
+        """Refuse queue settings that are too new for some queue node, since every node reads them.
 
         Raises:
             RemoteError: 409 `feature_level`, if a partition's feature level is too low.
@@ -434,10 +435,10 @@ class Partitions:
     def _bootstrap(self) -> None:
         """Create the Raft groups of the partitions that are assigned to this node but missing.
 
-        In a new cluster, each group is bootstrapped with its assigned nodes as voters. If the
-        groups are known to exist already, they are created empty instead, ready to be filled by
-        their leaders. This node may have been a member from the start, in which case no leader will
-        ask it to join.
+        In a new cluster, each Raft group is bootstrapped with its assigned nodes as voters. If the
+        groups are known to exist on other nodes already, this node creates empty replicas instead,
+        which the leaders then fill. It does not wait for a leader to ask it to join, because a
+        leader that already lists this node as a member never asks.
         """
         if self._restoring is not None and not self._restoring.done():
             return
@@ -585,9 +586,9 @@ class Partitions:
     ) -> None:
         """Transfer leadership to `node` if the `probe` of its connectivity succeeded.
 
-        An unresponsive target would block the partition until the transfer times out. The target
-        must also reach every voter that this node reaches, or those voters' clients would have no
-        leader.
+        A transfer to an unresponsive node would block the partition until it times out. `node` must
+        also be able to reach every voter that this node reaches. Otherwise the clients connected to
+        those voters could not reach the new leader.
         """
         if probe.cancelled():
             return

@@ -1,12 +1,14 @@
 """Long polls: tracking the receives that wait for messages, and waking them across nodes.
 
-A long poll registers before it checks for messages, so that it cannot miss one that arrives in
-between. Its node announces an interest in the queue to the other nodes (`queue.interest`). When a
-message becomes visible on one of them, that node sends a hint (`queue.hint`), which wakes a poll.
+A long poll registers itself before it checks for messages, so that it cannot miss a message that
+arrives just after the check. The poll's node subscribes to the queue on the other nodes, by sending
+them an interest (`queue.interest`). When a message becomes visible on one of those nodes, that node
+sends back a hint (`queue.hint`), which wakes a poll.
 
-Interests and hints are one-way messages, and can be lost when a link fails. Interests are therefore
-announced again when a link comes up, and once a second one poll of each queue rechecks without a
-hint. The check itself is in receiver.py.
+Interests and hints are one-way messages, and can be lost when a connection between nodes fails.
+Interests are therefore sent again when the connection is restored. In addition, one poll of each
+queue checks for messages every second, even without a hint. The code that checks for messages is in
+receiver.py.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """A queue's own limits, `max_length` and `max_bytes`, checked by the node that takes a send.
 
-Both are approximate. The node does not count sends in flight, and it assumes that the partitions
-of which it has no replica hold as much as the others.
+Both limits are enforced only approximately. The node does not count sends in flight. If it has no
+replica of a partition, it assumes that the partition holds as much as the average local one.
 """
 
 from __future__ import annotations

@@ -2,8 +2,8 @@
 
 A response is copied several times while it is encoded, and it stays in a socket buffer until its
 client has read it. The process's resident memory includes those buffers, but is sampled only
-periodically, so the bytes returned since the last sample are added to it. However little memory is
-free, a receive may take at least one message.
+periodically. The size of the responses built since the last sample is therefore added to the
+sampled value. A receive may always take one message, however little memory is free.
 """
 
 from __future__ import annotations

@@ -39,12 +39,14 @@ log = logging.getLogger("dss.queues")
 RECEIVE: Final = "queue.receive"
 CALL_TIMEOUT_MS: Final = 5_000
 EMPTY_PENALTY_S: Final = 1.0
-"""After a node returned no messages, how long receives try it last, unless it reports new messages.
-This equals polls.RECHECK_INTERVAL_S, the longest that a lost report can delay a long poll.
+"""After a node returned no messages, receives try that node last for this long, unless it reports
+new messages. The value equals polls.RECHECK_INTERVAL_S, which is the longest time that a long poll
+is delayed if such a report is lost.
 """
 TRUST_HINTS_S: Final = 0.5
-"""After a node returned no messages, how long a long poll skips it and relies on it to report new
-ones. This is less than polls.RECHECK_INTERVAL_S, so the periodic recheck queries every node.
+"""After a node returned no messages, long polls skip that node for this long, and rely on it to
+report new messages. The value is less than polls.RECHECK_INTERVAL_S, so that a long poll's periodic
+recheck queries every node.
 """
 PREFERRED_PEER_TIMEOUT_S: Final = 0.5
 """When a receive tries another node first, how long it waits for that node before it tries the
@@ -118,8 +120,8 @@ class Receiver:
         self._polls = polls
         self._me = node_id
         self._reserved: dict[tuple[int, str], int] = {}
-        """For each (partition, queue), how many messages the receives in progress have requested.
-        Further receives do not count on those messages.
+        """For each (partition, queue), how many messages the receives in progress have requested. A
+        new receive treats that many messages as already taken.
         """
         self._in_flight: dict[tuple[int, str], InFlightSends] = {}
         """The sends that are proposed but not yet applied, by (partition, queue)."""

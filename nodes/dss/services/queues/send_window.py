@@ -1,11 +1,11 @@
 """Backpressure for producers: a limit, the send window, on the bytes a node replicates at once.
 
 A message in flight is in memory several times: as the request, the log entry, the WAL record and a
-frame for each follower. Sends beyond the window wait in FIFO order. The window narrows as the nodes
-fill up, so that sends in flight cannot overshoot the capacity.
+frame for each follower. Sends that do not fit in the window wait in FIFO order. The window shrinks
+as the queue nodes' free capacity falls, so that the sends in flight cannot exceed that capacity.
 
-Each queue may always have one small send in flight. A stalled partition that fills the window
-therefore does not block the other queues.
+Each queue may always have one small send in flight, even when the window is full. Sends to a
+stalled partition can fill the window, but they therefore cannot block the other queues.
 """
 
 from __future__ import annotations
@@ -21,8 +21,9 @@ from dss.services.queues.capacity import Capacity, request_budget
 
 WINDOW_DIVISOR: Final = 16
 WAITING_DIVISOR: Final = 2
-"""Sends that wait for their turn may use 1/WAITING_DIVISOR of the node's memory for requests, or
-more if the node has much free capacity. Sends that are being replicated may use 1/WINDOW_DIVISOR.
+"""Sends that are waiting to be replicated may use 1/WAITING_DIVISOR of the memory that the node
+reserves for requests, or more if the node has plenty of free capacity. Sends that are being
+replicated may use 1/WINDOW_DIVISOR of that memory.
 """
 SMALL_SEND_BYTES: Final = 64 * KIB
 RETRY_AFTER_MS: Final = 100

@@ -1,10 +1,11 @@
 """The send path: choosing a partition for each message, proposing it, and retrying.
 
-A message with a key goes to partition BLAKE2b-64(queue NUL key) mod P, so that messages with the
-same key keep their order. A message with only a `dedup_id` is hashed by that, so that a retry
-reaches the same partition. All other messages go to a sticky partition, preferably one that this
-node leads, so that a batch is a single command. The sticky partition changes after STICKY_MESSAGES
-messages, unless it is nearly empty.
+A message with a key goes to partition BLAKE2b-64(queue NUL key) modulo the number of partitions, so
+that messages with the same key keep their order. A message with a `dedup_id` but no key is hashed
+by its `dedup_id`, so that a retry reaches the same partition. All other messages go to one "sticky"
+partition, so that a batch is a single command. The sender prefers a partition that this node leads.
+It switches to another sticky partition after STICKY_MESSAGES messages, unless the current one is
+nearly empty.
 
 A send that fails with 503 had no effect and is safe to retry. After 504 (`indeterminate`) the
 messages may have been stored, and a retry duplicates them unless they have a `dedup_id`.
