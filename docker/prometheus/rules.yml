@@ -27,7 +27,7 @@ groups:
       severity: critical
     annotations:
       summary: Raft group {{ $labels.group }} has no leader
-      description: 'No member of the group won an election for 15 s: its requests get 503. Group 0 is metadata, 1 is locks, 16 and up are queue partitions.'
+      description: No member of the Raft group has won an election for 15 s, so requests to the group get 503. Group 0 holds the metadata, group 1 the locks, and groups 16 and up the queue partitions.
       runbook: docs/reference/metrics.md#dssnoleader
   - alert: DssElectionsOften
     expr: max by (job, group) (changes(dss_raft_term[5m])) > 5
@@ -63,7 +63,7 @@ groups:
       severity: warning
     annotations:
       summary: '{{ $labels.node }} responds with 500 or 504'
-      description: 500 indicates a bug or corrupt data. 504 is a write whose outcome is unknown.
+      description: HTTP status 500 indicates a bug or corrupt data. 504 means that the outcome of a write is unknown.
       runbook: docs/reference/metrics.md#dssservererrors
   - alert: DssDeadLetters
     expr: sum by (queue) (dss_queue_messages{state="dead"}) > 0
@@ -108,5 +108,5 @@ groups:
       severity: critical
     annotations:
       summary: '{{ $labels.node }} rejects a member whose disk was replaced'
-      description: A node restarted with a known id, but with an empty or different DATA_DIR. It must not vote, so the group has one voter fewer.
+      description: A member of a Raft group restarted under its usual node id, but its DATA_DIR is empty or is not the one that it used before. That member must not vote, so the Raft group has one voter fewer.
       runbook: docs/reference/metrics.md#dssdiskreplaced

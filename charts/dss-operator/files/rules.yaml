@@ -27,7 +27,7 @@ groups:
       severity: critical
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: Raft group {{ $labels.group }} has no leader'
-      description: 'No member of the group won an election for 15 s: its requests get 503. Group 0 is metadata, 1 is locks, 16 and up are queue partitions.'
+      description: No member of the Raft group has won an election for 15 s, so requests to the group get 503. Group 0 holds the metadata, group 1 the locks, and groups 16 and up the queue partitions.
       runbook: docs/reference/metrics.md#dssnoleader
   - alert: DssElectionsOften
     expr: max by (namespace, cluster, job, group) (changes(dss_raft_term[5m])) > 5
@@ -63,7 +63,7 @@ groups:
       severity: warning
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: {{ $labels.node }} responds with 500 or 504'
-      description: 500 indicates a bug or corrupt data. 504 is a write whose outcome is unknown.
+      description: HTTP status 500 indicates a bug or corrupt data. 504 means that the outcome of a write is unknown.
       runbook: docs/reference/metrics.md#dssservererrors
   - alert: DssDeadLetters
     expr: sum by (namespace, cluster, queue) (dss_queue_messages{state="dead"}) > 0
@@ -108,7 +108,7 @@ groups:
       severity: critical
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: {{ $labels.node }} rejects a member whose disk was replaced'
-      description: A node restarted with a known id, but with an empty or different DATA_DIR. It must not vote, so the group has one voter fewer.
+      description: A member of a Raft group restarted under its usual node id, but its DATA_DIR is empty or is not the one that it used before. That member must not vote, so the Raft group has one voter fewer.
       runbook: docs/reference/metrics.md#dssdiskreplaced
   - alert: DssElectionStuck
     expr: dss_operator_election_stuck > 0
@@ -117,7 +117,7 @@ groups:
       severity: critical
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: an election of the lock nodes is stuck'
-      description: Candidates keep splitting the vote. The operator is resolving this, unless `spec.remediation.mode` prevents it.
+      description: Raft candidates keep splitting the vote. The operator tries to resolve the election, unless `spec.remediation.mode` is `DryRun` or `Off`.
       runbook: docs/reference/metrics.md#dsselectionstuck
   - alert: DssRemediationGaveUp
     expr: sum by (namespace, cluster) (dss_operator_remediation_decisions_total{action="alert"}) - (sum by (namespace, cluster) (dss_operator_remediation_decisions_total{action="alert"} offset 10m) or sum by (namespace, cluster) (dss_operator_remediation_decisions_total{action="alert"}) * 0) > 0
@@ -126,7 +126,7 @@ groups:
       severity: critical
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: the operator cannot resolve a stuck election'
-      description: All remediation steps failed, or the hourly limit was reached. The operator takes no further action.
+      description: All of the operator's remediation steps failed, or it reached its limit of actions per hour. The operator takes no further action.
       runbook: docs/reference/metrics.md#dssremediationgaveup
   - alert: DssClusterNotReady
     expr: dss_operator_cluster_ready == 0
