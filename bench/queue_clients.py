@@ -43,7 +43,7 @@ OnAck = Callable[[Sequence[bytes]], None]
 
 @dataclass(slots=True, frozen=True)
 class Load:
-    """A load on `queue`: `in_flight` messages, sent and received `batch` at a time."""
+    """A workload that keeps `in_flight` messages outstanding on `queue`, in batches of `batch`."""
 
     queue: str
     in_flight: int
@@ -88,7 +88,7 @@ class Credit:
 
 
 def new_body() -> bytes:
-    """Return a body that holds the current monotonic time, which all processes share."""
+    """Return a message body that holds the current time, on a clock that all processes share."""
     return _BODY.pack(time.monotonic_ns())
 
 
@@ -112,7 +112,7 @@ class Consumer:
             await asyncio.wait([self._work], timeout=1.0)
 
     def _on_ack(self, bodies: Sequence[bytes]) -> None:
-        """Buffer the bodies, so that one pipe write per loop iteration reports all latencies."""
+        """Buffer acked messages, to report their latencies in one pipe write per loop iteration."""
         if not self._bodies:
             self._loop.call_soon(self._report_latencies)
         self._bodies += bodies

@@ -73,8 +73,8 @@ class Client:
     async def consume(self, load: Load, on_ack: OnAck) -> None:
         """Consume until cancelled, with one XREADGROUP in flight.
 
-        One XACK covers each batch, or each read if the load is not batched. Acks run in the
-        background, and their messages use up prefetch credit until Redis responds.
+        Send one XACK per batch or, if `load.batch` is 1, one per XREADGROUP. Acks run in the
+        background. A message counts against the prefetch limit until Redis confirms its XACK.
         """
         credit = Credit(load.in_flight)
         ack_size = load.batch if load.batch > 1 else load.in_flight

@@ -273,7 +273,8 @@ def _access_check(guard: Guard | None, hosts: HostAllowlist, route: Route) -> Ch
 def _unmatched_access_check(guard: Guard | None, hosts: HostAllowlist) -> Check:
     """Return the access check for paths that match no route.
 
-    Under /v1 it runs before the 404, so that an unauthorized caller learns nothing from the error.
+    For a path under /v1, access is checked first. An unauthorized caller thus never sees the 404,
+    which would reveal which routes exist.
     """
 
     def check_access(request: web.Request) -> None:

@@ -61,8 +61,9 @@ class NearCacheOps:
     """Handles the near-cache (client-side caching) operations of one WebSocket connection.
 
     Args:
-        read: the connection's handler for an ordinary `get`. It serves the reads whose result a
-            client must not cache: misses on this node, and values with invalidation tags.
+        read: the connection's handler for an ordinary `get`. It is used if the key is not in this
+            node's memory, or if the value has invalidation tags. The client must not cache those
+            results.
     """
 
     def __init__(

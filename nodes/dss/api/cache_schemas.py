@@ -78,7 +78,8 @@ class Put(msgspec.Struct, forbid_unknown_fields=True):
 class SetArgs(Put, forbid_unknown_fields=True):
     """A value to store, with optional preconditions.
 
-    `claim` is the token of the caller's load lease (its exclusive right to load this key), if any.
+    A caller that was granted the exclusive right to load this key passes its lease token in
+    `claim`.
     """
 
     if_match: Condition = None
@@ -165,7 +166,7 @@ class Forget(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class ClaimValue(msgspec.Struct, forbid_unknown_fields=True):
-    """Read the value at `key`. On a miss, only one client gets a lease (a claim) to load it."""
+    """Read the value at `key`. On a miss, request a lease: the exclusive right to load it."""
 
     key: Key
     """The key to read."""
@@ -184,7 +185,7 @@ class ClaimValue(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class ClaimBackArgs(msgspec.Struct, forbid_unknown_fields=True):
-    """Give up the lease to load a missing value, without storing a value."""
+    """Release the caller's exclusive right to load the value at `key`, without storing a value."""
 
     key: str
     claim: LeaseToken
@@ -234,7 +235,7 @@ class CachedValue(msgspec.Struct, gc=False, omit_defaults=True):
 
 
 class ClaimedValue(msgspec.Struct, gc=False):
-    """The WebSocket response to `claim`, which reads a key or grants a lease to load it.
+    """The WebSocket response to `claim`, which reads a key or lets one client load its value.
 
     `value` is None if the key is missing.
     """
@@ -250,7 +251,10 @@ class ClaimedValue(msgspec.Struct, gc=False):
 
 
 class Claimed(msgspec.Struct):
-    """The cached value, a lease to load it, or both if the value should be refreshed."""
+    """The cached value or, on a miss, a lease: the exclusive right to load and store the value.
+
+    The response has both if the value is due for a refresh and the caller was chosen to reload it.
+    """
 
     version: int
     """The value's version, or 0 on a miss."""

@@ -140,10 +140,10 @@ class CacheStream(StreamDispatcher):
         return self.finish_when_done(request_id, future, partial(render_values, args))
 
     def _claim(self, request_id: int, args: ClaimValue, size: int) -> bool:
-        """Handle `claim`, which reads a key or, on a miss, grants one client a lease to load it.
+        """Handle `claim`: read a key or, on a miss, request the exclusive right to load its value.
 
-        It runs in a task that is cancelled if the client disconnects, so that the lease is
-        released.
+        The request runs in a task that is cancelled if the client disconnects, so that the right to
+        load can pass to another client.
         """
         operation = OPERATIONS["claim"]
         pending = operation.start(self._service, args)

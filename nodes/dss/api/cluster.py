@@ -90,7 +90,7 @@ WaitMs = Annotated[int, msgspec.Meta(ge=1, le=BACKOFF_MS_MAX)]
 
 
 class BackoffRequest(msgspec.Struct, forbid_unknown_fields=True):
-    """A request that the node withdraw its candidacy and start no election in one Raft group."""
+    """Asks a node to stop campaigning for leadership of one Raft group for a while."""
 
     group_id: GroupId
     """The id of the Raft group, as listed by `GET /v1/raft/status`."""

@@ -199,7 +199,7 @@ class _Connection(web.RequestHandler):
         self.tracker.mark_idle(self)
 
     def log_exception(self, *args: Any, **options: Any) -> None:
-        """Log an exception, unless a broken request body caused it: its message quotes the body."""
+        """Log an exception, except a malformed-body error, whose text would reveal the body."""
         if not isinstance(options.get("exc_info"), web.RequestPayloadError):
             super().log_exception(*args, **options)
 
@@ -212,8 +212,8 @@ class _Connection(web.RequestHandler):
     ) -> web.StreamResponse:
         """Respond to a request that is not valid HTTP.
 
-        app.py handles all other errors, which reach this method only if the client has
-        disconnected.
+        app.py responds to all other errors. Such an error reaches this method only if the client
+        has disconnected, so no response is sent for it.
         """
         if not isinstance(exc, HttpProcessingError):
             raise ConnectionResetError("the client has disconnected") from exc

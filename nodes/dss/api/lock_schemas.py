@@ -270,7 +270,7 @@ class LockExplanation(LockDetail):
 
 
 class PastHold(msgspec.Struct):
-    """One entry in a lock's history: a period in which one owner held or still holds the lock."""
+    """One entry in a lock's history: a grant of the lock, which may still be in effect."""
 
     token: int
     """The fencing token with which the lock was granted."""

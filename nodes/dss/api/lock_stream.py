@@ -33,7 +33,8 @@ class LockStream:
     def end(self) -> None:
         """Handle the client's disconnect.
 
-        Its pending waits for locks are cancelled, unless it reconnects and resumes them.
+        If the client was waiting for locks, it has a grace period to reconnect and resume waiting.
+        After that, its waits are cancelled.
         """
         self._ended = True
         self._service.stream_ended(self, self._waits)
@@ -49,8 +50,9 @@ class LockStream:
     def respond(self, request_id: int, status: int, body: Any) -> None:
         """Queue a response for the client.
 
-        If the response grants a lock and the client has disconnected, notify the lock service,
-        which may then release the lock.
+        If the response grants a lock but the client has disconnected, notify the lock service. The
+        service later releases the lock, unless the request has a `seq` number, which lets the
+        client's retry receive the same grant.
         """
         if self._waits:
             wait = self._waits.pop(request_id, None)

@@ -76,8 +76,8 @@ def idempotency_key(request: web.Request) -> str:
 def _key_of(request: web.Request, command: Write) -> str:
     """Return the request's Idempotency-Key header, or "" if it has none.
 
-    Raise Invalid if the command also has a `seq` number, which is the other way to deduplicate
-    retries.
+    Retries are deduplicated either by this header or by the command's `seq` number. Raise Invalid
+    if the request has both.
     """
     key = idempotency_key(request)
     sequenced: int = getattr(command, "seq", 0)

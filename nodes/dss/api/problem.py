@@ -208,8 +208,8 @@ def check_name(name: str) -> None:
 def check_utf8(raw: str) -> None:
     """Raise Invalid unless `raw`, a percent-encoded path or query, decodes to valid UTF-8.
 
-    aiohttp leaves invalid bytes percent-encoded, so the decoded name cannot distinguish them from
-    an encoded percent sign.
+    The check needs the raw text because aiohttp leaves invalid bytes percent-encoded. After
+    aiohttp's decoding, the invalid `%FF` and the valid `%25FF` look the same.
     """
     try:
         unquote_to_bytes(raw).decode("utf-8")

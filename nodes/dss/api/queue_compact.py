@@ -23,8 +23,9 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 def render_sent(outcomes: Sequence[Outcome], single: bool) -> Result:
     """Render the response to a batch send compactly, as `{done, partition, first}`.
 
-    `done` is the number of messages, and `first` is the first one's sequence number. Unless the
-    messages got consecutive numbers in one partition, render the regular response instead.
+    `done` is the number of messages, and `first` is the first message's sequence number. This form
+    requires consecutive sequence numbers in one partition. Any other send gets the regular
+    response.
     """
     if single or type(outcomes) is not SentRange:
         return queue_schemas.render_sent(outcomes, single)

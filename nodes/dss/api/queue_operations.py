@@ -89,7 +89,7 @@ class RedriveRequest(DropDeadRequest, forbid_unknown_fields=True):
 
 
 class Count(msgspec.Struct):
-    """The result of an operation on many messages."""
+    """The number of messages that an operation, such as a purge, affected."""
 
     count: int
     """The number of messages that were deleted, or of dead letters that were requeued."""
@@ -169,7 +169,9 @@ class DeadPage(msgspec.Struct):
 async def put(
     service: QueueService, queue: str, fields: dict[str, Any], *, nested: bool = False
 ) -> Result:
-    """Create a queue, or replace all its settings with those in `fields`.
+    """Create a queue, or replace its settings with those in `fields`.
+
+    Omitted settings are reset to their defaults, except `ordered` and `paused`, which are kept.
 
     `nested` is True if `fields` is the request's `settings` field rather than the whole request. It
     only affects the field paths in errors.

@@ -223,7 +223,7 @@ class ReceivedMessage(msgspec.Struct, omit_defaults=True):
 
 
 class ReceivedMessages(msgspec.Struct):
-    """The result of a receive."""
+    """The response to a receive request."""
 
     messages: list[ReceivedMessage]
     """The leased messages. The list is empty if none became ready within `wait_ms`."""
@@ -494,8 +494,8 @@ def render_settled(outcomes: Sequence[Outcome], single: bool) -> Result:
 def _render_outcomes(outcomes: Sequence[Outcome], single: bool) -> Result:
     """Render one result per item, or a single error if every item failed with status 429 or above.
 
-    A 504 (outcome unknown) takes precedence as the single error, because it tells the client that
-    retrying the whole batch is not safe.
+    If any item failed with 504 (outcome unknown), that is chosen as the single error. The client
+    then knows that retrying the whole batch is not safe.
     """
     if single or (outcomes and all(outcome.status >= 429 for outcome in outcomes)):
         worst = max(outcomes, key=lambda outcome: outcome.status == 504)

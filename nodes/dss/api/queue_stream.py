@@ -58,8 +58,8 @@ PATH: Final = "/v1/queues:stream"
 class _Request(msgspec.Struct, frozen=True, gc=False):
     """One client request within a batch of requests that go to the queue service together.
 
-    For a send, `items` holds the messages. For an ack, nack, etc., it holds the receipts. For a
-    receive, it is `range(n)`, where n is the maximum number of messages.
+    `items` depends on the operation. It holds the messages of a send request, or the receipts of an
+    ack, nack, etc. For a request to receive up to n messages, it is `range(n)`.
     """
 
     request_id: int
@@ -136,7 +136,7 @@ class QueueStream(StreamDispatcher):
     def _cancel(self, request_id: int, args: CancelArgs, size: int) -> bool:
         """Cancel a pending receive request.
 
-        The receive responds with no messages, and any messages already leased for it are requeued.
+        The cancelled request gets an empty response. Messages already leased for it are requeued.
         """
         if args.request in self._batched_receives:
             self._batched_receives[args.request] = True
@@ -280,16 +280,16 @@ class QueueStream(StreamDispatcher):
             self.finish(request.request_id, *self._render_settled(own, request.single))
 
     async def _run_piggybacked_ack(self, queue: str, request: _Request) -> None:
-        """Execute an ack that may wait briefly, to share a Raft log write with a later request."""
+        """Execute an ack, allowing a brief delay so that it can share a later Raft log write."""
         outcomes = await self._service.ack(queue, request.items, immediate=False)
         self.finish(request.request_id, *self._render_settled(outcomes, request.single))
 
     async def _run_receive(
         self, queue: str, visibility_ms: int | None, requests: list[_Request]
     ) -> None:
-        """Serve several receive requests, in order, by fetching the ready messages for all at once.
+        """Fetch ready messages for several receive requests at once, and distribute them in order.
 
-        A request that gets no messages this way continues with its own long poll.
+        A request that gets none of these messages continues with its own long poll.
         """
         waiting = deque(requests)
         try:
@@ -321,7 +321,7 @@ class QueueStream(StreamDispatcher):
     def _start_poll(
         self, queue: str, visibility_ms: int | None, request: _Request, *, skip: bool
     ) -> None:
-        """Start the long poll of one receive. If `skip`, respond with no messages instead."""
+        """Start a long poll for a receive request, or send an empty response if `skip` is True."""
         if skip:
             self._finish_receive(request, [])
             return
@@ -360,7 +360,7 @@ def stream_route(service: QueueService) -> Route:
 
 
 def _is_followed_by_poll(batches: Mapping[_BatchKey, _Batch]) -> bool:
-    """Return True if `batches` hold just one request and then a long-poll receive on its queue.
+    """Return True if `batches` hold exactly two requests for one queue, the second a long poll.
 
     A consumer produces this pattern when it sends an ack and, without waiting for the response,
     requests its next message. The node can then delay the ack to share a later Raft log write.

@@ -26,7 +26,8 @@ def write_seed(source: Location, config: NodeConfig) -> Manifest:
     """Copy a backup into a node's empty data directory, as the state to bootstrap from.
 
     Only the Raft groups that this kind of node (lock or queue) runs are copied. A queue node gets
-    every partition, because the lock nodes assign the partitions only later.
+    every partition, because it does not know yet which ones it will host. The lock nodes decide
+    that once the cluster is running.
     """
     manifest = read_manifest(source)
     check_restorable(manifest, config)

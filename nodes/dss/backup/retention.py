@@ -4,9 +4,10 @@ A cluster that is recreated empty has the same `CLUSTER_ID` as its predecessor, 
 the predecessor's backups. To tell the two apart, every data directory has a random id, and each
 backup records the directory ids of all lock and queue nodes.
 
-Two backups come from the same cluster if they have both a lock node's id and a queue node's id in
-common, or if a chain of such backups connects them. A cluster whose lock nodes or queue nodes all
-lose their disks at once has lost that data, and counts as a new cluster from then on.
+Two backups come from the same cluster if they share at least one lock node's directory id and at
+least one queue node's directory id. This relation is transitive. A cluster whose lock nodes or
+queue nodes all lose their disks at once has lost that data, and counts as a new cluster from then
+on.
 """
 
 from __future__ import annotations

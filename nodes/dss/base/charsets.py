@@ -10,9 +10,10 @@ _CHARSET: Final = re.compile(r';\s*charset="?([\w.:-]+)', re.IGNORECASE)
 
 
 def decode_text(data: bytes, content_type: str) -> str | None:
-    """Decode `data` by its charset, or else as UTF-8. Return None if it is neither.
+    """Decode `data` with the charset in `content_type`, or else as UTF-8. Return None if both fail.
 
-    UTF-8 is often mislabelled, for example as `us-ascii` or `utf8mb4`.
+    The fallback is needed because UTF-8 is often mislabelled, for example as `us-ascii` or
+    `utf8mb4`.
     """
     for charset in (*_CHARSET.findall(content_type)[:1], "utf-8"):
         with suppress(LookupError, ValueError):

@@ -18,7 +18,7 @@ LEASE_CLOCK: Final[int | None] = getattr(
 
 
 def boottime_ms() -> int:
-    """Return the time of the lease clock in milliseconds."""
+    """Return a monotonic time in ms for timing leases. It also advances during a system suspend."""
     if LEASE_CLOCK is None:
         return time.perf_counter_ns() // 1_000_000
     return time.clock_gettime_ns(LEASE_CLOCK) // 1_000_000

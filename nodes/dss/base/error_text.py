@@ -53,7 +53,7 @@ def is_unknown_field(message: str) -> bool:
 
 
 def is_about_item(message: str, field: str) -> bool:
-    """Return True if an `invalid` error is about one item of the list in `field`."""
+    """Return True if the message of an `invalid` error names a list item, as in `field[3]`."""
     return f"{field}[" in message
 
 
@@ -69,5 +69,8 @@ def queue_to_create(message: str) -> tuple[str, str] | None:
 
 
 def suggested_command(words: tuple[str, ...], queue: str) -> str:
-    """Return one of `CAPACITY_COMMANDS` as it appears in a node's message."""
+    """Format the hint that a node puts in a "queue full" error, such as `(dss queue purge jobs)`.
+
+    `words` is one of `CAPACITY_COMMANDS`.
+    """
     return f"(dss queue {' '.join(words)} {queue})"

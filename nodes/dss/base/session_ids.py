@@ -23,8 +23,8 @@ def is_short_id(session: str) -> bool:
 
 
 def displayed_owner(session: str, owner: str) -> str:
-    """Return the lock owner's name for display, or "" if it equals the secret session id.
+    """Return the name of a lock's owner (the task or thread that holds it) for display.
 
-    The session id is the default owner name.
+    The name defaults to the session id, which is a secret. In that case, return "".
     """
     return "" if owner == session else owner

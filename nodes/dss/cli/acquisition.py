@@ -1,4 +1,4 @@
-"""Acquires a lock over HTTP for `dss lock acquire`, whose session outlives the command.
+"""Acquires a lock over HTTP for `dss lock acquire`. The lock stays held after the command exits.
 
 A node waits at most WAIT_MS_MAX per request, so a longer wait is a series of overlapping long
 polls. Each request supersedes the previous one and inherits its position in the lock's wait queue.

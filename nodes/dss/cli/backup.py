@@ -123,7 +123,11 @@ def _restore_node(source: str, config: NodeConfig) -> str:
 
 
 def _is_bootstrapped(config: NodeConfig) -> bool:
-    """Return True if another lock node is ready, so this node can get its data without a backup."""
+    """Return True if another lock node is ready.
+
+    The cluster is then already running, so this node can get its data from its peers if the restore
+    fails.
+    """
     from dss.api.cluster import node_url
 
     urls = [node_url(peer) for peer in config.raft_peers if peer.id != config.node_id]

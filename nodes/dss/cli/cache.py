@@ -58,10 +58,10 @@ def get_many(args: argparse.Namespace) -> int:
 
 
 def _cell(result: dict[str, Any]) -> str:
-    """Return the value in one result of a batch read as text for a table cell.
+    """Format one cache value from a `get_many` response as a table cell.
 
-    The value is decoded here with the charset of its content type, because the node ignores the
-    charset in a batch read.
+    The node ignores charsets in that response, so this function decodes the value with the charset
+    of its content type.
     """
     is_utf8 = "value" in result
     data = result["value"].encode() if is_utf8 else base64.b64decode(result["value_base64"])

@@ -173,7 +173,7 @@ def _state_cell(view: dict[str, Any]) -> Styled:
 def _level(view: dict[str, Any]) -> str:
     """Format a node's feature level (the version of its feature set) for the status table.
 
-    `1 of 2` means that the node runs level 1 and supports level 2.
+    `1 of 2` means that level 1 is active, although the node's release supports level 2.
     """
     level, supports = view["feature_level"], view["supports_level"]
     if level is None:
@@ -257,7 +257,7 @@ def partitions(args: argparse.Namespace) -> int:
 
 
 def print_document(args: argparse.Namespace, path: str, empty: str) -> int:
-    """GET a document from a queue node. Print its scalar fields, then its list as a table."""
+    """GET `path` from a queue node. Print the body's scalar fields, then its list as a table."""
     document = http_client(args).request("queue", "GET", path).json()
     output = Output(args.json)
     entries: list[dict[str, Any]] = []

@@ -52,7 +52,7 @@ _GROUPS: Final[dict[int, str]] = {META_GROUP: "metadata", LOCK_GROUP: "locks"}
 
 
 def doctor(args: argparse.Namespace) -> int:
-    """Observe the lock nodes' Raft elections until they are diagnosed as healthy or not.
+    """Observe the lock nodes' Raft elections until a diagnosis is possible, and print it.
 
     With --watch, continue until Ctrl-C.
     """

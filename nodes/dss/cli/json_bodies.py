@@ -26,7 +26,7 @@ def validate(text: str) -> msgspec.Raw:
 
 
 def loads(data: bytes) -> Any:
-    """Decode JSON. Fractions and huge integers stay as text, which `dumps` writes back."""
+    """Decode JSON. Floats and huge integers are kept as raw text, so `dumps` preserves them."""
     return json.loads(data, parse_float=msgspec.Raw, parse_int=_integer)
 
 
@@ -35,5 +35,5 @@ def _integer(text: str) -> int | msgspec.Raw:
 
 
 def dumps(value: Any, indent: int = 0) -> str:
-    """Encode in the layout of `json.dumps`: on one line, unless `indent` is positive."""
+    """Encode JSON with the spacing of `json.dumps`, on one line unless `indent` is positive."""
     return msgspec.json.format(msgspec.json.encode(value), indent=indent).decode()

@@ -1,7 +1,7 @@
 """Runs the child process of `dss lock run`, and stops it if the lock is lost.
 
-The Python SDK holds the lock. The SDK reports the lock as lost no later than the moment when the
-client's session could expire on the lock nodes.
+The lock is held through the Python SDK. If keepalives fail, the SDK reports the lock as lost no
+later than the earliest time at which the lock nodes could expire its session.
 """
 
 from __future__ import annotations

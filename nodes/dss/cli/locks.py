@@ -55,9 +55,9 @@ def release(args: argparse.Namespace) -> int:
 
 @contextmanager
 def _require_full_session_id(args: argparse.Namespace) -> Iterator[None]:
-    """Explain that --session needs the full id if the user passed a shortened one.
+    """Raise a usage error if the `with` block fails because --session is a shortened session id.
 
-    The node reports an unknown id as an expired session, which would be misleading here.
+    The node reports any unknown id as an expired session, which would be misleading here.
     """
     try:
         yield

@@ -134,9 +134,10 @@ def _redirect_to_devnull(stream: TextIO) -> None:
 
 
 def _configure_encoding() -> None:
-    """Write characters that the output's encoding lacks as JSON escapes, so --json stays valid.
+    """Configure the standard streams so that --json output stays valid in any locale.
 
-    On Windows, files and pipes default to a legacy code page, which would garble JSON in UTF-8.
+    A character that the output's encoding cannot represent is written as a JSON escape. On Windows,
+    the streams are also switched to UTF-8, because files and pipes default to a legacy code page.
     """
 
     def escaped(error: UnicodeError) -> tuple[str, int]:

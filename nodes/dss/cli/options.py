@@ -21,7 +21,7 @@ _SIZE: Final = re.compile(r"([0-9]{1,15}(?:\.[0-9]{1,9})?) ?(?:([kmgt])(i?))?b?"
 
 
 class Parser(argparse.ArgumentParser):
-    """A parser that reports usage errors in one line, and keeps all words after `--`."""
+    """An argument parser with one-line usage errors. Words after `--` are never read as options."""
 
     def parse_known_args(  # type: ignore[override]
         self, args: Iterable[str] | None = None, namespace: argparse.Namespace | None = None
@@ -119,9 +119,9 @@ def add_group(commands: Commands, name: str, summary: str) -> Commands:
 def add_aliases(group: Commands) -> None:
     """Add the old command names in ALIASES to a command group, such as `dss cache`.
 
-    Call this after the group's commands have all their arguments. Each alias gets its own line in
-    the help, rather than argparse's `list (ls)`, so that programs that discover commands from the
-    help still find the alias.
+    Call this after the group's commands have all their arguments. Each alias is added as a separate
+    command, so that programs that parse the help find it on its own line. argparse's built-in
+    aliases would appear as `list (ls)` instead.
     """
     for alias, name in ALIASES.items():
         if parser := group.choices.get(name):

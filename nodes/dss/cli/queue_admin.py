@@ -144,10 +144,10 @@ def redrive(args: argparse.Namespace) -> int:
 
 
 def _orphan_hint(args: argparse.Namespace, client: QueueClient) -> str:
-    """Return a hint if this dead-letter queue holds messages from a deleted queue, or else "".
+    """Return a hint if `args.queue` holds dead letters whose source queue was deleted, or else "".
 
-    Such messages cannot be requeued without another destination. Only the oldest messages are
-    checked.
+    To requeue such messages, the user must name another queue with --to. Only the oldest messages
+    are checked.
     """
     try:
         oldest = client.request(

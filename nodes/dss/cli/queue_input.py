@@ -46,7 +46,9 @@ class BodyParser:
         self._has_records = False
 
     def parse(self, text: str, location: str) -> msgspec.Raw | str:
-        """Return `text` as a JSON body, with its numbers exactly as written, or else as a string.
+        """Convert `text` to a message body: raw JSON, with numbers exactly as written, or a string.
+
+        The body is a string if `--format` is `text`, or if it is `auto` and the text is not JSON.
 
         Args:
             location: identifies the text in warnings and errors, such as "line 7".
@@ -124,7 +126,10 @@ def check_decoded(text: str, location: str) -> None:
 
 
 def _decoded_lines() -> Iterator[str]:
-    """Yield lines with their endings. A line that is too long for a message is cut."""
+    """Yield the lines of standard input with their line endings.
+
+    A line that is too long for a message is split, so that it is never held in memory whole.
+    """
     stdin = sys.stdin
     assert isinstance(stdin, io.TextIOWrapper)
     head: bytes = stdin.buffer.peek(4)

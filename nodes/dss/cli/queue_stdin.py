@@ -122,7 +122,7 @@ class _Progress:
 
 
 def _batches(lines: Iterator[tuple[int, str]]) -> Iterator[Batch]:
-    """Group lines into batches of about the size of one request."""
+    """Group lines into batches that each roughly fill one send request."""
     batch: list[tuple[int, str]] = []
     size = 0
     for number, text in lines:
@@ -149,8 +149,7 @@ def _send(queue: sync.Queue, messages: list[NewMessage]) -> list[Result]:
 
 
 def _batch_error(numbers: Sequence[int], results: Sequence[Result], before: int) -> DssError:
-    """Return the batch's first error, extended by the numbers of the input lines that were not
-    sent.
+    """Return the batch's first error, after adding the unsent line numbers to its message.
 
     Args:
         before: the number of messages in earlier batches.

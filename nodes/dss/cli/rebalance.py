@@ -27,7 +27,11 @@ _BYTES_PER_S: Final = 20_000_000
 
 
 def is_queue_node(client: HttpClient, args: argparse.Namespace) -> bool:
-    """Return True if `args.node_id` is a queue node. Raise CliError for --dry-run on any other."""
+    """Return True if `args.node_id` is a queue node.
+
+    Raise CliError if it is not and --dry-run was given, because only queue nodes support that
+    option.
+    """
     role = next((n.get("role") for n in client.list_nodes() if n.get("id") == args.node_id), None)
     matches = role == "queue"
     if role is None:  # the node that responded may not know a new queue node yet
@@ -111,12 +115,12 @@ def _wait_for_plan(
 
 
 def _is_in_place(row: dict[str, Any], plan: dict[str, Any]) -> bool:
-    """Return True if a partition's Raft voters match its assigned replicas, so its move is done.
+    """Return True if the replica moves that `plan` lists for one partition (`row`) are complete.
 
-    Each new replica in `plan` must also be a voter, and must not be reported as missing. Comparing
-    the voters with the assignment is not enough, for two reasons. The partition's leader may still
-    report the old assignment. And a node with a new disk has the same name as the voter that it
-    replaces.
+    The partition's Raft voters must match its assigned replicas, but that alone is not enough, for
+    two reasons. The partition's leader may still report the old assignment. And a node whose disk
+    was replaced keeps its name, so it looks like a voter before it has any data. Each move's target
+    node must therefore also be a voter, and must not be listed in the row's `missing` replicas.
     """
     voters = row.get("voters", ())
     new = [move["to"] for move in plan["new_copies"] if move["partition"] == row["partition"]]

@@ -191,7 +191,7 @@ class Remediator:
         return stat.rpartition(")")[2].split()[0] != "Z"
 
     def _restarted_externally(self, url: str) -> bool:
-        """Return True if an external supervisor starts a new process on the node's port in time."""
+        """Wait briefly for a supervisor to restart the node. Return True if its port is in use."""
         port = urlsplit(url).port or 0
         deadline = time.monotonic() + _OTHER_SUPERVISOR_S
         while time.monotonic() < deadline:

@@ -1,7 +1,7 @@
 """`dss ring`: draws a map of the partition replicas and leaders on each queue node.
 
-Scripts read the per-node counts from a pipe or from --json. When standard output is a pipe, the map
-therefore goes to standard error.
+If standard output is a pipe, it gets a table of partition counts per node, which scripts can parse.
+The map then goes to standard error. With --json, only the counts are printed.
 """
 
 from __future__ import annotations
@@ -84,8 +84,9 @@ def _draw(partitions: Sequence[dict[str, Any]], out: TextIO) -> None:
 def fetch_partitions(client: HttpClient) -> list[dict[str, Any]]:
     """Return every partition with its current leader, merged from all reachable queue nodes.
 
-    A node knows the leaders only of the partitions that it hosts, and only the leader reports
-    `voters` and `missing`.
+    Merging is needed because a node knows the leaders only of the partitions that it hosts. Also,
+    only a partition's leader reports its Raft voters (`voters`) and its missing replicas
+    (`missing`).
     """
     partitions = client.request("queue", "GET", "/v1/partitions").json()["items"]
     known: dict[int, dict[str, Any]] = {}
@@ -119,7 +120,7 @@ def _mark(name: str, row: dict[str, Any], marks: tuple[str, str, str]) -> str:
 
 
 def _header(partitions: Sequence[dict[str, Any]]) -> str:
-    """Return the partition map's header row, which numbers the first partition of each block."""
+    """Return the partition map's header row: a partition number above each group of columns."""
     firsts = [str(row["partition"]).ljust(_GROUP) for row in partitions[::_GROUP]]
     return " ".join(firsts).rstrip()
 

@@ -3,9 +3,9 @@
 Python discards attribute docstrings when it compiles a module, so they are read from the source. If
 the source is not installed, the fields have no descriptions and the schemas are otherwise complete.
 
-A field without its own docstring inherits the docstring from a base class. Failing that, the
-docstring comes from the field of the same name in another struct, which the class variable
-`described_by` identifies.
+A field without its own docstring inherits one from a base class. A struct can also name another
+struct in its class variable `described_by`. Fields that still lack a docstring then take it from
+the field of the same name in that struct.
 """
 
 from __future__ import annotations

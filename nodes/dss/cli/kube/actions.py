@@ -79,10 +79,10 @@ def backup(cluster: Cluster, args: argparse.Namespace) -> int:
 
 
 def _copy_spec(cluster: Cluster, name: str | None) -> Object:
-    """Return the destination, resources and timeout to copy from the DSSBackup called `name`.
+    """Return the destination, resources and timeout for a new backup, from an existing DSSBackup.
 
-    Without a `name`, copy them from the cluster's scheduled DSSBackups, which must all have the
-    same destination.
+    `name` selects the DSSBackup. If it is None, use the cluster's scheduled DSSBackups, which must
+    all have the same destination.
     """
     specs = {each["metadata"]["name"]: each["spec"] for each in cluster.backups()}
     chosen = [spec for each, spec in specs.items() if (each == name if name else spec["schedule"])]

@@ -96,8 +96,9 @@ class Cache:
     async def entry(self, key: str, *, type: Any = None) -> Entry | None:
         """Return the value with its version and remaining TTL, or None on a miss.
 
-        A failed read raises even with `cache_on_error="miss"`, because callers base conditional
-        writes on the result.
+        A failed read always raises, even if the client was connected with `cache_on_error="miss"`.
+        Callers use the result for conditional writes, so a failure must not look like a missing
+        key.
         """
         status, body = await self._requests.read(key)
         if status != 404:
@@ -124,8 +125,9 @@ class Cache:
                 bytes raise ValueError or TypeError.
             ttl: seconds until the value expires, up to a year. None never expires, and 0 deletes.
             if_version: compare-and-swap: raise Conflict unless the current value has this version.
-            claim: a load lease from `claim`. Raise Conflict (`claim_ended`) if the key was
-                written or deleted since the lease was granted, or if `claim` is an empty string.
+            claim: the token from `claim()`, which grants the right to load this key. Raise Conflict
+                (`claim_ended`) if the token is empty, or if the key was written or deleted since
+                the token was issued.
             tags: up to 8 tags. `forget` with any of them invalidates the value.
         """
         if claim == "":
@@ -175,7 +177,7 @@ class Cache:
     ) -> int:
         """Add `by` to a 64-bit counter atomically, and return the sum. A missing key counts as 0.
 
-        For a counter that `incr` created, `get` returns a str unless you pass `type=int`.
+        A new counter is stored as text. To read it as an int, use `get(key, type=int)`.
 
         Args:
             ttl: seconds until the counter expires. None keeps its current expiry.
@@ -224,8 +226,9 @@ class Cache:
             stale: for this many more seconds, the old value is served while one caller reloads it.
             tags: tags for the stored value, as for `set`.
             type: the type to decode the value to. A value that does not match it is reloaded.
-            load_time: seconds, from 0.1 to 600, until a waiter takes over from a loader that has
-                died or hangs. A caller waits at most twice this long.
+            load_time: seconds, from 0.1 to 600, that a load may take before a waiting caller takes
+                it over, in case the loader has died or hangs. A caller waits at most twice this
+                long.
         """
         options = LoadOptions.of(key, ttl, stale, tags, type, load_time)
         entry, claim = await self.loads.find(options)
@@ -275,11 +278,12 @@ class Cache:
         stale: float = 0,
         tags: Iterable[str] = (),
     ) -> Entry:
-        """Return the cached value or, on a miss, a load lease: the exclusive right to load it.
+        """Return the cached value or, on a miss, acquire the exclusive right to load it.
 
-        `get_or_load` is built on this. If the returned entry has a `claim`, that is the lease: load
-        the value and `set` it with that claim, or release the lease with `give_back`. If the entry
-        has neither `claim` nor `version`, another caller held the lease for the whole `wait`.
+        This right is called a load lease, and `get_or_load` is built on it. If you get the lease,
+        the returned entry's `claim` field holds its token. Load the value and store it with
+        `set(claim=token)`, or release the lease with `give_back`. If both `claim` and `version` are
+        empty, another caller was still loading the value when `wait` ran out.
 
         Args:
             wait: seconds to wait for another caller's load. None waits without limit.
@@ -293,9 +297,9 @@ class Cache:
         return Entry(None, "", None, body["claim"])
 
     async def give_back(self, key: str, claim: str) -> None:
-        """Release the load lease from `claim` without storing a value.
+        """Release the exclusive right to load `key`, so that another caller can load it at once.
 
-        Another caller can then load the missing value at once.
+        No value is stored. `claim` is the token in the entry that the `claim()` method returned.
         """
         if not claim:
             return
@@ -383,9 +387,9 @@ class Cache:
                 yield key
 
     async def delete_prefix(self, prefix: str) -> int:
-        """Delete the keys with this prefix, and return their number.
+        """Delete the keys with this prefix, and return how many were deleted.
 
-        Values that are being loaded for such keys at that moment are not stored.
+        If `get_or_load` is loading such a key at that moment, its result is not stored.
         """
         return sum([int(page["deleted"]) async for page in self._pages("delete_prefix", prefix)])
 
@@ -400,7 +404,7 @@ class Cache:
             args["after"] = page["next"]
 
     async def clear(self) -> int:
-        """Delete every key in the cluster's cache, and return their number."""
+        """Delete every key in the cluster's cache, and return how many were deleted."""
         return await self.delete_prefix("")
 
 
