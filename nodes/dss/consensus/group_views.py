@@ -157,14 +157,18 @@ class GroupViews:
         return True
 
     def adopt_wait(self, group: int, command_id: CommandId, sink: Sink, request_id: int) -> None:
-        """Register a forwarded request that the leader has reported as blocked.
+        """Track a request that was forwarded to the leader and blocked, such as a waiting acquire.
 
-        This node responds to it when it applies the log entry that unblocks it.
+        This node sends the response itself, when it applies the log entry that unblocks the
+        request.
         """
         self.engine.groups[group].waits.adopt(command_id, sink, request_id)
 
     def remove_wait(self, group: int, command_id: CommandId) -> bool:
-        """Stop tracking a blocked request. Return False if it has already got its response."""
+        """Stop tracking a blocked request, such as an acquire that waits for a lock.
+
+        Return False if the request has already received its response.
+        """
         return self.engine.groups[group].waits.remove(command_id)
 
     def local_waits(self, group: int) -> list[CommandId]:

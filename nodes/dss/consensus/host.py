@@ -288,7 +288,7 @@ class Host(GroupViews):
         self._calls.close(f"{self.node_id} is stopping: the write may or may not take effect")
 
     def _arm(self) -> None:
-        """Set the timer for the engine's next deadline, unless it already fires by then."""
+        """Set the timer for the Raft engine's next deadline, unless it is set to fire by then."""
         at_ms = self.engine.next_tick_ms()
         if self._timer is not None:
             if self._timer_at_ms <= at_ms:

@@ -44,7 +44,7 @@ class IsolationMonitor(Monitor):
         self._isolated = False
 
     def refusal(self) -> NoQuorum | None:
-        """Return the error that sends clients to another node, or None if not isolated."""
+        """Return a "retry on another node" error if this node is isolated, and None otherwise."""
         if not self._isolated:
             return None
         return NoQuorum(

@@ -45,7 +45,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class _Step(msgspec.Struct, frozen=True, array_like=True):
-    """The part of a membership request that the leader of one group executes."""
+    """One Raft group's part of a request to list, add or remove members. Its leader executes it."""
 
     op: str
     group: int
@@ -128,7 +128,10 @@ class RaftMembers:
             raise Invalid(f"{node_id} is a cache node: it belongs to no Raft group; just start it")
 
     def _role_of(self, node_id: str) -> str:
-        """Return "lock", "queue" or "cache", or "" if the node is not configured or connected."""
+        """Return the node's role: "lock", "queue" or "cache".
+
+        Return "" if the node is neither configured nor connected.
+        """
         peer = self._links.peer(node_id)
         return self._config.role_of(node_id) or (peer.role if peer is not None else "")
 

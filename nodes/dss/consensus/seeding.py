@@ -60,8 +60,9 @@ def check_restorable(manifest: Manifest, config: NodeConfig) -> None:
 def origin_at(manifest: Manifest, now_us: int) -> Origin | None:
     """Return the backup's name and the starting value for fencing tokens in a restored cluster.
 
-    `now_us` is the current Unix time in microseconds. Return None if it is earlier than the backup,
-    or far in the future.
+    `now_us` is the current Unix time in microseconds. Return None if the clock looks wrong:
+    `now_us` must exceed the backup's creation time and its largest counter, and must not exceed
+    TOKEN_FLOOR_MAX (the year 2112).
 
     The restored cluster's fencing tokens start above `now_us`. No Raft group averages a million
     tokens per second, so `now_us` exceeds the tokens of every earlier cluster, even a restored one.
@@ -122,9 +123,10 @@ class Seeding:
         self.backup = seed.manifest.name
 
     def new_origin(self) -> Origin | None:
-        """Return the backup's name and the starting value for fencing tokens, for a restore now.
+        """Return the backup's name and the starting value for fencing tokens after the restore.
 
-        Return None if the current time is earlier than the backup, or far in the future.
+        The starting value is the current Unix time in microseconds. Return None if this node's
+        clock looks wrong (see `origin_at`).
         """
         return origin_at(self._seed.manifest, time.time_ns() // 1_000)
 

@@ -30,7 +30,7 @@ are bootstrapped a few hundred milliseconds apart.
 
 
 def split_vote_settings(settings: RaftSettings) -> RaftSettings:
-    """Return `settings` without pre-vote and link failover, which would both end split votes.
+    """Return `settings` with pre-vote and link failover off, as either would end a split vote.
 
     Link failover makes a follower campaign early when its link to the leader breaks.
     """
@@ -60,7 +60,7 @@ class SplitVote:
         return AlignedTimeouts(self)
 
     def bootstrap_delay_s(self) -> float:
-        """Return the seconds to delay the bootstrap, so that all first elections coincide."""
+        """Return the seconds to delay the bootstrap, so that all nodes first campaign together."""
         phase_ms = self.wall_ms() % self.period_ms
         return (BOOTSTRAP_PHASE * self.period_ms - phase_ms) % self.period_ms / 1_000
 
@@ -73,10 +73,10 @@ class AlignedTimeouts:
         self._started = False
 
     def randrange(self, start: int, stop: int, /) -> int:
-        """Return the time until a later multiple of the election period on the wall clock.
+        """Return an election timeout that ends when the wall clock is at a multiple of `period_ms`.
 
         `start` and `stop` are ignored. The first timeout lasts at least 1.5 periods, so that a
-        restarted node misses one election.
+        restarted node does not campaign in the next election.
         """
         period_ms, now_ms = self._split_vote.period_ms, self._split_vote.wall_ms()
         earliest_ms = now_ms + (period_ms // 4 if self._started else 3 * period_ms // 2)

@@ -35,7 +35,7 @@ The state machine delivers the final result later, as a `Wake`.
 
 
 class Wake(msgspec.Struct, frozen=True, gc=False):
-    """The final result of a command that returned PENDING.
+    """The final result of a command that blocked (returned PENDING), such as a waiting acquire.
 
     The command is identified by the `index` of its log entry and its `position` in that entry.
     """
@@ -79,7 +79,10 @@ class Machine(Protocol):
         ...
 
     def leader_changed(self, index: int, log_ms: int) -> None:
-        """Handle a new leader's no-op entry: restart leases at their full length from `log_ms`."""
+        """Handle the no-op entry that a new leader appends.
+
+        Restart any leases, such as the TTLs of lock sessions, at their full length from `log_ms`.
+        """
         ...
 
     def set_level(self, index: int, log_ms: int, level: int) -> None:
@@ -102,8 +105,8 @@ class Machine(Protocol):
 
         The commands must not need a higher feature level than the machine has, because nodes of
         older releases might be unable to decode them. A late or duplicate proposal must have no
-        effect. Each command must therefore carry a condition, such as the expected number of lease
-        renewals.
+        effect, so each command must carry a condition. For example, a command that expires a
+        session applies only if the session has not been renewed since the proposal.
         """
         ...
 
@@ -153,10 +156,10 @@ class PreparedMachine(Protocol):
 
 
 def effort_of(machine: Machine) -> int:
-    """Return the state machine's `effort` counter of items processed, or 0 if it has none.
+    """Return the number of items that the machine has processed (`effort`), or 0 if not counted.
 
-    One small command can touch many items, such as queue messages. The engine uses the counter to
-    decide when to yield to the event loop. The counter is not replicated state.
+    One small command can touch many items, such as queue messages. The Raft engine uses this count
+    to decide when to yield to the event loop. The count is not replicated state.
     """
     return getattr(machine, "effort", 0)
 

@@ -121,7 +121,8 @@ class SessionEnd(_Command, frozen=True):
 class Acquire(_Command, frozen=True):
     """Acquire one lock, waiting for up to `wait_ms`.
 
-    `owner` defaults to the session id. Two owners within one session exclude each other.
+    `owner` names the holder within the session, such as one task, and defaults to the session id.
+    Two owners compete for a lock even if they share a session.
     """
 
     session: SessionId
@@ -178,7 +179,7 @@ class Release(_OnHold, frozen=True):
 
 
 class Upgrade(_Command, frozen=True):
-    """Convert the owner's shared lock to an exclusive one, once no other holder remains."""
+    """Convert the caller's shared lock to an exclusive one, once no other holder remains."""
 
     session: SessionId
     name: LockName
@@ -190,11 +191,14 @@ class Upgrade(_Command, frozen=True):
 
 
 class Downgrade(_OnHold, frozen=True):
-    """Convert the owner's exclusive lock to a shared one."""
+    """Convert the caller's exclusive lock to a shared one."""
 
 
 class Confirm(_Command, frozen=True):
-    """Confirm a grant that was requested with `confirm_ms`, so that it is not revoked."""
+    """Confirm that the client received a lock that it requested with `confirm_ms`.
+
+    Without this confirmation, the lock is revoked `confirm_ms` after it was granted.
+    """
 
     session: SessionId
     name: LockName
@@ -203,7 +207,7 @@ class Confirm(_Command, frozen=True):
 
 
 class Cancel(_Command, frozen=True):
-    """Cancel the owner's wait for the lock `name`.
+    """Cancel a waiting request for the lock `name`, identified by its `session` and `owner`.
 
     A node sets `before_ms` when it cancels on behalf of a disconnected client. `before_ms` is the
     time of the disconnect, on the leader's clock as recorded in the Raft log. If the client has
@@ -257,7 +261,7 @@ class ExpireWaits(_Command, frozen=True):
 
 
 class ExpireGrants(_Command, frozen=True):
-    """Revoke the grants with these fencing tokens, if they were not confirmed in time."""
+    """Revoke the locks granted with these fencing tokens, unless `Confirm` arrived in time."""
 
     tokens: list[int]
 

@@ -38,10 +38,11 @@ The lock name is empty if the whole session was lost.
 
 
 class Journal:
-    """Recent events, and the lost locks and sessions that have yet to be reported to clients.
+    """Recent lock events, and the ended sessions and revoked locks not yet reported to clients.
 
     Attributes:
-        record: appends an event. It is the list's bound `append`, because every grant calls it.
+        record: appends an event. It is the list's bound `append` for speed, because every grant
+            calls it.
     """
 
     def __init__(self) -> None:
@@ -86,7 +87,7 @@ class Journal:
         self._losses.append(loss)
 
     def take_losses(self) -> list[Loss]:
-        """Return and clear the recorded ended sessions and revoked locks, oldest first."""
+        """Return and clear the records of ended sessions and revoked locks, oldest first."""
         losses = list(self._losses)
         self._losses.clear()
         return losses

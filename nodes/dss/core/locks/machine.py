@@ -150,7 +150,8 @@ class LockMachine(LockRevocations):
     def set_level(self, index: int, log_ms: int, level: int) -> None:
         """Raise the feature level, which enables the behaviour of newer releases.
 
-        Wait queue positions that were reserved at level 1 have no expiry time, so they get one now.
+        Wait queue positions that were reserved for retries at feature level 1 have no expiry time,
+        so they get one now.
         """
         self._index = index
         self._now_ms = log_ms
@@ -363,8 +364,8 @@ class LockMachine(LockRevocations):
     def due(self, log_ms: int) -> list[Any]:
         """Return the expiry commands that the leader should propose at `log_ms`.
 
-        There is at most one each of ExpireSessions, ExpireWaits and ExpireGrants. Every proposed
-        item is rescheduled EXPIRY_RETRY_MS later, in case the proposal is lost.
+        There is at most one each of ExpireSessions, ExpireWaits and ExpireGrants. In case a
+        proposal is lost, everything that it would expire becomes due again after EXPIRY_RETRY_MS.
         """
         heap = self._due
         sessions: list[tuple[str, int]] = []

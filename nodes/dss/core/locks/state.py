@@ -37,9 +37,9 @@ class Lock(msgspec.Struct, eq=False, gc=False):
 class Session(msgspec.Struct, eq=False, gc=False):
     """A client session, with the locks that it holds and waits for.
 
-    `holds` maps a fencing token to the held lock that it was issued for. `waits` maps an owner and
-    then a lock name to the waiting request, so a request for several locks appears once under each
-    name.
+    `holds` maps a fencing token to the held lock that it was issued for. `waits[owner][lock name]`
+    is the waiting request of one owner (a lock holder within the session). A request for several
+    locks appears once under each name.
     """
 
     id: str

@@ -61,7 +61,7 @@ class Blockers:
 
 
 def blockers(state: LockState, waiter: Waiter) -> Blockers:
-    """Return the waits and lock holders that block `waiter`."""
+    """Return the other waiting requests and the lock owners that block `waiter`."""
     found = Blockers()
     for name in waiter.names:
         lock = state._locks[name]
@@ -98,7 +98,7 @@ def _can_share(one: Waiter, other: Waiter) -> bool:
 
 
 class Deadlock:
-    """One deadlock: the wait-for graph's nodes on the cycles through a given waiting request."""
+    """One deadlock: the nodes on all cycles of the wait-for graph through one waiting request."""
 
     def __init__(self, edges: dict[Node, list[Node]], members: dict[Node, None]) -> None:
         self._edges = edges
@@ -172,12 +172,15 @@ def find_deadlock(state: LockState, waiter: Waiter, budget: int) -> tuple[Deadlo
 
 
 def precheck_cost(session: Session) -> int:
-    """Return how much of the deadlock search's edge budget one `is_waited_for` call uses."""
+    """Return the cost of one `is_waited_for` call, as a number of wait-for graph edges.
+
+    The cost counts toward the limit on the edges that deadlock detection may visit.
+    """
     return 1 + len(session.holds) // HOLDS_PER_EDGE
 
 
 def count_holder_edges(state: LockState, waiter: Waiter) -> int:
-    """Count the edges from `waiter` to lock holders, without building them."""
+    """Count the wait-for graph's edges from `waiter` to lock holders, without building them."""
     locks = [state._locks[name] for name in waiter.names]
     return sum(len(lock.holders) for lock in locks if lock.waiters and lock.waiters[0] is waiter)
 
@@ -210,7 +213,11 @@ def _edges_of(state: LockState, node: Node, semaphore_waits: dict[Node, Blockers
 
 
 def _stuck_nodes(edges: dict[Node, list[Node]], semaphore_waits: dict[Node, Blockers]) -> set[Node]:
-    """Return the nodes that can never proceed, by graph reduction. Each edge is visited once."""
+    """Return the nodes of the wait-for graph that can never proceed.
+
+    Repeatedly remove the nodes that nothing blocks any longer, and return those that remain. Each
+    edge is visited once.
+    """
     predecessors: dict[Node, list[Node]] = {}
     for node, successors in edges.items():
         for after in successors:

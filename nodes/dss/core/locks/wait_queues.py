@@ -279,7 +279,7 @@ class LockWaitQueues(LockState):
             )
 
     def _abort_wait(self, waiter: Waiter, result: Result) -> None:
-        """End a wait with the error `result`, and grant its locks to any waiters it blocked."""
+        """Fail a waiting request with `result`, then serve the wait queues that it was in."""
         self._end_wait(waiter, self._sessions[waiter.session], result)
         for name in waiter.names:
             lock = self._locks.get(name)
@@ -294,7 +294,7 @@ class LockWaitQueues(LockState):
         ]
 
     def _complete_wait(self, waiter: Waiter, session: Session, result: Result) -> None:
-        """Deliver a wait's final result, and store it if it has a `seq` or idempotency key."""
+        """Deliver a waiting request's final result, and store it if the request is deduplicated."""
         if waiter.seq or waiter.key:
             self._store_wait_result(waiter, session, result)
         self._wake_requests(waiter, result)
@@ -306,9 +306,10 @@ class LockWaitQueues(LockState):
             self._wakes += [Wake(*request, *result) for request in waiter.duplicates]
 
     def _store_wait_result(self, waiter: Waiter, session: Session, result: Result) -> None:
-        """Store the final result of a wait under its sequence number or idempotency key.
+        """Store a waiting request's final result under its sequence number or idempotency key.
 
-        A retryable result removes the entry instead, so that a retry is executed again.
+        For status 429 or 503, delete the deduplication entry instead, so that a retry is executed
+        again.
         """
         stored = session.results
         if waiter.seq and stored is not None and waiter.seq in stored:
@@ -347,7 +348,10 @@ class LockWaitQueues(LockState):
     # --- deadlocks ----------------------------------------------------------------------
 
     def _resolve_deadlocks(self) -> None:
-        """Check recently affected waiters for deadlocks. Fail each deadlock's newest request."""
+        """Check for deadlocks among the waiters that the current command has affected.
+
+        Break each deadlock by failing its newest request.
+        """
         suspects: dict[int, Waiter] = {}
         while True:
             suspects |= {waiter.ticket: waiter for waiter in self._suspects}

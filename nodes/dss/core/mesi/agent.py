@@ -279,7 +279,7 @@ class Agent:
             self._leases.end(home)
 
     def stop_parking(self, now_ms: int) -> None:
-        """Stop holding requests back until their key's home node is available, and retry them.
+        """Retry all requests that were held back for an unavailable home node, and hold no more.
 
         This is called when the node closes its cache, for example because the list of cache nodes
         has changed. The new home nodes start serving only after this node has closed its cache, so
@@ -667,7 +667,11 @@ class Agent:
         self._send(node, message)
 
     def _redirect(self, line: Line, pending: PendingRequest, now_ms: int) -> None:
-        """Resend a request that a node declined to serve, or hold it until its key is served."""
+        """Handle a node's refusal to serve a request's key.
+
+        If the key now routes to another node, resend the request there. Otherwise hold the request
+        back until some node serves the key.
+        """
         line.state = self._drop_retained_copy(line)
         if self.routes.on_refused(self._home_of(line.key), pending.node):
             self._resume(line, pending.batch, now_ms)
@@ -766,9 +770,9 @@ class Agent:
         return self.routes.is_legacy(self.routes.node_of(self._home_of(key)))
 
     def _refuse_if_unsupported(self, op: Write, refs: list[int]) -> bool:
-        """Refuse a write that the key's home node would misinterpret, as it runs an old release.
+        """Refuse a write that uses a feature which the key's home node is too old to support.
 
-        Return True if the write was refused.
+        Call this only if that node runs an older release. Return True if the write was refused.
         """
         feature = unsupported_by_legacy(op)
         key = describe_key(op.key)
@@ -801,8 +805,8 @@ class Agent:
     def _decline(self, peer: str, message: Grant | Refuse, line: Line | None) -> None:
         """Acknowledge a Grant (a home node's response) that matches no pending request.
 
-        The value of a late Grant is not cached. After a duplicate Grant, the copy that the original
-        created stays cached.
+        If the Grant arrived too late, its value is not cached. If it duplicates an earlier Grant,
+        the value that was cached then stays cached.
         """
         if type(message) is not Grant or message.state == State.I:
             return

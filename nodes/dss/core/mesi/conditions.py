@@ -44,8 +44,8 @@ def increment_error(record: Record | None, delta: int) -> str:
 def counter_type(stored_type: str) -> str:
     """Return the content type of a counter after an increment.
 
-    A JSON number stays JSON, and anything else becomes plain text. The value's cache tags, which
-    are stored as a suffix of the content type, are kept.
+    A counter stored as JSON stays JSON, and any other becomes plain text. The content type may end
+    with the value's cache tags, and that suffix is kept.
     """
     plain, mark, tags = stored_type.partition(TAGS)
     is_json = plain.partition(";")[0].strip() == "application/json"

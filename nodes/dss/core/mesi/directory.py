@@ -232,11 +232,11 @@ class Directory:
         return len(self._entries)
 
     def loading_keys(self) -> list[str]:
-        """Return the keys whose value a client is loading from its source, or is storing now.
+        """Return the keys whose value a client is loading from its source, or has just loaded.
 
-        A client's load lease (its right to load a missing value) ends when its write begins, before
-        the backing store has the value. Keys with such a write are included, because a scan of the
-        backing store could miss them.
+        A delete by prefix needs these keys, because its scan of the backing store could miss them.
+        A key stays in the list until the loaded value is written, although the client's load lease
+        (its right to load the value) ends when that write begins.
         """
         return [key for key, entry in self._entries.items() if _is_loading(entry)]
 
@@ -317,10 +317,10 @@ class Directory:
         self._wake_ms = 0  # let transactions that wait for this peer proceed
 
     def copies_until_ms(self) -> int:
-        """Return the time after which no other node can read a cached copy granted from here.
+        """Return when the last lease expires on the cached copies that this directory gave peers.
 
-        The time is the expiry of the last lease on such copies. The result is final only while
-        caching is disabled, because leases can otherwise be extended.
+        After that time, no other node can read those copies. While caching is enabled, the leases
+        can still be extended, so the result may increase.
         """
         return self._leases.until_ms()
 
@@ -378,7 +378,10 @@ class Directory:
         self._handle(entry, txn, event, self.me, now_ms)
 
     def on_tick(self, now_ms: int) -> None:
-        """Stop waiting for peers whose lease has expired, and retransmit to the others."""
+        """Retransmit the messages that peers have not acknowledged, such as invalidations.
+
+        Stop waiting for a peer once the lease on its cached copies has expired.
+        """
         self.load_leases.on_tick(now_ms)
         if now_ms < self._wake_ms:
             return
@@ -470,11 +473,10 @@ class Directory:
         return entry.known and entry.known_txn >= self._first_trusted_txn
 
     def _source(self, entry: Entry) -> str | None:
-        """Return the node to fetch the value from, or None to read it from the backing store.
+        """Return the node whose cached copy should supply the value, or None for the backing store.
 
-        A node that holds the key exclusively (state E or M) is preferred, because it must be
-        downgraded to S anyway. Otherwise the value is fetched only if this node itself has a cached
-        copy.
+        Prefer a node that holds the key exclusively (state E or M), because it must be contacted
+        anyway to downgrade its copy to S. Otherwise use this node's own copy, if it has one.
         """
         if entry.state in (State.E, State.M):
             return next(iter(entry.sharers), None)
@@ -830,8 +832,8 @@ class Directory:
     def _finish_not_applied(self, entry: Entry, txn: Txn, event: MemoryFailed, now_ms: int) -> None:
         """Refuse a request that the backing store did not apply.
 
-        If another process now owns the key's hash slot, and this directory had already stopped
-        granting cached copies, the requester is told to retry at the new owner.
+        Tell the requester to retry at another node if the key has moved there: another process owns
+        the key's hash slot, and this directory has already stopped granting cached copies.
         """
         moved = event.lost and self.uncached
         code = "home_unavailable" if moved else event.code
@@ -1025,7 +1027,7 @@ def _has_conditions(message: GetExclusive) -> bool:
 
 
 def _depends_on_old_state(message: GetExclusive) -> bool:
-    """Return True if the write depends on the key's earlier state, which could be stale."""
+    """Return True if the write depends on the key's current value, version or load lease."""
     return message.op in (INCR, TOUCH) or bool(message.claim) or _has_conditions(message)
 
 

@@ -19,7 +19,7 @@ from dss.core.mesi.messages import CacheMessage, Record
 
 
 class Receive(msgspec.Struct, frozen=True, gc=False):
-    """A message arrived from `peer`. `boot` identifies the peer's process, as the link verified."""
+    """A message arrived from `peer`. `boot` is the verified id of the peer's current process."""
 
     peer: str
     boot: str
@@ -167,7 +167,10 @@ class MemoryRead(msgspec.Struct, frozen=True, gc=False):
 
 
 class MemoryWritten(msgspec.Struct, frozen=True, gc=False):
-    """The result of a write or delete in the backing store. `existed`: the key had a value."""
+    """The result of a write or delete in the backing store.
+
+    `existed` is True if the key had a value before the operation.
+    """
 
     key: str
     txn: int

@@ -26,8 +26,8 @@ class DedupWindow:
     def is_new(self, request: int, floor: int) -> bool:
         """Record the request id. Return True unless the request is a duplicate or obsolete.
 
-        `floor` is the lowest id that the sender still waits for. Lower ids are forgotten, and are
-        treated as obsolete from then on.
+        `floor` is the lowest id among the sender's pending requests. Lower ids are forgotten, and
+        are treated as obsolete from then on.
         """
         if request < self.floor or request in self.seen:
             return False
@@ -44,7 +44,7 @@ class DedupWindow:
 
 
 class Txn:
-    """The one request that a key's home node is currently executing for it, and its progress."""
+    """A transaction: the one request that a home node is executing for a key, and its progress."""
 
     __slots__ = (
         "boot",

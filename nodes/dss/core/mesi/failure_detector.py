@@ -71,7 +71,7 @@ class FailureDetector:
         return due
 
     def due(self, now_ms: int) -> list[str]:
-        """Return the nodes with pending reads that have been silent for half the timeout.
+        """Return the nodes that have sent nothing for half the timeout while reads are pending.
 
         The caller probes such a node. If the node was already probed, the caller suspects it of
         having failed.

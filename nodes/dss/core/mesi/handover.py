@@ -283,7 +283,7 @@ class Handover:
             self._out.append(TakeOverSlots(event.home, event.home_boot))
 
     def advance(self, now_ms: int) -> None:
-        """Make progress on this node's startup, its shutdown, and the failovers that it serves.
+        """Advance this node's startup or shutdown, and its work on the keys of nodes that are down.
 
         This is called after every event, unless `is_idle` is True.
         """

@@ -56,7 +56,7 @@ class Leases:
         self._lengths_ms[home] = min(self._lease_ms, less_margin_ms(lease_ms))
 
     def at(self, home: str, now_ms: int) -> Lease:
-        """Return the current lease from `home`, replacing it with a new one if it has expired."""
+        """Return the lease on the cached copies from `home`, first replacing it if it expired."""
         lease = self.by_home.get(home)
         if lease is None or now_ms >= lease.end_ms > 0:
             if lease is not None and lease.lines:
@@ -66,9 +66,10 @@ class Leases:
         return lease
 
     def extend(self, home: str, sent_ms: int, now_ms: int) -> Lease:
-        """Extend the lease from `home`, which has responded to a request sent at `sent_ms`.
+        """Extend the lease on the cached copies from `home`, which has responded to a request.
 
-        The lease is counted from `sent_ms`, so that it expires here before it expires at `home`.
+        The new period starts at `sent_ms`, when the request was sent, so that the lease expires on
+        this node before it expires at `home`.
         """
         lease = self.at(home, now_ms)
         if home == self._me:
@@ -89,8 +90,8 @@ class Leases:
 class PeerLease:
     """A home node's record of the lease under which one peer may read its cached copies.
 
-    `number` increases whenever the lease is interrupted. Copies that were granted under an earlier
-    number count as expired.
+    `number` increases whenever the lease ends and a new one replaces it. Copies that were granted
+    under an earlier number count as expired.
     """
 
     __slots__ = ("end_ms", "number")
@@ -134,7 +135,7 @@ class PeerLeases:
         return peer == self._me or now_ms < self.of(peer).end_ms
 
     def until_ms(self) -> int:
-        """Return the time at which the last lease of another node expires."""
+        """Return the time by which all other nodes' leases on their cached copies will expire."""
         return max(
             (lease.end_ms for peer, lease in self._by_peer.items() if peer != self._me), default=0
         )
@@ -146,5 +147,5 @@ def less_margin_ms(length_ms: int) -> int:
 
 
 def with_margin_ms(lease_ms: int) -> int:
-    """Return how long other nodes must wait for a lease to expire: its length plus the margin."""
+    """Return how long other nodes must wait for a lease to expire, allowing for clock drift."""
     return (lease_ms * (1_000_000 + DRIFT_PPM) + 999_999) // 1_000_000 + CLOCK_GRAIN_MS

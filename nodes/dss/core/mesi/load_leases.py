@@ -133,10 +133,11 @@ class LoadLeaseTable:
                 self._wake_to_reread(lease, waiter)
 
     def release(self, entry: Entry, number: int, now_ms: int, *, failed: bool = False) -> None:
-        """Release the load lease `number`, if it is still open, and pass it to the first waiter.
+        """Release the load lease with token `number`, and grant a new one to the first waiter.
 
-        After a failed load, all waiters return without a lease instead. The next load would
-        probably fail too, and the last waiter would have to sit through one failure per waiter.
+        Do nothing if that lease has already ended. If the load `failed`, deny all waiters instead.
+        Their loads would probably fail too, one after another, and the last waiter would have to
+        wait for all of those failures.
         """
         lease = entry.load_lease
         if lease is None or lease.number != number:
@@ -230,8 +231,9 @@ class LoadLeaseTable:
     def _grant_to_next(self, lease: LoadLease, now_ms: int, first_number: int = 0) -> None:
         """End the load lease, and grant a new one to the first waiter whose process is alive.
 
-        A client whose lease timed out may still store the value that it loaded. `first_number` is
-        the token of the oldest such lease.
+        Earlier holders whose load leases timed out may still store the values that they load.
+        `first_number` is the oldest token that is still accepted for such a write, or 0 if only the
+        new lease's token is.
         """
         self._end(lease)
         while lease.waiters:

@@ -129,7 +129,10 @@ class LoadRequester:
             self._respond(load, message.claim, message.reason, now_ms)
 
     def on_lost(self, node: str, now_ms: int) -> None:
-        """Restart the operations that wait at `node`, because its replies may have been lost."""
+        """Restart the operations that are waiting for a load lease from `node`.
+
+        The link to that node has gone down or been reconnected, so its replies may have been lost.
+        """
         for pending in self._pending.values():
             if pending.node == node and pending.load is not None:
                 load, pending.load = pending.load, None
@@ -160,7 +163,10 @@ class LoadRequester:
         self._agent.on_operation(Read(load.op.ref, load.op.key), now_ms)
 
     def _reread(self, load: LoadOperation, backoff_ms: int, now_ms: int) -> None:
-        """Read the key again after the backoff, or respond now if the last read found a value."""
+        """Read the key again after `backoff_ms`, if the previous read found no value.
+
+        If that read found a value, which is about to expire, return the value to the client now.
+        """
         assert load.read_result is not None, load.op
         if load.read_result.status == 200:
             self._respond(load, 0, "", now_ms)

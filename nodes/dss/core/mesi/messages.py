@@ -31,7 +31,7 @@ values with that tag.
 
 
 def describe_key(key: str) -> str:
-    """Name a key for an error message. A reserved key that represents a tag is named as the tag."""
+    """Return "cache key 'k'" for an error message, or "cache tag 't'" for a tag's internal key."""
     if key.startswith(TAG_KEY_PREFIX):
         return f"cache tag {key.removeprefix(TAG_KEY_PREFIX)!r}"
     return f"cache key {key!r}"
@@ -232,7 +232,10 @@ class Downgrade(msgspec.Struct, frozen=True, array_like=True, tag=13, gc=False):
 
 
 class LeaseGrant(msgspec.Struct, frozen=True, array_like=True, tag=14, gc=False):
-    """The reply to Renew. `request` is the renewal's id, or 0 if the lease was not extended."""
+    """The reply to Renew, a node's request to extend the lease on its cached copies.
+
+    `request` is the id of that request, or 0 if the lease was not extended.
+    """
 
     epoch: int
     home_boot: str
@@ -399,11 +402,11 @@ class GetLoadLease(msgspec.Struct, frozen=True, array_like=True, tag=30, gc=Fals
 
 
 class LoadLeaseReply(msgspec.Struct, frozen=True, array_like=True, tag=31, gc=False):
-    """A home node's response to GetLoadLease, the request for the right to load a key's value.
+    """A home node's response to a request for a load lease (the right to load a key's value).
 
-    If `claim` is above 0, the lease is granted and `claim` is its token. If `reread` is set, the
+    If the lease is granted, `claim` is its token, which is above 0. If `reread` is set, the
     requester should read the key again after `backoff_ms`. Otherwise the lease is denied, and
-    `reason` explains the denial.
+    `reason` says why.
     """
 
     key: str

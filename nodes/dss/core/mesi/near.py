@@ -97,7 +97,7 @@ class NearLine:
 
 
 class Barrier:
-    """Holds events back until clients have dropped the near-cache copies they would make stale."""
+    """Holds back events that would make near-cache copies stale, until clients drop the copies."""
 
     __slots__ = ("events", "invalidations", "until_ms")
 
@@ -317,9 +317,10 @@ class NearTracker:
     def _invalidate(self, client: NearClient, key: str | None) -> int:
         """Tell a client to drop one key from its near cache, or all keys if `key` is None.
 
-        Return the number with which the client will acknowledge. Callers also pass None when only
-        the keys of one home node must be dropped. That case is rare, so listing those keys is not
-        worthwhile.
+        Return the invalidation's number, which the client repeats in its acknowledgement.
+
+        To drop the keys of one home node, callers pass None and so drop all keys. That case is too
+        rare to justify listing the keys.
         """
         number = self._next_number
         self._next_number += 1
@@ -341,7 +342,10 @@ class NearTracker:
     # --- tracking ---------------------------------------------------------------------------
 
     def _add(self, client: NearClient, line: Line) -> bool:
-        """Record that the client holds `line`. Return False if that would exceed a memory limit."""
+        """Record that the client has `line` in its near cache.
+
+        Return False, and record nothing, if that would exceed a memory limit.
+        """
         key = line.key
         known = self.lines.get(key)
         lines = len(self.lines) + (known is None)
@@ -358,14 +362,14 @@ class NearTracker:
         return True
 
     def _end(self, client: NearClient) -> None:
-        """End the client's near-cache lease, and queue its tracking records to be freed."""
+        """End the client's near-cache lease. `_sweep` later frees the records of its copies."""
         del self.clients[client.ref]
         client.until_ms = client.end_ms = 0
         client.unacked.clear()
         self._ended.append(client)
 
     def _sweep(self) -> None:
-        """Free a bounded number of the tracking records of clients whose lease has ended."""
+        """Forget up to SWEEP_COPIES_MAX near-cache copies of clients whose lease has ended."""
         left = SWEEP_COPIES_MAX
         while self._ended and left > 0:
             client = self._ended[-1]
@@ -393,7 +397,7 @@ class NearTracker:
             self.held_bytes -= line.size
 
     def check_invariants(self) -> None:
-        """Raise AssertionError if the per-client and per-line records are inconsistent."""
+        """Raise AssertionError if the counts of near-cache copies by client and by key disagree."""
         clients = [*self.clients.values(), *self._ended]
         held = sum(len(client.keys) for client in clients)
         assert held == self.copy_count == sum(len(line.clients) for line in self.lines.values())

@@ -112,7 +112,10 @@ class OwnershipLease:
             self._recompute(now_ms)
 
     def on_heartbeat_result(self, event: HeartbeatResult, now_ms: int) -> None:
-        """Extend the lease after a heartbeat, or stop serving if another process has these keys."""
+        """Extend the ownership lease after a successful heartbeat write to the backing store.
+
+        If another process has taken over this node's keys, stop serving them instead.
+        """
         if event.lost or (self._replaced and not self._own.left):
             self._own.withdraw("another process serves these keys", now_ms)
             self._agent.expire_own_copies()
@@ -135,10 +138,11 @@ class OwnershipLease:
         self._send_heartbeat(now_ms)
 
     def on_tick(self, now_ms: int) -> None:
-        """Ask all peers to confirm that they are not taking over this node's keys.
+        """Renew the ownership lease, which guarantees that no other node serves this node's keys.
 
-        This happens three times per lease period. If the confirmations cannot renew this node's
-        ownership lease, also write a heartbeat to the backing store.
+        Three times per lease period, ask all peers to confirm that they are not taking over the
+        keys. Also write a heartbeat to the backing store if a peer is disconnected or late to
+        confirm, or if confirmations are not enough, as after the lease has expired.
         """
         if now_ms < self._due_ms:
             return
@@ -152,7 +156,10 @@ class OwnershipLease:
         self._due_ms = now_ms + max(1, self._lease_ms // 3) if self._confirmed_ms else FOREVER_MS
 
     def expire_if_due(self, now_ms: int) -> None:
-        """Disable caching if the lease has expired. Call this before each batch of events."""
+        """Disable caching of this node's keys if its ownership lease has expired.
+
+        Call this before each batch of events.
+        """
         if now_ms < self.until_ms:
             return
         if not self._own.uncached:

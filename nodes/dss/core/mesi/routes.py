@@ -40,7 +40,7 @@ class Routes:
         return self._successors.get(home, home)
 
     def is_expected(self, home: str, now_ms: int) -> bool:
-        """Return True if the unreachable node `home` should soon connect or be failed over."""
+        """Return True if the unreachable node `home` is expected to connect or be replaced soon."""
         if home in self.reachable:
             return now_ms < self._failover_until_ms.get(home, 0)
         return now_ms < self._discovery_until_ms
@@ -76,9 +76,10 @@ class Routes:
         self._left[home] = self.boots[home]
 
     def may_fail_over(self, home: str, home_boot: str) -> bool:
-        """Return True if a failover from process `home_boot` of node `home` is still valid.
+        """Return True if a peer may still replace the process `home_boot` of node `home`.
 
-        It is stale once a different process of that node has announced that it is serving.
+        Return False once that node has restarted, and its new process has announced that it is
+        serving.
         """
         boot = self.boots.get(home, "")
         return boot == home_boot or self._serving.get(home) != boot

@@ -168,10 +168,10 @@ class TakeoverMonitor:
     # --- events -----------------------------------------------------------------------------
 
     def on_slots_taken_over(self, event: SlotsTakenOver, now_ms: int) -> bool:
-        """Start waiting for a failed node's leases to expire, now that its hash slots are acquired.
+        """Start waiting for a failed node's leases to expire, after taking over its hash slots.
 
-        Return False if the wait was not started, because that node has restarted or its first slot
-        was not acquired.
+        Return False, and do not wait, if that node has restarted. Do the same if this node did not
+        get the failed node's first slot, which is the one that receives its heartbeats.
         """
         home = self._homes.get(event.home)
         if home is None or home.boot != event.home_boot:
@@ -246,8 +246,9 @@ class TakeoverMonitor:
     def on_final_probe(self, event: ProbeResult, now_ms: int) -> dict[int, int] | None:
         """Return the failed node's hash slots if this node may now serve them, and None otherwise.
 
-        This node may serve the slots once a probe of the backing store confirms that it still owns
-        the first of them. The probe must have been sent after the failed node's leases expired.
+        This node may serve the slots once a probe (a read of the backing store) confirms that this
+        node still owns the first slot. The probe must have been sent after the failed node's leases
+        expired.
 
         If this node no longer owns that slot, the result is an empty dict, and the caller must
         still announce the failover. The announcement makes the supposedly failed node rejoin the
@@ -294,7 +295,10 @@ class TakeoverMonitor:
     # --- steps ------------------------------------------------------------------------------
 
     def _mark_alive(self, home: WatchedHome, now_ms: int) -> None:
-        """Stop suspecting `home`, until it sends no OwnershipCheck for one lease period."""
+        """Stop suspecting that the peer `home` has failed.
+
+        It is suspected again if it sends no OwnershipCheck message for one lease period.
+        """
         home.suspected, home.sequence = False, 0
         home.due_ms = now_ms + max(home.lease_ms, self._lease_ms)
 

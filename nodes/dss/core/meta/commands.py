@@ -173,7 +173,10 @@ class DeleteQueue(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class ExpireQueue(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Delete an unused queue, unless it was changed or recreated after settings `version`."""
+    """Delete an unused queue, if its definition is still at `version`.
+
+    The command fails if the queue has been reconfigured or recreated in the meantime.
+    """
 
     since_level: ClassVar[int] = 3
 

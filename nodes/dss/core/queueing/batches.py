@@ -66,9 +66,10 @@ class RecordBatches(Partition):
     def _remove_range(
         self, queue: Queue, batch: RecordBatch, first: int, count: int
     ) -> RecordBatch:
-        """Remove up to `count` messages, from sequence number `first`, from the batch and queue.
+        """Remove up to `count` messages, starting at sequence number `first`, and return them.
 
-        Return them as a new batch. The caller updates the queue's message counts.
+        They are removed from both `batch` and `queue`. The caller updates the queue's message
+        counts.
         """
         part = self._extract(queue, batch, first, count)
         deque(map(queue.records.pop, part.sequences()), maxlen=0)

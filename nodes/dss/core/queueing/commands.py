@@ -124,9 +124,10 @@ class Message(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
 
 
 class MessageWithOptions(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
-    """A message with delivery options: a long delay, a TTL, a priority or a deduplication id.
+    """A message with delivery options: a TTL, a priority, a deduplication id or a long delay.
 
-    The delay is in `delay_ms`; `message.delay_ms` is always 0.
+    `delay_ms` allows a longer delay than `Message` does. It replaces `message.delay_ms`, which is
+    always 0 here.
     """
 
     message: Message
@@ -319,7 +320,10 @@ class Reject(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Release(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Make unprocessed messages visible again immediately, without counting an attempt."""
+    """Requeue leased messages that the consumer did not process, without counting an attempt.
+
+    The messages become visible again immediately.
+    """
 
     since_level: ClassVar[int] = 3
 
@@ -430,7 +434,10 @@ class SentWithOptions(msgspec.Struct, frozen=True, gc=False):
 
 
 class Delivered(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A leased message in a receive result, or a batch of consecutive messages if `more` is set."""
+    """A leased message in the result of a `Receive`.
+
+    If `more` is not empty, this object represents a batch of consecutive messages.
+    """
 
     sequence: int
     deliveries: int
@@ -475,16 +482,16 @@ class Delivered(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class Settled(msgspec.Struct, frozen=True, gc=False):
     """The result of an ack, nack, reject, release or extend.
 
-    `stale` holds the request positions of the deliveries whose lease had already ended.
+    `stale` lists the deliveries whose lease had already ended, by their index in the request.
     """
 
     stale: tuple[int, ...] = ()
 
 
 class Withdrawn(msgspec.Struct, frozen=True, gc=False):
-    """The result of `Withdraw`: the positions in the request of messages that were not deleted.
+    """The result of `Withdraw`: the messages that were not deleted, by their index in the request.
 
-    They were either not found (`missing`) or held by a consumer (`leased`).
+    `missing` lists those that were not found, and `leased` those that a consumer holds.
     """
 
     missing: tuple[int, ...] = ()
@@ -494,8 +501,9 @@ class Withdrawn(msgspec.Struct, frozen=True, gc=False):
 class BulkResult(msgspec.Struct, frozen=True, gc=False):
     """The result of a purge, redrive or dead-letter drop: `count` messages were affected.
 
-    If `more` is True, messages remain, and the caller sends the command again. The repeat passes
-    `until`, a sequence number or time, as its cutoff, so that newer messages are left alone.
+    If `more` is True, messages remain, and the caller sends the command again with `until` as its
+    cutoff. The cutoff is a sequence number or a time, and excludes messages that arrived after the
+    first command.
     """
 
     count: int
