@@ -128,7 +128,8 @@ def unreachable(role: str, reasons: Mapping[str, str], *, reached_before: bool) 
 
     Args:
         reasons: why each URL failed.
-        reached_before: this client has had a response from the cluster, so the endpoints are right.
+        reached_before: True if the cluster has responded to this client before. The error then does
+            not suggest that the endpoints are wrong.
     """
     shown = ", ".join(list(reasons)[:3]) + (", …" if len(reasons) > 3 else "")
     cause = "; ".join(dict.fromkeys(reasons.values())) or "none is known"

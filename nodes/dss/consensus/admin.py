@@ -73,7 +73,7 @@ class RaftAdmin:
 
         Args:
             wait_ms: defaults to BACKOFF_ELECTIONS times the maximum election timeout.
-            boot_id: if given, the request applies only to the run of the node that has this id.
+            boot_id: if given, it must match this node's boot id, which changes at each restart.
 
         Raises:
             NotFound: this node has no such group.

@@ -70,9 +70,10 @@ class BootstrapStatus(msgspec.Struct, frozen=True, array_like=True):
 
 
 def serve_bootstrap_status(host: Host, links: Links, seeding: Seeding | None) -> None:
-    """Make a queue node report whether it is empty, and which backup it is ready to restore.
+    """Register the handler with which a queue node reports its bootstrap status.
 
-    The lock node that coordinates a restore needs this from every queue node.
+    The status says whether the node has no Raft groups yet, and which backup it is ready to
+    restore. The lock node that coordinates a restore needs this from every queue node.
     """
 
     def on_status(peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
@@ -155,7 +156,7 @@ class Bootstrap:
         return f"catching up in group {lagging[0]}" if lagging else None
 
     def _non_member_reason(self) -> str | None:
-        """Return why this node is not a member of one of its Raft groups, or None if it is."""
+        """Return None if this node is a member of all its Raft groups, or else why it is not."""
         for gid in GROUPS:
             raft = self._host.engine.groups[gid].raft
             membership = raft.membership

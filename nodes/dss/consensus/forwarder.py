@@ -59,7 +59,8 @@ class _Outgoing(msgspec.Struct):
     """A batch that was forwarded to `leader` and is not complete yet.
 
     `waiting` holds the ids of the requests that the leader has not reported on. `blocked` holds the
-    requests that the leader has reported as blocked in the state machine.
+    requests that the leader has reported as blocked in the state machine, such as acquires of a
+    held lock.
     """
 
     leader: str
@@ -140,14 +141,14 @@ class Forwarder:
         return self._link_monitor.is_reachable(leader)
 
     def expect_leader(self, expected: bool) -> None:
-        """Set whether a leader is expected soon. If not, batches fail instead of awaiting one."""
+        """Set whether batches wait for a leader when there is none. If False, they fail at once."""
         self._backlog.enabled = expected
         if not expected:
             for group in self._backlog.groups():
                 self._release(group)
 
     def _awaits_response(self, leader: str) -> bool:
-        """Return True if any request was forwarded to `leader` or is waiting to be forwarded."""
+        """Return True if a request awaits a response from `leader`, or is queued for it."""
         return any(
             out.waiting and out.leader == leader for out in reversed(self._outgoing.values())
         ) or any(self._host.leader_of(group) == leader for group in self._backlog.groups())
@@ -289,8 +290,8 @@ class Forwarder:
     def _fail_indeterminate(self, forward_id: int, reason: str) -> None:
         """Fail the outstanding requests of a forwarded batch with 504 `indeterminate`.
 
-        Requests that are known to be blocked, such as lock waits, do not fail, because this node
-        learns their outcome from the Raft log.
+        Skip the requests that the leader has reported as waiting in the state machine, such as
+        acquires of a held lock. This node learns their outcome from the Raft log.
         """
         out = self._outgoing[forward_id]
         waiting, out.waiting = out.waiting, {}

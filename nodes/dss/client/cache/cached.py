@@ -276,7 +276,7 @@ class Cached(Generic[P, R]):
         return tags
 
     def _tag_text(self, field: str, value: Any) -> str:
-        """Encode an argument for a tag with `key_text`, or as `f"{value}"` if that refuses it."""
+        """Encode a function argument for a tag. Use `f"{value}"` if `key_text` rejects its type."""
         try:
             return key_text(field, value)
         except Invalid:
@@ -308,7 +308,11 @@ _FUNCTION_ATTRIBUTES: Final = (
 
 
 def _check_arguments(name: str, signature: inspect.Signature, spec: CacheSpec) -> None:
-    """Raise Invalid if the templates name an unknown argument, or leave one out of the key."""
+    """Raise Invalid unless the key, tags and `ignore` together name the function's arguments.
+
+    An unknown name is an error, and so is a missing one. A missing `self` or `cls` only causes a
+    warning.
+    """
     there = list(signature.parameters)
     named = spec.key.names().union(*(tag.names() for tag in spec.tags))
     unknown = sorted((named | spec.ignore) - {*there})
@@ -353,8 +357,9 @@ class _ResultType:
         """Return the type to decode results to, or None to return them as they were stored.
 
         Args:
-            receiver: the call's first argument (`self` or `cls`), if any. The annotation may name
-                its class, which cannot be found among the globals if a function defines it.
+            receiver: the call's first argument (`self` or `cls`), if any. The return annotation may
+                name the receiver's class. If that class is defined inside a function, it is not a
+                global, so it can be found only through the receiver.
 
         Raises:
             Invalid: the return annotation cannot be resolved, or JSON cannot be decoded to it.

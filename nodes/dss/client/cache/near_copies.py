@@ -126,9 +126,11 @@ class NearCopies:
         return len(self._copies)
 
     def find(self, key: str) -> Copy | None:
-        """Return the key's locally cached value, or None if it or the lease has expired.
+        """Return the key's locally cached value, or None on a miss.
 
-        The clock is read first, because another thread may invalidate the value during this call.
+        It is also a miss if the value's TTL or the near cache's lease has expired. The clock is
+        read before the lookup, so that the value was valid at that time even if another thread
+        invalidates it during this call.
         """
         now_s = self._clock()
         if now_s >= self._lease_expires_s:
@@ -203,7 +205,10 @@ class NearCopies:
     # --- copies ---------------------------------------------------------------------------
 
     def is_reading(self, key: str) -> bool:
-        """Return True if a read of the key is in flight. Only one at a time may fill the cache."""
+        """Return True if a read whose result may be cached locally is in flight for this key.
+
+        Each key may have only one such read at a time.
+        """
         return key in self._pending_reads
 
     def start_read(self, key: str) -> int:
@@ -262,7 +267,10 @@ class NearCopies:
             self.shared.pop(key, None)
 
     def _take_evicted(self) -> list[str]:
-        """Return the evicted keys to report in a lease renewal, omitting any cached again since."""
+        """Return the evicted keys that the next lease renewal should report to the cache node.
+
+        Keys that were cached again after their eviction are left out.
+        """
         gone = []
         for key in list(islice(self._evicted, CACHE_NEAR_KEYS_MAX)):
             if key in self._pending_reads:  # the pending read may cache it again
@@ -279,7 +287,7 @@ class NearCopies:
 
 
 def _shared(data: bytes, content_type: str) -> Any:
-    """Return the decoded value if it is immutable, and MUTABLE otherwise."""
+    """Return the decoded value if it is immutable, so that readers can share it; else MUTABLE."""
     if content_type.startswith("application/json") and data[:1] in (b"{", b"["):
         return MUTABLE
     try:

@@ -128,7 +128,8 @@ class LoadOptions(NamedTuple):
         """Decode a response that contains a cached value.
 
         Raises:
-            TypeMismatch: the value does not match `type`, or was computed for other arguments.
+            TypeMismatch: the value does not match `type`, or a `@cached` function stored it under
+                the same key for a call with different arguments.
         """
         if self.variant is not None:
             digest = body["content_type"].partition(_VARIANT)[2]
@@ -140,9 +141,10 @@ class LoadOptions(NamedTuple):
 
     @contextmanager
     def loading(self) -> Iterator[None]:
-        """Mark the key as being loaded inside the block.
+        """Record that the code inside the `with` block is loading this key.
 
-        If the load function calls `get_or_load` for the same key, it then does not wait for itself.
+        A nested `get_or_load` call for the same key then skips the wait for this load, which would
+        be a deadlock.
         """
         keys = {self.key}
         token = _running.set((*filter(None, _running.get()), keys))
@@ -154,7 +156,7 @@ class LoadOptions(NamedTuple):
                 _running.reset(token)
 
     def is_stale(self, entry: Entry) -> bool:
-        """Return True if the value's remaining TTL is within `stale_ms`, so it needs a reload."""
+        """Return True if the value needs a reload: at most `stale_ms` of its TTL is left."""
         return entry.ttl is not None and 1_000 * entry.ttl <= self.stale_ms
 
 
@@ -266,7 +268,10 @@ class Loads:
             return None, ""
 
     def _end(self, key: str, claim: str, outcome: _Outcome) -> None:
-        """Wake the local callers that wait for a load, unless its lease's expiry woke them."""
+        """Wake this client's callers that are waiting for the load of `key` to end.
+
+        Do nothing if the load lease, `claim`, has expired, because they were woken at that time.
+        """
         late = self._leases.pop((key, claim), None)
         if late is not None:
             late.cancel()
@@ -276,10 +281,11 @@ class Loads:
         self._in_flight.pop(key).set_result(outcome)
 
     async def claim(self, options: LoadOptions, wait_s: float) -> dict[str, Any]:
-        """Request a load lease, and return the response's body with the value or the lease.
+        """Request a key's cached value or, on a miss, its load lease (the exclusive right to load).
 
-        The body has neither if another caller held the lease for the whole `wait_s`. A node keeps a
-        request waiting for at most WAIT_MS_MAX, so a longer wait takes several requests.
+        Returns the response's body. It has neither a value nor a lease if another caller held the
+        lease for the whole `wait_s`. A node keeps a request waiting for at most WAIT_MS_MAX, so a
+        longer wait takes several requests.
         """
         end_s = clock_s() + wait_s
         while True:
@@ -388,7 +394,7 @@ class Loads:
 def _outcome_of(error: BaseException | None) -> _Outcome:
     """Classify a load that stored nothing as FAILED or ABANDONED.
 
-    A load that was cancelled or interrupted by an exit is ABANDONED, because that is no sign that
-    the next load would fail.
+    A load that ended by cancellation, Ctrl-C or SystemExit is ABANDONED, because these do not
+    suggest that the next load would fail.
     """
     return _Outcome.FAILED if isinstance(error, Exception | None) else _Outcome.ABANDONED

@@ -112,7 +112,7 @@ def fitting_key(key: str) -> str:
 
 
 def version_number(version: str | int) -> int:
-    """Return the number in a version that `set` returned, or raise Invalid."""
+    """Convert a cache entry's version, as `Cache.set` returns it, to an int, or raise Invalid."""
     if isinstance(version, int) and not isinstance(version, bool):
         return version
     found = _VERSION.fullmatch(version) if isinstance(version, str) else None

@@ -111,7 +111,10 @@ class DssBroker(Broker):
             self._thread.finishing = outer
 
     def close(self) -> None:
-        """Requeue the messages that no actor has started, and close the broker's own client."""
+        """Requeue the messages that no actor has started.
+
+        Also close the DSS client, unless the application passed it to the constructor.
+        """
         with self._in_flight.changed:
             running = list(self._in_flight.running)
 
@@ -140,9 +143,11 @@ class DssBroker(Broker):
     def enqueue(self, message: Message[Any], *, delay: int | None = None) -> Message[Any]:
         """Send the message. `delay` is in milliseconds, up to a year; a negative one means now.
 
+        In a Dramatiq worker thread, this keeps retrying while no node responds, instead of raising.
+
         Raises:
-            ConnectionClosed: no node answers, or the queue is full. The message may have been
-                stored if the connection was lost. A worker thread waits for the nodes instead.
+            ConnectionClosed: no node responds, or the queue is full. The message may have been
+                stored if the connection was lost.
         """
         self.emit_before("enqueue", message, delay)
         delay_s = max(0, delay or 0) / 1_000
@@ -196,9 +201,10 @@ class DssBroker(Broker):
             raise
 
     def _not_sent(self, finishing: Received, subject: str, error: BaseException) -> None:
-        """Handle a failure to send the retry, next pipeline step or callback of `finishing`.
+        """Handle a failure to send a processed message's retry, next pipeline step or callback.
 
-        Mark `finishing` for redelivery if the error is temporary, and as a dead letter otherwise.
+        `finishing` is the processed message. Mark it for redelivery if the error is temporary, and
+        as a dead letter otherwise.
         """
         reason = f"{subject} could not be sent ({reason_of(error):.400})"
         if isinstance(error, ConnectionClosed) or not isinstance(error, Exception):

@@ -93,7 +93,8 @@ class InFlight:
     def admit(self, delivery: Delivery, *, alone: bool, timeout_s: float) -> bool:
         """Return True if the message may be given to Dramatiq's worker now, and record it if so.
 
-        With `alone`, first wait up to `timeout_s` for the messages in progress to finish.
+        `alone` means that the message may have crashed a worker, and so must run by itself. This
+        method then first waits up to `timeout_s` for the messages in progress to finish.
         """
         with self.changed:
             if alone and self.alone is None:
@@ -187,8 +188,9 @@ class DssConsumer(Consumer):
     async def _receive(self, count: int) -> tuple[list[dss_messages.Message], bool, bool]:
         """Receive up to `count` messages, and return `(messages, alone, crashed)`.
 
-        `alone` is True if the one message returned may have crashed a worker, and so must run by
-        itself. `crashed` is True if redeliveries may be due to a crash rather than a nack.
+        `alone` is True if `messages` holds a single message that may have crashed a worker, and so
+        must run by itself. `crashed` is True if any redelivered messages in the list may have come
+        back because a worker crashed, rather than because of a nack.
         """
         batch = await self._leases.receive(count, self._timeout_s)
         if all(one.tries == 1 for one in batch):

@@ -61,7 +61,7 @@ class LockEvents:
 
     @asynccontextmanager
     async def follow(self) -> AsyncIterator[LockEvents]:
-        """Keep the event stream connected in a background task inside the block."""
+        """Receive the lock's events in a background task until the `async with` block ends."""
         task = asyncio.create_task(self._run(), name="dss-lock-events")
         try:
             yield self

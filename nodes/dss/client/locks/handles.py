@@ -76,7 +76,8 @@ class LockHandle(AsyncOnly):
         """Acquire the lock without `async with`. Any task may then call `release`.
 
         Raises:
-            LockTimeout: the lock stayed busy for the whole `wait`, possibly through this handle.
+            LockTimeout: the lock stayed busy for the whole `wait`. The holder may be an earlier
+                `acquire` call on this same handle.
             DeadlockError: waiting would deadlock. Its `cycle` lists the owners involved.
             Indeterminate: the outcome is unknown. If the lock was granted, the client releases it.
         """
@@ -148,10 +149,11 @@ class LockHandle(AsyncOnly):
         await self._release(index, early=caller is not None)
 
     async def release_as(self, doer: object) -> None:
-        """Release the latest acquisition by `doer`, the task or thread that leaves a `with` block.
+        """Release the lock for `doer`, the task or thread that is leaving a `with` block.
 
-        If `doer` has none, another task entered the block, and the handle's oldest acquisition is
-        released. For the SDK's own use.
+        This releases the latest acquisition that `doer` made through this handle. If it made none,
+        a different task must have entered the block, so the handle's oldest acquisition is released
+        instead. For the SDK's own use.
         """
         self._locks.affinity.check()
         if not self._holds:
@@ -160,7 +162,7 @@ class LockHandle(AsyncOnly):
         await self._release(max(own_holds, default=0), early=False)
 
     async def _discard(self, held: Held) -> None:
-        """Release a lock whose blocking caller was interrupted before it got the result."""
+        """Release a lock that a blocking call acquired but never returned, as after Ctrl-C."""
         for index, (_, each) in enumerate(self._holds):
             if each is held:
                 await self._release(index, early=False)

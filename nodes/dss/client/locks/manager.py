@@ -46,8 +46,9 @@ class Locks(SessionPool):
 
         Raises:
             LockTimeout, DeadlockError: the locks were not granted.
-            Conflict: `session_expired`, if the caller supplied the session.
-            Indeterminate: the outcome is unknown. A grant is released once it becomes known.
+            Conflict: `session_expired`, if the caller supplied a session that has expired.
+            Indeterminate: the outcome is unknown. If the locks turn out to have been granted, the
+                client releases them in the background.
         """
         until_s = clock_s() + request.wait_s
         renewed = crowded = False

@@ -89,9 +89,10 @@ async def acquire_nested(
 def _find_deadlock(
     state: dict[str, Any], request: LockRequest, owner: str, outer: Held
 ) -> _Deadlock | None:
-    """Return the deadlock, if any, of an `owner` that waits for a lock it holds as `outer`.
+    """Return the deadlock, if any, caused by a task that waits for a lock it already holds.
 
-    `state` lists the lock's holders and waiters, as a node reported them.
+    The task holds the lock as `outer`, and waits for it under the owner name `owner`. `state` lists
+    the lock's holders and waiters, as a node reported them.
     """
     waiters = state["waiters"]
     own_waits = [each for each in waiters if (each["owner"], _root(each)) == (owner, outer.token)]

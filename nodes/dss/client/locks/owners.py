@@ -42,13 +42,14 @@ class Owners:
         """Maps (owner, lock name) to the held lock, or to None during its acquire or release."""
 
     def pick(self, caller: object, request: LockRequest, previous: str) -> str:
-        """Return the owner name under which to send a lock request.
+        """Return the owner name for a lock request. The nodes tell lock holders apart by this name.
 
-        This is the caller's own name, or a new one if the caller already holds or awaits the lock.
+        Each caller normally uses one name. It gets a new one if it already holds or awaits the
+        lock.
 
         Args:
             caller: the task or thread that enters a `with` block, or None for `acquire`.
-            previous: if `caller` is None, the owner of an earlier request that failed with a
+            previous: if `caller` is None, the owner name of an earlier request that failed with a
                 deadlock. Reusing it keeps that request's position in the wait queue.
 
         Raises:
@@ -85,7 +86,10 @@ class Owners:
                 self._taken[held.owner, name] = held
 
     def leaves(self, held: Held) -> None:
-        """Record that a lock is being released, so that waiting for it again is not a deadlock."""
+        """Record that a lock is being released.
+
+        If its holder now requests the lock again, that request is not reported as a deadlock.
+        """
         for name in held.tokens:
             if (held.owner, name) in self._taken:
                 self._taken[held.owner, name] = None
@@ -121,7 +125,7 @@ class Owners:
 
 
 def fails_early(caller: object, request: LockRequest) -> bool:
-    """Return True if a caller that waits for a lock it holds gets DeadlockError immediately.
+    """Return True if requesting a lock that `caller` holds should raise DeadlockError at once.
 
     That applies to tasks, and to threads that wait without a timeout. A thread with a timeout keeps
     waiting, because another thread may exit the `with` block that holds the lock.

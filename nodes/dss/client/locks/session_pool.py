@@ -1,9 +1,10 @@
-"""A client's lock sessions, and the choice of a session for each acquire.
+"""A client's lock sessions, and the choice of a session for each lock request.
 
 Locks with the same TTL share a session, so that one keepalive covers them and the nodes can detect
 deadlocks between tasks. Only a limited number of requests may wait for locks in one session
-(wait_slots.py). A request over that limit uses another session, unless the request's owner already
-holds or awaits a lock in the full session.
+(wait_slots.py). A request over that limit normally moves to another session. But if the request's
+owner (usually the calling task or thread) already holds or awaits a lock in the first session, the
+request stays in that session, so that deadlocks are still detected.
 """
 
 from __future__ import annotations
@@ -142,7 +143,7 @@ class SessionPool:
     def _known_session(self, ttl_ms: int, owner: str) -> Session | None:
         """Return an open session with this TTL, preferably one in which `owner` has locks.
 
-        Only the sessions that this client's locks share are considered.
+        Sessions that the application opened with `client.session()` are never returned.
         """
         sessions = self._shared.get(ttl_ms)
         if not sessions:
@@ -194,8 +195,9 @@ class SessionPool:
     def _retire(self, session: Session) -> None:
         """Stop using a session that may hold a lock which the client does not know about.
 
-        The session ends once its known locks are released, which also frees the unknown one. A
-        session that the user opened is left alone: the user gets the error, and decides.
+        The session ends once its known locks are released, which also frees the unknown one. This
+        does nothing for a session from `client.session()`: the application gets the lock request's
+        error, and decides whether to end that session.
         """
         if session in self._shared.get(session.ttl_ms, ()):
             self._forget(session)
@@ -204,9 +206,9 @@ class SessionPool:
     # --- reference counting ---------------------------------------------------------------
 
     def _add_use(self, session: Session, owner: str) -> bool:
-        """Count one more lock that `owner` holds or awaits in the session.
+        """Increment the number of locks that `owner` holds or awaits in the session.
 
-        Returns True if it is the owner's only one.
+        Returns True if that number is now 1.
         """
         owners = self._uses.setdefault(session, {})
         uses = owners[owner] = owners.get(owner, 0) + 1

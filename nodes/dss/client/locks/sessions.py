@@ -156,7 +156,7 @@ class Session:
         args["session"], args["ack"] = self.id, self._window.floor
 
     def skip(self, args: dict[str, Any]) -> None:
-        """Abandon a command's sequence number, so that the nodes reject it if it arrives late."""
+        """Give up on a command, so that the nodes reject its sequence number if it arrives late."""
         if "seq" in args:
             self._window.done(args["seq"])
 

@@ -37,7 +37,11 @@ CANCEL_INTERVAL_S: Final = 1.0
 
 
 class LockRequest(msgspec.Struct, frozen=True):
-    """The locks to acquire. `args` has the arguments of `op`, except session, owner and wait."""
+    """A request to acquire one or more locks.
+
+    `args` holds the arguments of the operation `op`, except the session, the owner name and the
+    time to wait.
+    """
 
     op: str
     names: tuple[str, ...]
@@ -194,7 +198,8 @@ class LockWait:
     async def _next_completed(self) -> set[asyncio.Task[Any]]:
         """Wait for in-flight lock requests to complete, and return those that did.
 
-        If the wait is due for renewal first, send the renewal and return an empty set.
+        If the waiting request is about to time out at the node, send a new request to replace it,
+        and return an empty set.
         """
         # Two open requests mean that no node is responding, and a third would not help.
         renew_at_s = self._renew_at_s if len(self._open) == 1 else math.inf
@@ -207,14 +212,15 @@ class LockWait:
         return done
 
     def _send_request(self) -> None:
-        """Send a request that joins the wait queue, or renews the position in it."""
+        """Send a lock request that joins the wait queue, or replaces the one already waiting."""
         self._start_request(self._next_arguments(), self._until_s)
 
     def _renumber(self) -> None:
         """Resend the waiting lock request under a new sequence number.
 
-        The node then completes the request with the old number. A session may use only a limited
-        range of numbers past its oldest unfinished command, so this frees numbers for new commands.
+        The new request replaces the old one, so the node responds to the old one. This matters
+        because a session may use only a limited range of numbers past its oldest unfinished
+        command. Finishing the old request frees numbers for new commands.
         """
         if self._abandoned or self._granted is not None:
             return
@@ -292,7 +298,7 @@ class LockWait:
         self._send_request()
 
     async def undo(self) -> None:
-        """Cancel the lock wait. If the lock was or still gets granted, call `on_surplus_grant`."""
+        """Cancel the lock wait. If the lock is granted anyway, call `on_surplus_grant`."""
         cancel = {
             "session": self._session.id, "name": self._names[0], "owner": self._args["owner"],
         }  # fmt: skip
@@ -338,7 +344,7 @@ def _may_be_queued(args: dict[str, Any]) -> bool:
 
 
 class _UnknownOutcome(Exception):
-    """A request's outcome is not known yet. `error` is the exception for the caller."""
+    """A lock request's outcome is not known yet. `error` is what the acquire call should raise."""
 
     def __init__(self, error: DssError) -> None:
         super().__init__(error.message)

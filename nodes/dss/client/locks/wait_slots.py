@@ -52,7 +52,10 @@ def size_of(names: Sequence[str]) -> int:
 
 
 class ClientSlots:
-    """Counts a client's lock requests that wait at the nodes, and those held back by the limit."""
+    """Counts a client's waiting lock requests, to limit how many wait at the nodes at once.
+
+    Requests over the limit wait in the client instead, and are counted in `without_slot`.
+    """
 
     def __init__(self) -> None:
         self.size = 0
@@ -112,7 +115,9 @@ class SessionSlots:
     async def wait_for_slots(self, size: int, within_s: float) -> bool:
         """Queue for `size` wait slots, which a lock request needs in order to wait at a node.
 
-        Returns True once it has them, or False when it is time to poll for the lock instead.
+        Returns True once the slots are reserved. Returns False if that takes longer than one
+        polling interval, or than `within_s`. The caller should then try to acquire the lock without
+        waiting.
         """
         entry = asyncio.get_running_loop().create_future(), size
         self._queue.append(entry)

@@ -80,7 +80,7 @@ class Window:
         return self.follow(renumber)
 
     def follow(self, renumber: Callable[[], None] | None) -> int:
-        """Return the next sequence number, even if the window is full for ordinary commands."""
+        """Return the next sequence number, without checking the limit on outstanding commands."""
         self.newest += 1
         if renumber is not None:
             self._waits[self.newest] = renumber
@@ -89,10 +89,11 @@ class Window:
     async def wait_for_number(
         self, is_release: bool, renumber: Callable[[], None] | None, until_s: float
     ) -> int:
-        """Wait until the window has room, and return the next sequence number.
+        """Wait until the session may send another command, and return its sequence number.
 
         Raises:
-            Unavailable: `until_s` has passed, and the window has not advanced recently.
+            Unavailable: `until_s` has passed, and the session's oldest unfinished command has not
+                completed within the last STALLED_S seconds.
         """
         future: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         (self._releases if is_release else self._others).append((future, renumber))
@@ -138,9 +139,10 @@ class Window:
         self._serve()
 
     def _serve(self) -> None:
-        """Assign sequence numbers to queued commands while the window has room.
+        """Assign sequence numbers to queued commands, as far as the sliding window allows.
 
-        If old lock waits keep the window from advancing, first resend them under new numbers.
+        The window cannot advance past a command that still waits for a lock. So if the window is
+        full, first resend the oldest such commands under new numbers.
         """
         while self._releases or self._others:
             used = 0 if self._closed else self.newest - self.floor

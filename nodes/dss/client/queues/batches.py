@@ -67,7 +67,7 @@ async def in_order(
     later batches fail without being sent.
 
     Raises:
-        OlderNode: the node's release does not support the request, and no item was sent.
+        OlderNode: the node's DSS version does not support the request. No item took effect.
     """
     results: list[Result] = []
     waiting = deque(batches)

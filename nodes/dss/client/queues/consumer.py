@@ -221,9 +221,9 @@ class _ConsumerState:
                 return message
 
     def _start_ack(self) -> None:
-        """Schedule one ack request for all messages processed before the event loop next runs.
+        """Schedule one request that acknowledges all processed messages, and do not wait for it.
 
-        The consumer continues without waiting for the response.
+        The request also covers any messages that are processed before the event loop starts it.
         """
 
         async def acknowledge() -> None:
@@ -245,7 +245,10 @@ class _ConsumerState:
         return task
 
     async def _flush_acks(self) -> None:
-        """Yield until pending acks are sent, because the next message may block the event loop."""
+        """Yield to the event loop so that it sends the pending acks.
+
+        The application may block the loop while it processes the next message.
+        """
         for _ in range(2):
             await asyncio.sleep(0)
         self._yielded_s = clock_s()
@@ -286,7 +289,10 @@ class _ConsumerState:
         self._batch_size = 1 if self._alone_from == 1 else self._prefetch
 
     async def put_back(self, message: Message) -> None:
-        """Deliver `message` next, because its caller was interrupted before receiving it."""
+        """Put `message` back in the prefetch buffer, so that the consumer returns it next.
+
+        The blocking client calls this if Ctrl-C interrupts a caller before it gets the message.
+        """
         if self._current is message:
             self._current = None
             self._waiting.appendleft(message)

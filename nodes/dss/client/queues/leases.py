@@ -64,7 +64,8 @@ def lease_seconds(lease: float | None) -> float:
 async def retry_during_outage(queue: Queue, call: Callable[[], Awaitable[T]]) -> T:
     """Return the result of `call`, retrying for as long as the queue's nodes are unavailable.
 
-    A full queue is not an outage: the caller may be the consumer that has to drain it.
+    A send to a full queue is not retried. The caller may be that queue's consumer, and the queue
+    would never drain while its consumer waits here.
     """
     while True:
         try:
@@ -225,7 +226,7 @@ class Leases:
     ) -> None:
         """Ack, nack or reject a message. During an outage, keep it leased and keep retrying.
 
-        If the caller is cancelled, `end` makes one last attempt.
+        If this call is cancelled, `Leases.end` retries the request once more at shutdown.
         """
         if message.receipt in self._held:
             call = self._settling[message.receipt] = partial(settle, **more)

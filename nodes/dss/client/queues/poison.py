@@ -64,7 +64,8 @@ class PoisonDetector:
         """Return True if a consumer of the queue may have crashed recently.
 
         Args:
-            fresh: do not rely on an earlier sample that showed no crash.
+            fresh: fetch the queue's count of expired leases again, even if a recent check of that
+                count showed no crash.
         """
         now_s = clock_s()
         if now_s >= self._suspicious_until_s and (fresh or now_s >= self._sampled_s + SAMPLE_S):

@@ -142,7 +142,7 @@ class Cache(Wrapper[caches.Cache]):
         return self._loop.run(claim, undo=lambda entry: cache.give_back(key, entry.claim))
 
     def give_back(self, key: str, claim: str) -> None:
-        """Release the load lease from `claim` without storing a value.
+        """Release a load lease that `Cache.claim` returned, without storing a value.
 
         Another caller can then load the missing value at once.
         """

@@ -186,7 +186,10 @@ class _Holding(Wrapper[T], BlockingOnly):
         raise NotImplementedError
 
     def _caller(self) -> object:
-        """Return the object that identifies the current `with` block's holder (locks/owners.py)."""
+        """Return an object that identifies who is entering or leaving the `with` block.
+
+        locks/owners.py uses it to tell the lock holders of one client apart.
+        """
         raise NotImplementedError
 
     def _acquire(self, caller: object) -> Held:

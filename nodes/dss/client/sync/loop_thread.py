@@ -276,7 +276,7 @@ class LoopThread:
         return running.run(work, undo)
 
     def spawn(self, work: Callable[[], Awaitable[object]]) -> None:
-        """Start `work` in the I/O thread, if there is one, and do not wait for it."""
+        """Start `work` in the I/O thread without waiting. Do nothing if there is no I/O thread."""
         detect_fork()
         if (running := self._running) is not None:
             running.post(running.spawn, work)

@@ -154,7 +154,10 @@ class Nodes:
             self._by_role[role] = urls
 
     async def _get_all(self, urls: Sequence[str], path: str) -> dict[str, dict[str, Any]]:
-        """GET `path` from all URLs. Return the bodies received within GRACE_S of the first."""
+        """GET `path` from all URLs concurrently, and return the response bodies by URL.
+
+        Once one node has responded, wait at most GRACE_S for each further response.
+        """
         tasks = {asyncio.create_task(self._get(url + path)): url for url in urls}
         waiting = set(tasks)
         found: dict[str, dict[str, Any]] = {}

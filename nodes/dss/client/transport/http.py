@@ -158,7 +158,10 @@ def _is_negative_result(reply: Reply, method: str, path: str) -> bool:
 
 
 def _document(reply: Reply) -> dict[str, Any] | None:
-    """Return the body if it is a node's problem document. A proxy may send JSON of its own."""
+    """Return the decoded body if it is a DSS node's JSON error (a problem document), else None.
+
+    Being JSON is not enough, because a proxy may send JSON errors of its own.
+    """
     try:
         body = msgspec.json.decode(reply.data, type=dict[str, Any])
     except (msgspec.MsgspecError, UnicodeDecodeError):

@@ -49,7 +49,7 @@ class Operation(NamedTuple):
         return self.idempotent or "seq" in args or all("dedup_id" in m for m in _messages(args))
 
     def path_of(self, args: dict[str, Any]) -> str:
-        """Return the percent-encoded URL path, and remove its arguments from `args`."""
+        """Return the percent-encoded URL path, and remove from `args` the values put into it."""
         path = self.path
         if self.by_query and ("claim" in args or "tags" in args or has_dot_segment(args["key"])):
             path = self.by_query

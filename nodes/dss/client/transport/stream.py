@@ -411,7 +411,8 @@ def _ignore_result(future: asyncio.Future[Response]) -> None:
 def _refusal(endpoint: str, error: NoWebSocket) -> dict[str, Any]:
     """Return the error body for a WebSocket handshake that was rejected with 401 or 403.
 
-    This is the node's own problem document for a 403, or else advice to check the bearer token.
+    If a 403 response has a JSON error body from the node, return that body. Otherwise return a body
+    that advises the user to check the bearer token.
     """
     with contextlib.suppress(msgspec.MsgspecError):
         problem = msgspec.json.decode(error.body, type=dict[str, Any])

@@ -65,7 +65,7 @@ class Attempt:
         return function if self._abandoned else call
 
     def abandon(self) -> None:
-        """Mark the attempt as cancelled, so that its calls queued for a thread never start."""
+        """Mark the attempt as cancelled, so that its queued thread pool calls never start."""
         with self._mutex:
             self._abandoned = True
         _abandoned.add(self)
@@ -77,7 +77,7 @@ class Attempt:
 
     @property
     def blocks_exit(self) -> bool:
-        """True if a non-daemon thread still works on this attempt, and so delays the exit."""
+        """True if a non-daemon thread still works on this attempt, so the process cannot exit."""
         with self._mutex:
             return not all(daemon for _, daemon in self._threads.values())
 

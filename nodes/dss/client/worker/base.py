@@ -72,7 +72,7 @@ class WorkerBase(Generic[C]):
 
     @property
     def message(self) -> Message:
-        """The queue message of the task that reads this property. Retries have the same `id`."""
+        """The queue message that the current task is processing. Retries have the same `id`."""
         attempt = current_attempt.get()
         if attempt is None:
             raise Invalid("no task runs here: worker.message is for functions that a worker calls")

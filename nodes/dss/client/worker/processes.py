@@ -180,8 +180,8 @@ class Processes:
         """Keep `count` child processes running until `stop`, then end them all.
 
         Raises:
-            DssError: a child's worker failed with this error. It is not restarted, because it would
-                fail the same way.
+            DssError: a child's worker failed with this error. The child is not restarted, because
+                it would fail the same way.
         """
         try:
             while not self._stops and self._error is None:

@@ -92,7 +92,9 @@ class Run:
         self._failed = 0
 
     async def until(self, stopping: asyncio.Event, force_stop: asyncio.Event) -> None:
-        """Process messages until `stopping` is set, then wait for `grace` seconds or `force_stop`.
+        """Process messages until `stopping` is set, then shut down gracefully.
+
+        Running tasks get `grace` seconds to finish, or less if `force_stop` is set first.
 
         Raises:
             DssError: the queue's nodes refuse this worker, or the queue was deleted.
@@ -356,8 +358,9 @@ class Run:
     async def _settle(self, settle: Callable[..., Any], message: Message, **more: Any) -> None:
         """Ack, nack or reject the message, and retry if a stray cancellation interrupts that.
 
-        User code may cancel its own asyncio task after its function has returned. The message would
-        then stay leased until the worker stops.
+        User code may cancel its own asyncio task, and the cancellation may arrive after the task
+        function has returned. Without the retry, the message would stay leased until the worker
+        stops.
         """
         while True:
             try:

@@ -104,7 +104,10 @@ class LeaseKeeper:
                 await self._queue.extend(*lasting, visibility=self._seconds, check=False)
 
     async def end(self, unfinished: list[str], reason: str) -> None:
-        """Stop extending leases, and nack the messages that stopped children left `unfinished`."""
+        """Stop extending leases, and nack the messages that child processes did not finish.
+
+        `unfinished` lists the receipts of those messages.
+        """
         self._keeping.cancel()
         await asyncio.wait([self._keeping])
         if unfinished:

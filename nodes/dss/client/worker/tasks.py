@@ -99,10 +99,12 @@ class TaskBase(Generic[P, R]):
     async def finish(self, result: Any) -> None:
         """Await the task function's result if it is awaitable.
 
-        That is also the case when a plain `def` decorator wraps an `async def` function.
+        Even a plain `def` function can return an awaitable, as when a decorator wraps an `async
+        def` function.
 
         Raises:
-            TypeError: the result is a generator, or a coroutine in the blocking worker.
+            TypeError: the result is a generator, or it is a coroutine and the worker is the
+                blocking one, which cannot await it.
         """
         while self._may_await and inspect.isawaitable(result):
             result = await result

@@ -48,9 +48,9 @@ class BlockingInThreads(partial[Coroutine[Any, Any, str]]):
         return _SentId(asyncio.run_coroutine_threadsafe(sending, loop).result())
 
     def _loop_for_thread(self) -> asyncio.AbstractEventLoop | None:
-        """Return the worker's event loop if this thread needs it to run a blocking send.
+        """Return the worker's event loop if `Task.send` should run there while this thread blocks.
 
-        Returns None if the caller should get a coroutine to await instead.
+        Returns None if `Task.send` should return a coroutine for its caller to await instead.
         """
         if asyncio._get_running_loop() is not None:
             return None
