@@ -132,7 +132,7 @@ def _recovered(diagnoses: Sequence[Diagnosis], history: Sequence[Attempt]) -> Ac
 def _disrupted_recently(rows: Sequence[Attempt], policy: Policy, now: float) -> bool:
     """Return True if a member may still be down from a recent backoff or restart.
 
-    Recent means within the last two observation windows (`policy.window_ms`).
+    An action is recent for twice `policy.window_ms`, or until its Raft group regains a leader.
     """
     since = now - 2 * policy.window_ms / 1000
     return any(row.action in DISRUPTIVE and is_open(row) and row.at > since for row in rows)
@@ -222,7 +222,11 @@ def _disruptive_action(kind: ActionKind, diagnosis: Diagnosis, policy: Policy) -
 def _alert(
     diagnosis: Diagnosis, policy: Policy, episode: Sequence[Attempt], reason: str, prefix: str
 ) -> Action:
-    """Return an alert, or a `none` action if this outage's last action was already an alert."""
+    """Return an alert for a leaderless Raft group, or a `none` action to avoid repeating one.
+
+    `episode` holds the actions taken since the group lost its leader. The result is `none` if the
+    last of them was an alert.
+    """
     if episode and episode[-1].action == "alert":
         return _none("Alerted", f"{prefix}{diagnosis.message}; an alert has been raised")
     return Action(

@@ -190,7 +190,10 @@ class _GroupDiagnoser:
     # --- Healthy: the group has a leader ---
 
     def _leader(self) -> _GroupView | None:
-        """Return the leader's own status if a quorum of voters follows it in its term, or None."""
+        """Return the leader's view of the Raft group, or None if no leader has a quorum.
+
+        A leader has a quorum if a majority of the voters follow it in its current term.
+        """
         for view in self.latest.values():
             if view.group.role != _LEADER:
                 continue
@@ -353,10 +356,15 @@ class _GroupDiagnoser:
         )
 
     def _choose_candidate(self, candidates: Sequence[str]) -> str | None:
-        """Choose the candidate to back off or restart: the eligible one with the least recent log.
+        """Choose which election candidate to back off or restart, or None if none is eligible.
 
-        A candidate is eligible if it has a persistent volume, is not a learner, and another voter's
-        log is at least as recent. Return None if no candidate is eligible.
+        A candidate is eligible if all of these hold:
+
+        * Its Raft state is on a persistent volume.
+        * It is not a learner.
+        * Another voter's log is at least as up to date as its own.
+
+        The eligible candidate with the least up-to-date log is chosen.
         """
         allowed = [
             member

@@ -35,7 +35,10 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
         return self.backoffs + self.restarts
 
     def begin(self, action: Action, now: float) -> Record:
-        """Return the record with `action` added. Store it before executing the action."""
+        """Return a copy of this record with `action` added.
+
+        The caller must store that copy before it executes the action.
+        """
         if action.kind == "none":
             return self
         now = round(now, 3)  # the stored precision, so that a reloaded row compares equal

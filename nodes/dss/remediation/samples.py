@@ -48,8 +48,8 @@ def parse_status(member: str, body: Mapping[str, Any], at_ms: int) -> Sample:
     """Parse the body of `GET /v1/raft/status`. An invalid body gives a failed sample.
 
     Args:
-        member: the member that was polled. A response from another node, after an address was
-            reused, counts as a failure.
+        member: the member that was polled. If another node now has that member's address and
+            responds instead, the result is a failed sample.
         at_ms: the time of the poll, on the caller's monotonic clock.
     """
     try:

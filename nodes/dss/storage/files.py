@@ -43,7 +43,10 @@ class File(Protocol):
     def size(self) -> int: ...
 
     def allocate(self, size: int) -> None:
-        """Preallocate, zero-fill and sync `size` bytes, so that overwrites change no metadata."""
+        """Preallocate, zero-fill and sync `size` bytes.
+
+        Later writes within that range change no file system metadata, so they are cheaper to sync.
+        """
 
     def datasync(self) -> None:
         """Make all written data durable, including the file's size if it has grown."""

@@ -162,8 +162,8 @@ class GroupLog:
     def last_after_snapshot(self, index: int, term: int) -> int:
         """Return the log's last index after installing a snapshot at (index, term).
 
-        Later entries are kept if the log has `term` at `index`. If the log is shorter or has
-        another term there, it is discarded (Raft thesis §5.3).
+        The entries after `index` are kept if the entry at `index` has `term`. If that entry is
+        missing or has another term, the whole log is discarded (Raft thesis §5.3).
         """
         if index <= self.last_index and self.term_at(index) == term:
             return self.last_index

@@ -166,9 +166,9 @@ def _read_last(replay: _Replay, number: int, bound: Position | None) -> Recovere
 def _make_durable(file: File, records: bytes, tail_bytes: int) -> None:
     """Rewrite and sync the last segment's records, and zero the `tail_bytes` after them.
 
-    An fsync alone is not enough, because the records may have been read from the page cache. A
-    killed process leaves pages that were never synced. A failed fsync leaves pages that are marked
-    clean although they are not on disk, and the next fsync skips those.
+    Recovery may have read the records from the page cache, so they may not be on disk yet. After a
+    killed process, an fsync would be enough. After a failed fsync, however, the kernel marks the
+    unwritten pages as clean, and the next fsync skips them. Rewriting makes them dirty again.
     """
     # Zero the tail, so that its stale bytes cannot pass as records after later writes.
     file.pwrite(records + bytes(max(tail_bytes, len(TERMINATOR))), 0)

@@ -45,7 +45,10 @@ def decode(key: int, payload: bytes) -> int | None:
 
 
 def max_synced_offset(data: bytes, start: int, key: int) -> int:
-    """Return the largest offset confirmed by a SYNCED record at or after `start`, or 0 if none."""
+    """Search `data` from `start` for SYNCED records, and return the largest offset they state.
+
+    Each such record states that the segment was durable up to an offset. Return 0 if none is found.
+    """
     best = 0
     at = data.find(_MAGIC, start)
     while at >= 0:

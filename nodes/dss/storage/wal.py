@@ -138,11 +138,11 @@ class Wal:
     def snapshot(
         self, group: int, index: int, term: int, log_ms: int, configuration: Configuration
     ) -> None:
-        """Buffer a record that a durable snapshot covers the log up to `index`.
+        """Buffer a WAL record stating that a durable snapshot covers the log up to `index`.
 
-        The covered entries can then be reclaimed. Later entries are kept if the log has `term` at
-        `index`. Otherwise the snapshot came from the leader and the local log is too short or
-        conflicts with it, so they are discarded too.
+        The covered entries can then be reclaimed. The entries after `index` are kept only if the
+        log's entry at `index` has `term`. That may not be so for a snapshot from the leader,
+        because the local log can be shorter than the snapshot or conflict with it.
         """
         self._check_usable()
         # The payload includes the log's last index, which is known only in `write`.
@@ -194,7 +194,8 @@ class Wal:
     def _add_synced_record(self, parts: list[bytes]) -> int:
         """Add a record to `parts` that states how much of this segment is already synced.
 
-        Return its size, or 0 if the segment is full or its format has no such records.
+        Return the record's size. Add nothing and return 0 if the segment is full, or if the
+        segment's format version does not support SYNCED records.
         """
         payload = synced_records.encode(self._key, self._durable_offset)
         size = framed_bytes(payload)
@@ -289,13 +290,13 @@ class Wal:
             self._snapshots_durable.update(snapshots)
 
     def prepare(self) -> bool:
-        """Preallocate the next segment's file, so that rolling over costs only two small syncs.
+        """Preallocate a spare file, so that starting the next segment costs only two small syncs.
 
-        If there is no spare, this blocks while it zero-fills a file, so call it in a thread or when
-        idle. It is optional: rolling over creates the file if necessary.
+        If no spare exists yet, this blocks while it zero-fills one, so call it in a thread or when
+        idle. The call is optional: the WAL creates the file itself if it finds no spare.
 
         Return True if a spare is ready. A failure, such as a full disk, is stored in
-        `prepare_error` and does not poison the WAL.
+        `prepare_error`. Unlike a failed write, it leaves the WAL usable.
         """
         self._check_usable()
         try:

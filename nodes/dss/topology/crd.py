@@ -87,8 +87,9 @@ def definition(
 def cluster_of_resource(obj: dict[str, Any]) -> DSSCluster:
     """Parse a DSSCluster object into the model, using the CRD's defaults for omitted fields.
 
-    A newer CRD adds its new fields to every object. Unknown fields are therefore ignored if they
-    are empty, so that an older operator keeps working.
+    After the CRD is upgraded, the API server adds the new fields' defaults to every object. An
+    older operator does not know those fields. To keep it working, unknown fields are ignored if
+    they are empty.
 
     Raises:
         ConfigProblem: a field is unknown or invalid; the message names the field.

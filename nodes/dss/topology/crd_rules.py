@@ -30,7 +30,7 @@ def _rule(rule: str, message: str, field: str = "") -> Schema:
 
 
 def _immutable(path: str, reason: str, field: str = "") -> Schema:
-    """Return a CEL transition rule that makes `field` immutable, or the whole value without one."""
+    """Return a CEL rule that forbids changing `field`, or the whole value if `field` is empty."""
     new, old = (f"self.{field}", f"oldSelf.{field}") if field else ("self", "oldSelf")
     message = f"spec.{path} cannot change: {reason}; put the old value back"
     found: Schema = {"rule": f"{new} == {old}", "message": message}
@@ -45,7 +45,7 @@ _SERVED: Final = (
 
 
 def _immutable_once_ready(path: str, reason: str) -> Schema:
-    """Return a rule that makes `spec.<path>` immutable once the cluster has first been ready.
+    """Return a CEL rule that forbids changing `spec.<path>` after the cluster is first ready.
 
     Until then the user must be able to fix a value that prevents startup, such as a StorageClass
     that does not exist.
@@ -59,9 +59,10 @@ def _immutable_once_ready(path: str, reason: str) -> Schema:
 
 
 def _grow_only(path: str) -> Schema:
-    """Return a rule that forbids lowering a volume size once the cluster has first been ready.
+    """Return a CEL rule that forbids lowering the volume size at `spec.<path>`.
 
-    The exception is an expansion that was refused or has not finished: the user may revert it.
+    The rule applies once the cluster has been ready for the first time. The user may still lower
+    the size to revert an expansion that was refused or has not finished.
     """
     refused = "oldSelf.status.conditions.exists(c, c.reason in ['ApplyRefused', 'Growing'])"
     smaller = f"quantity(self.spec.{path}).isLessThan(quantity(oldSelf.spec.{path}))"

@@ -25,7 +25,9 @@ def make_peer_list(nodes: Iterable[str]) -> CacheList:
 
 
 class PeerListAgreement:
-    """Decides when one node may start serving. A new peer list needs a new instance.
+    """Decides when a cache node may start serving, by comparing its peer list with other nodes'.
+
+    Create a new instance whenever this node's peer list (CACHE_PEERS) changes.
 
     Args:
         node_id: this node. If it is not in `nodes`, it never starts.
@@ -82,10 +84,11 @@ class PeerListAgreement:
     def can_start(self) -> bool:
         """Return True if this node may start serving now.
 
-        All cached copies that were granted under a different CACHE_PEERS list must have expired
-        first. A connected node that announces the same list as this node thereby confirms that it
-        has no such copies. An unreachable node cannot confirm this, so this node waits instead: for
-        two lease periods if that node had a different list, and for one lease period otherwise.
+        Values that were cached under a different CACHE_PEERS list must have expired first. A
+        connected node that announces the same list as this node thereby confirms that it has no
+        such values. An unreachable node cannot confirm this, so this node waits for the leases on
+        cached values to expire. It waits twice `lease_ms` if the unreachable node had a different
+        list, and `lease_ms` otherwise.
         """
         now = time.monotonic()
         if self.problem():

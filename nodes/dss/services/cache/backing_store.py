@@ -100,7 +100,7 @@ class BackingStoreDriver:
             await asyncio.gather(self._acquire_task, return_exceptions=True)
 
     def retire(self) -> None:
-        """Discard all future results, because the state machine that awaits them was replaced."""
+        """Stop emitting results, because the coherence state machine that awaits them is gone."""
         self._emit = lambda event: None
         if self._acquire_task is not None:
             self._acquire_task.cancel()
@@ -170,12 +170,12 @@ class BackingStoreDriver:
                 await asyncio.gather(*fences, return_exceptions=True)
 
     async def refresh_next_slots(self) -> None:
-        """Restore any lost ownership records of this node's next few hash slots.
+        """Check the ownership records of a few of this node's hash slots, and rewrite lost ones.
 
-        If this node crashes, another node can take over only the slots that have such a record in
-        the backing store. Each record is read, and is rewritten only if it was lost. The read also
-        marks the record as recently used, so that Redis does not evict it. A failed slot is retried
-        in the next pass.
+        Each call continues where the previous one stopped. If this node crashes, another node can
+        take over only the slots that have such a record in the backing store. Reading a record also
+        marks it as recently used, so that Redis does not evict it. If the check of a slot fails, it
+        is retried in the next pass over the slots.
         """
         reads = [
             self._memory.read(slot, "") for slot in islice(self._refresh_order, SLOTS_PER_REFRESH)
@@ -218,8 +218,8 @@ class BackingStoreDriver:
     async def owner(self) -> str:
         """Return the id of the node that the backing store lists as the owner of this node's keys.
 
-        Only the first hash slot is checked. Return "" if it has no owner, or if this process owns
-        it.
+        Only the first of this node's hash slots is checked. Return "" if that slot has no owner, or
+        if this process owns it.
         """
         while True:
             try:
@@ -239,8 +239,9 @@ class BackingStoreDriver:
     def _probe_owner(self, effect: ProbeSlot) -> None:
         """Check another node's heartbeat in the backing store, and emit a ProbeResult.
 
-        The heartbeat is the sequence number of that node's first hash slot. The result also reports
-        whether this process has become that slot's owner.
+        The backing store keeps an owner and a sequence number for each hash slot. The sequence
+        number of the other node's first slot serves as its heartbeat. The result also reports
+        whether this process has taken over that slot.
         """
         home, boot = effect.home, effect.home_boot
         slots = self._slots_of(home)

@@ -79,7 +79,9 @@ async def get_or_acquire(
 def release(
     service: CacheService, key: str, token: str, *, failed: bool = False
 ) -> asyncio.Future[CacheResult]:
-    """Release a lease without storing a value, so that the next waiting client gets the lease.
+    """Release the lease to load `key`, without storing a value.
+
+    The lease passes to the next client that is waiting for the value.
 
     Args:
         failed: the load produced no value. No waiting client then gets the lease, and all of them

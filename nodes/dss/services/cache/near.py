@@ -57,15 +57,23 @@ class NearStreams:
         return stream
 
     def unregister(self, stream: int) -> None:
-        """Unregister a closed stream.
+        """Unregister a client's stream connection, which has closed.
 
-        Its client may not have noticed the disconnect and may still read its near cache. The
-        client's copies therefore stay tracked until its lease expires.
+        The client may not have noticed the disconnect, and may read its near cache (its in-process
+        cache) until its lease on that cache expires. The node tracks the client's cached keys until
+        then.
         """
         self._streams.pop(stream, None)
 
     def renew(self, stream: int, *, fresh: bool, gone: Sequence[str]) -> int:
-        """Renew a client's near-cache lease. Return its length in ms, or 0 if not renewed."""
+        """Renew the lease under which a client may read its near cache (its in-process cache).
+
+        Return the lease's length in ms, or 0 if it was not renewed.
+
+        Args:
+            fresh: True if the client's near cache is empty.
+            gone: the keys that the client has dropped by itself.
+        """
         if not self._is_enabled():
             return 0
         length_ms = self._near.renew(stream, self._clock_ms(), fresh=fresh, gone=gone)
@@ -73,9 +81,10 @@ class NearStreams:
         return length_ms
 
     def grant(self, stream: int, line: Line) -> bool:
-        """Return True if the client may keep `line` in its near cache, and track that copy.
+        """Decide whether a client may keep `line` in its near cache (its in-process cache).
 
-        `line` must be a cache line that `CacheService.lookup` has just returned.
+        If it may, track the client's copy and return True. `line` must be a cache line that
+        `CacheService.lookup` has just returned.
         """
         return self._near.grant(stream, line, self._clock_ms())
 

@@ -71,8 +71,8 @@ def put(
 ) -> asyncio.Future[CacheResult]:
     """Store a value with the cache tags in `item.tags`.
 
-    `lease_token` is given by a client that was granted the right to load the value (a load lease).
-    The tags that the client named when it requested the lease are then added.
+    A client that holds a load lease (the right to load this missing value) passes `lease_token`.
+    The value then also gets the tags that the client named when it requested the lease.
 
     Raises:
         Invalid: `lease_token` is malformed.
@@ -113,7 +113,7 @@ def _store(
     if_none_match: Versions = None,
     lease: int = 0,
 ) -> asyncio.Future[CacheResult]:
-    """Write one item. An item that expires immediately deletes the key's current value instead."""
+    """Write one item. If its `ttl_ms` is 0 (expire immediately), delete the key instead."""
     if item.ttl_ms == 0:
         write = partial(service.write, item.key, DELETE)
     else:

@@ -59,10 +59,10 @@ async def delete_prefix(service: CacheService, prefix: str, after: str) -> Delet
 
 
 async def _delete_loading_keys(service: CacheService, prefix: str) -> int:
-    """Delete the keys whose value a client is loading, and return the number deleted.
+    """Delete the keys with `prefix` that have a load lease, and return the number deleted.
 
-    All pages are handled in one call, because each node has at most CACHE_LOAD_LEASES_MAX such
-    keys.
+    A key has a load lease while a client is loading its value from the source. All pages are
+    handled in one call, because each node has at most CACHE_LOAD_LEASES_MAX such keys.
     """
     deleted, after = 0, ""
     while True:
@@ -73,7 +73,10 @@ async def _delete_loading_keys(service: CacheService, prefix: str) -> int:
 
 
 async def _delete_page(service: CacheService, page: KeyPage) -> int:
-    """Delete a page of keys, and return their number, not counting values with invalidated tags."""
+    """Delete a page of keys, and return how many were deleted.
+
+    A value with an invalidated tag is deleted but not counted: clients already see it as missing.
+    """
     page = _without_tag_keys(page)
     visible = set(await _visible_keys(service, page))
     deleted = 0

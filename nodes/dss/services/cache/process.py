@@ -184,10 +184,11 @@ class CacheProcess:
             self._refresh_task = self._loop.create_task(self._refresh_slots(), name="cache-tend")
 
     async def _refresh_slots(self) -> None:
-        """Periodically restore any ownership records of this node's hash slots that were lost.
+        """Periodically check that the backing store lists this node as the owner of its slots.
 
-        The records are in the backing store. They are restored only while this node holds its
-        ownership lease, which guarantees that no other node has taken over the slots.
+        Each key belongs to a hash slot, and each slot has an ownership record, which the backing
+        store can lose. A lost record is rewritten only while this node holds its ownership lease.
+        The lease guarantees that no other node has taken over the slots.
         """
         while True:
             await asyncio.sleep(SLOT_REFRESH_INTERVAL_S)
@@ -245,7 +246,7 @@ class CacheProcess:
             await self._drain()
 
     async def _drain(self) -> None:
-        """Reject new transactions from all nodes, and wait a bounded time for the open ones."""
+        """Reject new cache operations from any node, and wait a bounded time for running ones."""
         self.core.close("this node is shutting down or restarting", self._clock_ms())
         self._inbox.append(Tick())
         if self._agreement.started:
@@ -295,7 +296,8 @@ class CacheProcess:
     def _apply_configured_nodes(self) -> None:
         """Switch to the configured peer list, unless a new node on it is not connected yet.
 
-        A serving node waits for the new nodes, because their keys would be unavailable otherwise.
+        Only a node that is already serving waits for the new nodes to connect. If it switched
+        earlier, the keys that the new list assigns to those nodes would be unavailable.
         """
         nodes = self._configured_nodes
         new = nodes - self._target_nodes - {self.node_id}

@@ -84,7 +84,10 @@ class CacheService(CacheProcess):
         return self._agent.lookup(key, self._clock_ms())
 
     def ttl_left_ms(self, line: Line) -> int:
-        """Return the remaining TTL of a cache line that `lookup` just returned, or 0 if none."""
+        """Return the remaining TTL of a cache line from `lookup`, or 0 if the value has no TTL.
+
+        Call this immediately after `lookup`.
+        """
         return line.ttl_left_ms(self._clock_ms())
 
     def result_from(self, line: Line) -> CacheResult:

@@ -133,10 +133,11 @@ def releases_for(command: Waiting, body: Any) -> list[Release]:
     `body` is the result of the acquire. Each release undoes a single acquire, so a re-entrant
     acquire made in the meantime stays in effect. Two kinds of grant are never undone:
 
-    * A grant with `confirm_ms` expires by itself, and the client may have confirmed it over another
-      connection.
-    * An upgrade to exclusive mode stays, because a reconnected client may already rely on it.
-      Repeating an upgrade does not raise the re-entrancy count, so a release would free the lock.
+    * A grant with `confirm_ms` is revoked automatically unless the client confirms it in time. The
+      client may have done so over another connection.
+    * An upgrade to exclusive mode is kept, because the client may have reconnected, retried the
+      upgrade and relied on it. Unlike a second acquire, that retry does not raise the re-entrancy
+      count, so a single release would free the lock.
     """
     session, owner = command.session, command.owner
     if isinstance(command, AcquireMany):

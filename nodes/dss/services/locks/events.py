@@ -65,9 +65,10 @@ class LockEvents:
     # --- session watchers ---------------------------------------------------------------
 
     def watch(self, watcher: Watcher, session: str, grants: bool = False) -> None:
-        """Notify `watcher` when the session ends or loses a lock, and optionally of its grants.
+        """Notify `watcher` when `session` ends or loses a lock.
 
-        A connection can watch STREAM_WATCHES_MAX sessions. Further sessions are ignored.
+        If `grants` is True, also notify it when the session is granted a lock. A connection can
+        watch STREAM_WATCHES_MAX sessions. Further sessions are ignored.
         """
         sessions = self._watched.setdefault(watcher, {})
         if session not in sessions:

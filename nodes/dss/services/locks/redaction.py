@@ -20,7 +20,10 @@ def redact_lock(lock: dict[str, Any]) -> None:
 
 
 def redact_result(result: Result) -> Result:
-    """Return `result` with the session ids in a deadlock's `cycle` shortened."""
+    """Hide the full session ids if `result` is a deadlock error, whose `cycle` lists sessions.
+
+    Each id is cut to a short prefix. Any other result is returned unchanged.
+    """
     status, body = result
     if status != 409 or "cycle" not in body:
         return result

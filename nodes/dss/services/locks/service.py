@@ -53,7 +53,10 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 def _with_session_id(command: SessionCreate) -> SessionCreate:
-    """Add a random session id. Generating it before the proposal keeps the log deterministic."""
+    """Return `command` with a random session id.
+
+    The id is generated before the command is proposed, so that every replica applies the same id.
+    """
     return SessionCreate(command.ttl_ms, command.name, secrets.token_hex(16))
 
 
@@ -260,7 +263,8 @@ class LockService:
 def _keyed(command: Write | Break, key: str) -> Keyed:
     """Wrap `command` with its idempotency key and a digest of the request.
 
-    The digest omits a generated session id, which would differ on every retry.
+    For a request that creates a session, the digest omits the session id. The node generates a new
+    id on every retry, so the digests would otherwise never match.
     """
     item = request = KEYED_CODEC.encode_item(0, command)
     if isinstance(command, SessionCreate):

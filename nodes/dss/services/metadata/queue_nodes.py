@@ -96,7 +96,7 @@ class QueueNodes:
         return found
 
     async def add(self, node_id: str, *, dry_run: bool) -> Plan:
-        """Assign `node_id` its share of the partitions. A node that has its share is unchanged.
+        """Give `node_id` its share of the partition replicas, unless it already has that share.
 
         Raises:
             Invalid: the node is not a queue node.
@@ -127,7 +127,7 @@ class QueueNodes:
         return await self._move(machine, [*assigned_nodes(machine.table), node_id], dry_run=dry_run)
 
     async def remove(self, node_id: str, *, dry_run: bool) -> Plan:
-        """Reassign the replicas of `node_id` to other nodes. It serves until they have moved.
+        """Reassign all replicas of `node_id`. The node keeps serving them until they have moved.
 
         Raises:
             NotFound: there is no such queue node.

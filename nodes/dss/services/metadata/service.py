@@ -146,7 +146,10 @@ class MetadataService:
         }
 
     def nodes(self) -> NodeConfig:
-        """Return this node's configuration, extended by the active nodes in the metadata."""
+        """Return this node's configuration, adding the metadata's active nodes to its peer lists.
+
+        `with_active` defines which nodes are active.
+        """
         machine = self._machine()
         if machine is None:
             return self._config
@@ -224,8 +227,8 @@ class MetadataService:
     async def _announce_loop(self) -> None:
         """Keep this node's address in the metadata, and remove nodes that have long been absent.
 
-        Unlike other nodes, lock nodes do not register. Announcing its address is what adds a lock
-        node to the metadata.
+        Queue and cache nodes enter the metadata by registering. A lock node does not register: it
+        enters the metadata by announcing its address here.
         """
         command = AnnounceAddress(self._config.node_id, address_of(self._config.me), "lock")
         while True:

@@ -112,7 +112,10 @@ class MetadataView:
         return [node.id for node in self._nodes.raft_peers]
 
     def nodes(self) -> NodeConfig:
-        """Return this node's configuration, extended by the active nodes in the metadata."""
+        """Return this node's configuration, adding the metadata's active nodes to its peer lists.
+
+        `with_active` defines which nodes are active.
+        """
         return with_active(self._config, self.state.members, self._assigned, self._transport)
 
     @property
@@ -242,8 +245,9 @@ class MetadataView:
     async def _wait_until_address_missing(self, address: Address) -> None:
         """Wait until this node needs to register again because the metadata lacks its address.
 
-        That happens when the cluster reaches the feature level that stores addresses, or when the
-        node was unreachable for so long that it was removed.
+        The address can be missing for two reasons. The node may have registered before the cluster
+        was upgraded to a feature level that stores addresses. Or the node was unreachable for so
+        long that it was removed from the metadata.
         """
         while True:
             await asyncio.sleep(ADDRESS_CHECK_INTERVAL_S)

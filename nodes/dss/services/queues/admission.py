@@ -81,9 +81,10 @@ class Admission:
         return None
 
     def limit_reason(self, queue: str, reason: str) -> str:
-        """Return a nack's or reject's `reason`, truncated if `queue` is out of memory or disk.
+        """Return a nack's or reject's `reason`, truncated if a node has no capacity for `queue`.
 
-        A nack or reject is never refused, but its reason stays in memory with the dead letter.
+        The reason is stored with the dead letter, so it uses memory. A nack or reject is never
+        refused for lack of capacity, so truncation is the only way to limit that memory.
         """
         if len(reason) <= FREE_REASON_BYTES and reason.isascii():
             return reason
@@ -109,7 +110,7 @@ class Admission:
                 )
 
     def _fits(self, report: Report, queue: str, added: int) -> bool:
-        """Check whether the node of `report` has capacity for `added` more bytes of `queue`."""
+        """Check whether the node that sent `report` can store `added` more bytes for `queue`."""
         size, reserved = self._measure(queue)
         needed = added + reserved
         return _has_capacity(report.memory, size, needed) and _has_capacity(
@@ -180,10 +181,10 @@ def _has_capacity(usage: Usage, size: int, needed: int) -> bool:
 
 
 def _is_tight(report: Report, added: int) -> bool:
-    """Return True if the node is full enough that a send needs the exact, per-queue check.
+    """Return True if the node is so full that adding `added` bytes needs a per-queue check.
 
-    This cheap test compares the free capacity with twice the stored bytes. The factor 2 covers the
-    headers that messages gain in a dead-letter queue.
+    This cheap test is true if the free capacity would fall below twice the stored bytes. The factor
+    2 allows for the headers that messages gain when they move to a dead-letter queue.
     """
     return report.free - added < 2 * report.disk.used
 

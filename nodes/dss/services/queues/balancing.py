@@ -28,7 +28,7 @@ behind a large remote backlog.
 
 
 class ReceiveBalancer:
-    """Orders the partitions and nodes that a receive tries."""
+    """Chooses the order in which a receive request tries the partitions and nodes."""
 
     def __init__(self, partitions: Partitions) -> None:
         self._partitions = partitions
@@ -74,9 +74,9 @@ class ReceiveBalancer:
     def fullest_peer(self, queue: str, wanted: int) -> str | None:
         """Return the peer that can supply far more of the `wanted` messages than this node, if any.
 
-        Every receive costs a log write, however few messages it gets. Messages with keys are spread
-        over all nodes, so a consumer that always took the few local ones would let the other nodes'
-        backlogs grow.
+        A receive request costs a log write however few messages it gets, so it should go where the
+        backlog is. Messages with keys are spread over all nodes. If a consumer always took the few
+        messages on its own node, the other nodes' backlogs would grow.
         """
         if wanted < BACKLOG_RATIO or queue in self._partitions.prioritized:
             return None

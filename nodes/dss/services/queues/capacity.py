@@ -83,12 +83,12 @@ _decode = msgspec.msgpack.Decoder(Report).decode
 
 
 def log_budget(memory_limit: int) -> int:
-    """Return the memory for the Raft logs of a queue node."""
+    """Return the bytes of memory that a queue node reserves for its Raft logs."""
     return min(memory_limit // 8, LOG_BUDGET_BYTES_MAX)
 
 
 def request_budget(memory_limit: int) -> int:
-    """Return the memory for the requests and responses in flight on a queue node."""
+    """Return the bytes of memory that a queue node reserves for requests and responses."""
     return memory_limit // 8
 
 

@@ -1,6 +1,7 @@
-"""Tracking of sends that are proposed to Raft but not yet applied.
+"""Tracking of send commands that have been proposed to Raft but not yet applied.
 
-A receive can then be proposed right behind such a send, and share its log write.
+Knowing about these messages lets the node propose a receive command for them immediately. The send
+command and the receive command then share one log write.
 """
 
 from __future__ import annotations
@@ -42,7 +43,10 @@ class InFlightSends:
         return send
 
     def total(self, now_s: float) -> int:
-        """Return the number of messages in sends that have neither completed nor stalled."""
+        """Return the number of messages in the send commands that are still awaiting a result.
+
+        A command that has had no result for STALL_TIMEOUT_S is no longer counted.
+        """
         sends = self._sends
         while sends:
             first = sends[0]

@@ -93,8 +93,8 @@ class Management(QueueBase):
         """Run a purge, redrive or dead-letter drop in every partition, and return the total count.
 
         One command handles a limited number of messages, so it is repeated until none remain. The
-        first result fixes a cutoff for the repeats, so that the operation ends even while new
-        messages arrive.
+        repeated commands skip messages that arrived after the first command. The operation
+        therefore ends even while new messages keep arriving.
         """
 
         async def drain(partition: int) -> int:

@@ -259,9 +259,10 @@ class Moves:
         return asyncio.get_running_loop().time() - self._reserved_s[partition] < RESERVATION_S
 
     async def _expire_reservations(self) -> None:
-        """Forget the replica transfers to this node that the leader cancelled midway.
+        """Stop counting the incoming replica transfers that their leader cancelled midway.
 
-        They would otherwise keep counting towards JOINS_MAX.
+        A node accepts at most JOINS_MAX transfers at a time, so cancelled ones would block new
+        ones.
         """
         for partition in list(self._reserved_s):
             waits = self._is_joining(partition) and not self._is_fresh(partition)
@@ -269,7 +270,10 @@ class Moves:
                 del self._reserved_s[partition]
 
     async def _joined(self) -> bytes:
-        """Wait until the new, empty Raft group is on disk, so that the leader may send entries."""
+        """Respond to a leader's `queue.join` RPC once this node's new, empty replica is on disk.
+
+        The leader may send log entries after it receives this response.
+        """
         await self._consensus.durable()
         return b""
 

@@ -207,9 +207,10 @@ class Partitions:
     def _check_caught_up(self) -> tuple[list[int], int]:
         """Return the partitions assigned to this node, and how many of them it is a voter in.
 
-        Once the node is a voter in all of them, this sets `_caught_up`, so that the node stays
-        ready while it receives further partitions. A node with a replaced disk is not ready before
-        `_caught_up` is set, because its partitions are still one replica short.
+        This also sets `_caught_up` once the node is a voter in all of them. Until then, the node
+        reports that it is not ready: after a disk replacement, for example, its partitions are
+        still one replica short. The flag is never cleared, so the node stays ready while it joins
+        partitions that are assigned to it later.
         """
         assigned = [p for p, row in enumerate(self._view.table) if self._me in row.nodes]
         voting = sum(self.is_voter(partition) for partition in assigned)
@@ -243,9 +244,10 @@ class Partitions:
     def leaders(self) -> dict[str, None]:
         """Return the other nodes that lead a partition, or that might.
 
-        If this node lacks a replica of some partition, it cannot know that leader, so all other
-        queue nodes are returned. The assignments in the metadata cannot narrow this down, because a
-        partition may be moving.
+        This node knows a partition's leader only if it has a replica of that partition. If it lacks
+        any replica, all other queue nodes are returned. The assignments in the metadata cannot
+        narrow this down, because a partition that is being moved may still be led by an unassigned
+        node.
         """
         if len(self.machines) < len(self._view.table):
             return dict.fromkeys(self._view.queue_nodes)
@@ -294,7 +296,10 @@ class Partitions:
     async def submit_with_fallback(
         self, partition: int, newer: msgspec.Struct, older: msgspec.Struct | None
     ) -> Result:
-        """Submit `newer`. If the partition's feature level is too low for it, submit `older`."""
+        """Submit the command `newer`, or `older` if the partition does not support `newer` yet.
+
+        A partition supports a command once its feature level is high enough.
+        """
         result = await self.submit(partition, newer)
         if older is not None and is_too_new(*result):
             result = await self.submit(partition, older)
@@ -308,7 +313,9 @@ class Partitions:
         return partition in self.machines and self.machines[partition].level >= QUEUES_LEVEL
 
     def check_level(self, settings: QueueSettings) -> None:
-        """Refuse queue settings that are too new for some queue node, since every node reads them.
+        """Refuse queue settings that some queue node's release is too old to support.
+
+        Every queue node reads every queue's settings, so all of them must support the settings.
 
         Raises:
             RemoteError: 409 `feature_level`, if a partition's feature level is too low.
@@ -334,7 +341,10 @@ class Partitions:
                 )
 
     async def configure(self, entry: QueueEntry) -> None:
-        """Apply a queue's definition to all partitions. Any without a quorum are updated later."""
+        """Apply a queue's definition to all partitions.
+
+        A partition that has no quorum now is updated later.
+        """
         known = (entry.incarnation, entry.version)
         behind = [
             partition
@@ -353,7 +363,8 @@ class Partitions:
     async def _forward(self, partition: int, command: msgspec.Struct) -> Result:
         """Forward `command` to a node that has a replica of `partition`.
 
-        The assigned replicas are tried first. During a move, another node may still have the data.
+        The nodes that the metadata assigns to the partition are tried first. The other nodes are
+        tried next, because a partition that is being moved may still be on its previous nodes.
         """
         assigned = self._view.table[partition].replicas
         body = _encode((partition, self._codec.encode_item(1, command)))
@@ -422,9 +433,9 @@ class Partitions:
         self._promote(partition, machine)
 
     def _promote(self, partition: int, machine: QueueMachine) -> None:
-        """Start serving requests from a joining replica, if this node has become a voter.
+        """Start serving requests from the local replica of `partition`, if it has become a voter.
 
-        Before that, the replica's state is too stale to use.
+        A replica that is not a voter yet is still catching up, and is too stale to use.
         """
         if self.is_voter(partition):
             del self.non_voting[partition]
@@ -437,8 +448,9 @@ class Partitions:
 
         In a new cluster, each Raft group is bootstrapped with its assigned nodes as voters. If the
         groups are known to exist on other nodes already, this node creates empty replicas instead,
-        which the leaders then fill. It does not wait for a leader to ask it to join, because a
-        leader that already lists this node as a member never asks.
+        which the leaders then fill. A leader normally asks a node to create such a replica. This
+        node does not wait for that request, because a leader that already lists it as a member
+        never sends one.
         """
         if self._restoring is not None and not self._restoring.done():
             return
@@ -482,7 +494,8 @@ class Partitions:
     async def _restore(self, missing: dict[int, Configuration], origin: Origin | None) -> None:
         """Bootstrap the `missing` partitions from the backup one by one, then delete the backup.
 
-        A node that was added after the restore has no partitions to bootstrap.
+        The backup is the one that `dss restore` copied into the data directory. `missing` is empty
+        on a node that was added to the cluster after the restore.
         """
         assert self._seeds is not None
         for partition, voters in missing.items():
@@ -560,7 +573,10 @@ class Partitions:
         self._schedule_reconcile()
 
     def _rebalance_leaders(self) -> None:
-        """Start leadership transfers to the partitions' preferred leaders that are connected."""
+        """Start transferring leadership of partitions to their preferred leaders, if connected.
+
+        A partition's preferred leader is the first node that the metadata assigns to it.
+        """
         now_s = asyncio.get_running_loop().time()
         transfers = 0
         for partition in self.led:

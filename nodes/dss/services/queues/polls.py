@@ -57,7 +57,9 @@ _decode_hint = msgspec.msgpack.Decoder(Hint).decode
 
 
 class Poll:
-    """One waiting receive. The future `woken` completes when it should check for messages again.
+    """A long poll: one receive request that is waiting for messages.
+
+    The future `woken` completes when the poll should check for messages again.
 
     Args:
         disconnected: returns True if the client has gone. The poll then ends without messages.
@@ -123,7 +125,7 @@ class Polls:
     def announced_s(self, queue: str) -> float | None:
         """Return when this node last asked its peers to report new messages in `queue`.
 
-        Return None if that subscription has ended.
+        Return None if this node is not currently subscribed to such reports.
         """
         return self._announced_s.get(queue)
 
@@ -144,7 +146,7 @@ class Polls:
     def begin(self, queue: str, disconnected: Callable[[], bool]) -> Poll:
         """Register a long poll, and ask the other nodes to report new messages in `queue`.
 
-        The request is sent at most once per INTEREST_REFRESH_S.
+        The other nodes are asked at most once per INTEREST_REFRESH_S for each queue.
 
         Raises:
             Overloaded: LONG_POLLS_MAX polls are already waiting.

@@ -1,7 +1,8 @@
-"""A queue's own limits, `max_length` and `max_bytes`, checked by the node that takes a send.
+"""Enforces a queue's `max_length` and `max_bytes` on the node that gets a send request.
 
-Both limits are enforced only approximately. The node does not count sends in flight. If it has no
-replica of a partition, it assumes that the partition holds as much as the average local one.
+Both limits are approximate. The node does not count messages that are still being replicated. If it
+has no replica of a partition, it assumes that the partition holds the average of the partitions
+that it does have.
 """
 
 from __future__ import annotations

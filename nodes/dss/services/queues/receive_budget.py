@@ -32,7 +32,7 @@ class ReceiveBudget:
         self._sample = resources.samples
 
     def allowance(self) -> int:
-        """Return how many bytes of messages the next receive may take."""
+        """Return how many bytes of messages the next receive request may lease."""
         resources = self._resources
         if self._sample != resources.samples:
             self._sample, self._charged = resources.samples, 0

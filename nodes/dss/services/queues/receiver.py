@@ -104,7 +104,7 @@ def unknown_queue(name: str) -> NotFound:
 
 
 class Receiver:
-    """Serves the receives of this node's clients, and the `queue.receive` calls of its peers."""
+    """Serves the receive requests of this node's clients, and its peers' `queue.receive` RPCs."""
 
     def __init__(
         self,
@@ -194,10 +194,11 @@ class Receiver:
     def _propose_receives(
         self, request: ReceiveRequest
     ) -> list[tuple[int, asyncio.Future[Result]]]:
-        """Propose receives for up to `request.max` messages in the partitions that this node leads.
+        """Propose commands that lease up to `request.max` messages in total.
 
-        Each partition is asked only for messages that other receives in progress have not already
-        requested. This avoids wasted log entries, and keeps the total within `request.max`.
+        Only the partitions that this node leads are used. Each is asked for no more messages than
+        it has left after the other pending receive requests. This avoids log entries that lease
+        nothing.
         """
         wanted = request.max
         shares: list[tuple[int, int]] = []
@@ -257,9 +258,10 @@ class Receiver:
     ) -> ResultFuture:
         """Call `send`, which proposes `count` messages to a partition that this node leads.
 
-        Long polls are woken first, so that they propose their receives in the next event-loop
-        iteration, before the send is written to the Raft log. One log write then holds both the
-        messages and their leases. If the send fails, the receives find nothing and keep waiting.
+        Long polls are woken first, so that they propose their receive commands in the next
+        event-loop iteration, before the messages are written to the Raft log. One log write then
+        holds both the messages and their leases. If the messages cannot be stored, the polls find
+        nothing and keep waiting.
         """
         key, clock = (partition, queue), asyncio.get_running_loop().time
         in_flight = self._in_flight.get(key)
@@ -296,9 +298,10 @@ class Receiver:
     async def _await_or_release(
         self, queue: str, future: asyncio.Future[Kind], extract: Callable[[Kind], list[Leased]]
     ) -> Kind:
-        """Await a pending lease. If the caller is cancelled, release the messages when they arrive.
+        """Await `future`, the result of a request that leases messages.
 
-        They would otherwise stay hidden until their visibility timeout.
+        If the caller is cancelled, release those messages when the result arrives. They would
+        otherwise stay hidden until their visibility timeout.
         """
         try:
             return await asyncio.shield(future)
@@ -338,15 +341,16 @@ class Receiver:
                 return
 
     def became_ready(self, queue: str, partition: int) -> None:
-        """Wake long polls of `queue` if `partition` has messages that no receive has requested.
+        """Wake long polls of `queue` if `partition` has messages available for them.
 
-        This node must lead `partition`.
+        Messages that pending receive requests will take are not available. This node must lead
+        `partition`.
         """
         if self._polls.has_waiters(queue) and (count := self._available(partition, queue)) > 0:
             self._polls.ready(queue, count)
 
     def _wake_remaining(self, queue: str) -> None:
-        """Wake long polls of `queue` for any messages that no receive has requested yet.
+        """Wake long polls of `queue` if it has more messages than pending receive requests want.
 
         Only the partitions that this node leads are checked.
         """
@@ -359,9 +363,9 @@ class Receiver:
     async def _receive_remote(self, request: ReceiveRequest, hinted: str | None) -> list[Leased]:
         """Try the other partition leaders one at a time, until one returns messages.
 
-        `hinted` is a node that has just reported messages; it is tried first. A long poll skips
-        nodes that were recently empty and will report new messages, so that local messages do not
-        wait for those round trips.
+        `hinted` is a node that has just reported messages; it is tried first. A long poll skips a
+        node that recently had no messages and has been asked to report new ones. Querying that node
+        would only delay the delivery of messages that arrive on this node in the meantime.
 
         Raises:
             Unavailable: this node leads no partition, and no other node responded.
@@ -417,9 +421,10 @@ class Receiver:
         return leased
 
     def _peer_order(self, queue: str, hinted: str | None) -> list[str]:
-        """Order the peers to receive from: round-robin, with recently empty ones last.
+        """Return the peers in the order in which to ask them for messages of `queue`.
 
-        `hinted`, a node that has just reported messages, goes first.
+        `hinted`, a node that has just reported messages, goes first. The others follow in
+        round-robin order, except that peers that recently had no messages go last.
         """
         nodes = list(self._partitions.leaders())
         if not nodes:
@@ -436,7 +441,7 @@ class Receiver:
         return nodes
 
     def _all_will_hint(self, queue: str) -> bool:
-        """Return True if every peer was recently empty and will report new messages of `queue`.
+        """Return True if every peer recently had no messages of `queue`, and will report new ones.
 
         A long poll then does not need to query any of them.
         """
@@ -444,7 +449,7 @@ class Receiver:
         return bool(others) and all(self._will_hint(queue, node) for node in others)
 
     def _will_hint(self, queue: str, node: str) -> bool:
-        """Return True if `node` was recently empty and will report new messages of `queue`."""
+        """Return True if `node` recently had no messages of `queue`, and will report new ones."""
         requested_s = self._empty_s.get(queue, {}).get(node)
         announced_s = self._polls.announced_s(queue)
         if requested_s is None or announced_s is None or requested_s < announced_s:
@@ -511,9 +516,10 @@ def _decode_response(body: bytes) -> list[Leased]:
 
 
 def _merge_leased(partitions: list[int], results: list[Result]) -> list[Leased]:
-    """Combine the messages of several partitions' results, skipping the failed ones.
+    """Combine the messages that several partitions leased, skipping the results that are errors.
 
-    If a failed receive is applied later after all, its messages are released (see `Receive.mark`).
+    A receive command that failed with an unknown outcome may still be applied later. The messages
+    that it leases are then released (see `Receive.mark`).
     """
     leased: list[Leased] = []
     for partition, result in zip(partitions, results, strict=True):

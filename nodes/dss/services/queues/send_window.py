@@ -1,11 +1,11 @@
-"""Backpressure for producers: a limit, the send window, on the bytes a node replicates at once.
+"""Backpressure for producers: the send window limits the bytes that a node replicates at once.
 
 A message in flight is in memory several times: as the request, the log entry, the WAL record and a
 frame for each follower. Sends that do not fit in the window wait in FIFO order. The window shrinks
 as the queue nodes' free capacity falls, so that the sends in flight cannot exceed that capacity.
 
-Each queue may always have one small send in flight, even when the window is full. Sends to a
-stalled partition can fill the window, but they therefore cannot block the other queues.
+Send requests to a stalled partition can fill the window. So that they cannot block the other
+queues, each queue may always have one small request in flight, even when the window is full.
 """
 
 from __future__ import annotations
@@ -45,7 +45,9 @@ class SendWindow:
         """The number of sends that are waiting or in flight, by queue."""
 
     async def acquire(self, queue: str, size: int) -> None:
-        """Wait until `size` more bytes of sends may be in flight. The caller must `release` them.
+        """Wait until a send request of `size` bytes fits in the limit on bytes being replicated.
+
+        The caller must call `release` when the request has completed.
 
         Raises:
             Overloaded: too many sends are waiting already.

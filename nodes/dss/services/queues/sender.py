@@ -185,7 +185,10 @@ class Sender:
         return retry
 
     def _may_fit_elsewhere(self, status: int, body: Any) -> bool:
-        """Check whether another partition could accept a send that had no effect in this one."""
+        """Return True if messages that one partition refused are worth retrying on another.
+
+        `status` and `body` are the first partition's error response.
+        """
         if body.get("code") != "queue_full":
             return status == 503
         # A full node refuses all its partitions, so only those on other nodes are worth a try.

@@ -68,7 +68,10 @@ class Settlements(QueueBase):
     async def nack(
         self, queue: str, receipts: Sequence[str], delay_ms: int, reason: str = ""
     ) -> list[Outcome]:
-        """Report failed attempts: redeliver the messages after `delay_ms`, or dead-letter them."""
+        """Report that processing failed, so that the messages are redelivered after `delay_ms`.
+
+        A message that has no attempts left is dead-lettered instead.
+        """
         plain = delay_ms <= VISIBILITY_MS_MAX
         reason = self.admission.limit_reason(queue, reason)
 
