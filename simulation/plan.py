@@ -143,7 +143,10 @@ class Plan:
         self.snapshot_every_entries = 100_000
 
     def _use_stale_leaders(self) -> None:
-        """Produce stale leaders, which receive delayed messages while their own are dropped."""
+        """Produce deposed leaders that still believe they lead.
+
+        Messages to a leader are delayed, and then all messages from it are dropped.
+        """
         self.nodes = 3
         self.workloads = ("tally",)
         self.settings = msgspec.structs.replace(

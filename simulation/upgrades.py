@@ -56,7 +56,7 @@ class Upgrades:
                 self._upgrade(node)
 
     def replaced(self, node: SimNode) -> None:
-        """Possibly give a node with a new disk the old release, and schedule its upgrade.
+        """Sometimes downgrade a wiped node to the old release, and schedule its upgrade.
 
         The old release supports only the lowest feature level. Until the node is upgraded, only a
         Raft group that is still at that level may add it.
@@ -80,9 +80,9 @@ class Upgrades:
     def stopped(self, node: SimNode) -> None:
         """Stop a node that received log entries too new for its release, until it is upgraded.
 
-        This happens to a node that came back with a new disk and the old release, while its node id
-        is still in the Raft membership. A real node would exit with code 78 on such entries. In a
-        real cluster, however, the node receives no log entries until it has been added again.
+        This happens if a node returns with a new disk and the old release while a Raft group still
+        lists its node id. A real node would exit with code 78 on such entries. Only the simulator
+        delivers them: a real cluster sends the node no entries until it has been added again.
         """
         self._sim.chaos.counts["stopped_by_a_level"] += 1
         self._stopped[node.node_id] = None

@@ -16,7 +16,10 @@ WORKERS_MAX = 8
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Allow `await client.lock(name).acquire()`: tests use it to keep a lock busy."""
+    """Ignore the SDK's warning that a lock is still held.
+
+    Tests call `await client.lock(name).acquire()` without a release, to keep a lock busy.
+    """
     config.addinivalue_line("filterwarnings", "ignore:lock .* is still held:ResourceWarning")
 
 
@@ -29,9 +32,9 @@ def pytest_xdist_auto_num_workers() -> int:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Give all tests of real processes to one worker.
+    """Assign all tests that start real node processes to the same pytest-xdist worker.
 
-    They then share one cluster, and two clusters never compete for the cores.
+    Those tests then share one cluster, and two clusters never compete for the CPU cores.
     """
     for item in items:
         if PROCESSES in item.path.parents:
@@ -42,7 +45,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_report_to_serializable() -> Generator[None, Any, Any]:
-    """Escape lone surrogates: a worker crashes when it sends a report that contains one."""
+    """Escape lone Unicode surrogates in a test report, or the xdist worker crashes sending it."""
 
     def escaped(value: Any) -> Any:
         if isinstance(value, str):

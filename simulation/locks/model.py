@@ -69,14 +69,18 @@ class Wait(msgspec.Struct, eq=False):
 
     @property
     def sort_key(self) -> tuple[int, int, int]:
-        """The queue order: upgrades, then arrival time adjusted for priority, then `number`."""
+        """The position in the wait queue.
+
+        Upgrades come first. Other requests are ordered by arrival time, and a higher priority
+        counts as an earlier arrival. `number` breaks ties.
+        """
         upgrade = self.kind == "upgrade"
         early_ms = 0 if upgrade else self.since_ms - PRIORITY_LEVEL_MS * self.priority
         return (not upgrade, early_ms, self.number)
 
 
 class Lock(msgspec.Struct, eq=False):
-    """One lock's holders and waits. `waits` is unsorted; `queue` has them in service order."""
+    """One lock's holders and waiting requests. `waits` is unsorted; `queue` is in grant order."""
 
     holders: dict[HolderId, Hold] = {}
     waits: list[Wait] = []
@@ -146,7 +150,10 @@ class LockModel:
             self.locks[name].waits.remove(wait)
 
     def move(self, wait: Wait, at: tuple[int, int]) -> None:
-        """Attach `wait` to another request, given as (log index, position in the entry)."""
+        """Make `wait` belong to another attempt of the same request, such as a retry.
+
+        `at` identifies that attempt by (Raft log index, position in the entry).
+        """
         del self.waits[wait.at]
         wait.at = at
         self.waits[at] = wait
@@ -159,7 +166,10 @@ class LockModel:
         return next((wait for wait in self.waits.values() if at in wait.duplicates), None)
 
     def waits_of(self, holder: HolderId, names: Iterable[str]) -> list[Wait]:
-        """Return the owner's waits for any of `names`, in that order and without duplicates."""
+        """Return the requests of `holder` that wait for any of the locks in `names`.
+
+        The requests follow the order of `names`. A multi-lock request is listed only once.
+        """
         found = {
             id(wait): wait
             for name in names
@@ -196,11 +206,10 @@ class LockModel:
         """Return what blocks `wait`, as its outgoing edges in the wait-for graph.
 
         Returns:
-            A tuple (vertices, semaphore grants, missing permits). The vertices are the waits and
-            lock owners that block `wait`. If `wait` needs semaphore permits, the vertex list ends
-            with the owners of the semaphore grants, in the same order as the grants. `wait` can be
-            granted once those owners have released the missing number of permits, and all other
-            vertices have stopped blocking it.
+            A tuple (vertices, grants, missing). `vertices` lists the waiting requests and the lock
+            holders that block `wait`. The other two apply if `wait` needs semaphore permits:
+            `grants` lists the semaphore's current grants, whose holders end `vertices` in the same
+            order. Those holders stop blocking `wait` once they release `missing` permits in total.
         """
         nodes: list[Node] = []
         shares: dict[HolderId, Hold] = {}
@@ -236,7 +245,11 @@ class LockModel:
         return [*nodes, *shares], list(shares.values()), missing
 
     def stuck(self) -> list[Wait]:
-        """Return the deadlocked waits: those still on a cycle after reducing the wait-for graph."""
+        """Return the waiting requests that are deadlocked.
+
+        Vertices that can proceed are removed from the wait-for graph until no more can be removed.
+        A request is deadlocked if it is then still on a cycle.
+        """
         edges: dict[Node, list[Node]] = {}
         shares: dict[Node, tuple[list[Hold], int]] = {}
         for wait in self.waits.values():

@@ -226,7 +226,10 @@ def _semaphore(client: LockClient, session: ClientSession, owner: str) -> Task:
 
 
 def _upgrade(client: LockClient, session: ClientSession, owner: str) -> Task:
-    """Acquire shared, upgrade, and sometimes downgrade. Two concurrent upgrades deadlock."""
+    """Acquire a lock in shared mode, upgrade it to exclusive, and sometimes downgrade it again.
+
+    If two clients upgrade the same lock concurrently, they deadlock.
+    """
     rng = client.rng
     name = client.load.random_lock_name(rng)
     request = Acquire(session.id, name, "shared", rng.choice([0, 500, 3_000]), owner)
@@ -274,7 +277,10 @@ def _many(client: LockClient, session: ClientSession, owner: str) -> Task:
 
 
 def _nested(client: LockClient, session: ClientSession, owner: str) -> Task:
-    """Take two locks in random order. A deadlock victim retries, sometimes releasing first."""
+    """Acquire two locks in random order, which can deadlock with other clients.
+
+    If the second acquire fails with `deadlock`, retry it, sometimes after releasing the first lock.
+    """
     rng = client.rng
     names = [f"lock-{number}" for number in range(client.load.sim.plan.lock_names)]
     held: list[Belief] = []

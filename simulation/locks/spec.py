@@ -95,8 +95,8 @@ class VerifyOp(msgspec.Struct, frozen=True):
     """A check of whether a fencing token is currently valid.
 
     Attributes:
-        own: True if the token was granted to the caller itself. The token then cannot belong to a
-            holder whose token is unknown because its acquire's response was lost.
+        own: True if the token was granted to the caller itself. A holder whose acquire response was
+            lost normally matches any token, but it cannot match this one.
         newest: the lock's largest token, according to the response.
     """
 

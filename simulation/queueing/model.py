@@ -300,8 +300,8 @@ class PartitionModel:
     def _redrive(self, queue: QueueModel, command: Redrive) -> BulkResult:
         """Requeue dead letters, by default into the queue in which they failed.
 
-        If `queue` is the dead-letter queue of other queues, the messages that they moved into it
-        are requeued too.
+        `queue` may also be the dead-letter queue of other queues. The failed messages that it
+        received from those queues are then requeued too.
         """
         letters, result = self._take_letters(queue, command)
         redriven = {sequence: letter.message for sequence, letter in letters.items()}

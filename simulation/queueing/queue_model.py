@@ -106,7 +106,7 @@ class QueueModel:
 
 
 def ttl_is_next(message: ModelMessage) -> bool:
-    """Return True if the message's TTL is its next deadline, and not a lease or delay."""
+    """Return True if the message's next timed event is its expiry, not a lease or delay ending."""
     return (
         not message.leased and message.expires_ms > 0 and _event_ms(message) == message.expires_ms
     )

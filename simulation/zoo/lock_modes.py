@@ -227,7 +227,7 @@ def break_does_not_release_the_lock() -> Iterator[None]:
 
 @contextlib.contextmanager
 def only_newest_duplicate_gets_the_result() -> Iterator[None]:
-    """Planted bug: of several attempts of one waiting acquire, only the newest gets the result."""
+    """Planted bug: if a waiting acquire is retried, only its latest attempt gets the result."""
 
     def broken(self: LockWaitQueues, waiter: Waiter, result: Result) -> None:
         self._wakes.append(Wake(waiter.index, waiter.position, *result))

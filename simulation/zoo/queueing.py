@@ -226,9 +226,9 @@ def redriven_message_keeps_its_tries() -> Iterator[None]:
 
 @contextlib.contextmanager
 def redriven_record_breaks_the_heap() -> Iterator[None]:
-    """Planted bug: make message records incomparable, which breaks a heap on equal keys.
+    """Planted bug: make message records incomparable, so that a tie in a heap raises an error.
 
-    Keys are equal when a redriven message meets its own stale entry in the heap.
+    A tie occurs when a message is redriven while the heap still has an old entry for that message.
     """
 
     def broken(self: Record, other: Record) -> Any:

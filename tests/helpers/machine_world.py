@@ -97,7 +97,10 @@ class World:
         return token
 
     def wait(self, *args: Any, wait_ms: int = 5_000, **kwargs: Any) -> int:
-        """Submit an acquire that must block. Return the log index that its later result carries."""
+        """Submit an acquire, assert that it has to wait, and return its log index.
+
+        The state machine later delivers the acquire's result under that index.
+        """
         assert self.acquire(*args, wait_ms=wait_ms, **kwargs) == PENDING
         return self.index
 

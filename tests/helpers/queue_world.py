@@ -99,7 +99,10 @@ class World:
         return node
 
     async def restart(self, node_id: str, *, new_disk: str = "") -> Node:
-        """Restart a node with the current peer lists, on its old disk or an empty `new_disk`."""
+        """Restart a node with the RAFT_PEERS and QUEUE_NODES that `list_nodes` last set.
+
+        The node keeps its disk. If `new_disk` is given, it gets an empty disk with that id instead.
+        """
         before = self.nodes.pop(node_id)
         await before.stop()
         for number, group in self.groups.items():

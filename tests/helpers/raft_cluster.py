@@ -200,7 +200,7 @@ class Node:
         self.prune()
 
     def prune(self) -> None:
-        """Delete the older snapshots that the core is no longer sending."""
+        """Delete the superseded snapshots, except those needed for a transfer to a follower."""
         keep = self.raft.snapshot_in_transfer
         self.older = {i: s for i, s in self.older.items() if keep is not None and i >= keep}
 

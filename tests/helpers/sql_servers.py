@@ -34,7 +34,10 @@ def _program(name: str, package: str) -> str:
 
 @contextmanager
 def _folder() -> Iterator[tuple[str, str | None]]:
-    """Yield a temporary folder and the user to run the server as, since neither accepts root."""
+    """Yield a temporary folder, and the user to run the server as (None for the current user).
+
+    PostgreSQL and MariaDB refuse to run as root, so root runs them as `nobody`.
+    """
     # Prefer a RAM disk, where creating tables is faster. pytest's tmp_path cannot be used, because
     # other users cannot access it.
     memory = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None

@@ -35,9 +35,9 @@ class Key:
         self._lock = threading.Lock()
 
     def check(self, min_version: int, version: int, value: bytes) -> str:
-        """Record a response, and return a description of the violation, or "" if there is none.
+        """Record a response, and return a description of its inconsistency, or "" if it has none.
 
-        `min_version` is the value that `newest` had before the request was sent.
+        `min_version` is the highest version that any client had seen before the request was sent.
         """
         with self._lock:
             self.newest = max(self.newest, version)
@@ -95,8 +95,8 @@ class Client(threading.Thread):
 class CacheLoad:
     """A context manager that runs the clients, and fails on exit if any of them saw a violation.
 
-    Each node is the home of two keys. One is written through the first node, the other through the
-    second.
+    Each node is the home of two keys. One key is written through the cluster's first node, and the
+    other key through its second node.
     """
 
     def __init__(self, cluster: CacheNodes) -> None:

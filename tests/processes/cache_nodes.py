@@ -55,7 +55,7 @@ class CacheNodes(NodeProcesses):
             env.update(CACHE_PEERS=json.dumps(peers), MEMORY_URL=f"redis://127.0.0.1:{port}/0")
 
     def failed_over_nodes(self, *names: str) -> list[str]:
-        """Return the nodes for which the given nodes currently act as failover homes."""
+        """Return the nodes whose keys the given nodes currently serve after a failover."""
         found = []
         for name in names:
             reply = request("GET", f"{self.url(name)}/v1/cache:stats")

@@ -16,9 +16,10 @@ LEASE_S = 2.0
 
 
 class BatchWorkload:
-    """A workload that sends, receives and acks record batches, from `with` until `finish`.
+    """A workload that sends, receives and acks messages in batches, from `with` until `finish`.
 
-    The sizes differ on purpose: a receive splits a batch, and an ack covers only part of a receive.
+    The batch sizes differ on purpose. A receive request gets only part of a sent batch, and an ack
+    covers only some of the received messages.
     """
 
     def __init__(self, url, name):

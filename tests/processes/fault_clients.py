@@ -123,7 +123,10 @@ class HttpClient:
 
 
 class StreamClient:
-    """A stream client with one stream at a time. Its keys are session sequence numbers."""
+    """A lock client that keeps one WebSocket stream open at a time.
+
+    In place of idempotency keys, it uses sequence numbers that restart with each session.
+    """
 
     def __init__(self) -> None:
         self._loop = asyncio.new_event_loop()

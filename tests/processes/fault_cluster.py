@@ -117,7 +117,7 @@ class FaultCluster(NodeProcesses):
     # --- status ---
 
     def status(self, name: str) -> dict[str, Any] | None:
-        """Return one node's status of the lock group, or None if the node does not report it."""
+        """Return a node's view of the Raft group that stores locks, or None if it reports none."""
         reply = request("GET", f"{self.url(name)}/v1/raft/status", timeout=2)
         groups = reply.body["groups"] if reply.status == 200 else []
         return next((group for group in groups if group["group_id"] == LOCK_GROUP), None)

@@ -31,9 +31,9 @@ SMALL_DISK_MIB = 64
 
 @contextlib.contextmanager
 def mounted_small_disk(mount_point: Path) -> Iterator[str]:
-    """Mount a small tmpfs at `path`, which requires root.
+    """Mount a small tmpfs at `mount_point`, which requires root.
 
-    Yield "" on success. Otherwise yield the reason, and leave `path` as a plain directory.
+    Yield "" on success. On failure, yield the reason and leave `mount_point` as a plain directory.
     """
     mount_point.mkdir()
     size = f"size={SMALL_DISK_MIB}m"
@@ -49,7 +49,10 @@ def mounted_small_disk(mount_point: Path) -> Iterator[str]:
 
 
 def fill(mount_point: Path) -> Path:
-    """Fill the file system, including space that a node frees, and return the filler file."""
+    """Write a filler file until the file system is full, and return the file's path.
+
+    If a node frees space meanwhile, that space is filled too.
+    """
     filler = mount_point / "filler"
     with open(filler, "wb", buffering=0) as file:
 
@@ -99,7 +102,7 @@ def tear_tail(data: Path) -> int:
 
 
 def truncate_below_durable_mark(data: Path) -> int:
-    """Truncate the log below its durable mark, and return the new file size."""
+    """Cut off log bytes that the node has recorded as durable, and return the new file size."""
     log = read_log(data)
     assert log.bound.offset > 4_000, log
     end = log.bound.offset - 100
@@ -157,7 +160,7 @@ def start_empty(cluster: FaultCluster, name: str) -> None:
 
 
 def replace(cluster: FaultCluster, name: str) -> None:
-    """Run `dss members replace`, and check that the node becomes a voter of both groups."""
+    """Run `dss members replace`, and check that the lock node becomes a Raft voter again."""
     args = ("members", "replace", name, "--json", "--endpoints", cluster.endpoints())
 
     def done() -> str | None:

@@ -27,9 +27,10 @@ def check(name: str, operations: Sequence[Operation]) -> None:
 
 
 def tokens_increase(operations: Sequence[Operation]) -> bool:
-    """Return True if each token exceeds those of all grants that completed before it was requested.
+    """Return True if the fencing tokens are unique and increase over time.
 
-    This check uses only timestamps, so it is independent of the linearizability search.
+    If one acquire completed before another began, the later one must have the larger token. This
+    check uses only timestamps, so it is independent of the linearizability search.
     """
     grants = [
         operation

@@ -96,9 +96,10 @@ class Ledger:
         return sum(self.sent[id].requested_s > since for id in self.done & self.sent.keys())
 
     def started_by_others(self, worker: str) -> set[str]:
-        """Return the IDs of messages that are done, or that a different process has started.
+        """Return the IDs of the messages that no longer depend on the process `worker`.
 
-        A message that `worker` finished but did not ack also counts.
+        Either another process has started such a message, or any process has finished it. That
+        includes a message that `worker` finished but did not ack.
         """
         found = list(self.deliveries.values())
         return self.done | {
@@ -154,7 +155,10 @@ class Ledger:
         return bool(ends)
 
     def _check_tries(self, id: str, deliveries: list[Delivery]) -> None:
-        """Assert that each earlier delivery counts as a try, unless it was released."""
+        """Assert that each delivery of a message reports the right attempt number (`tries`).
+
+        Every earlier delivery counts as an attempt, unless its consumer returned it unprocessed.
+        """
         certain = doubtful = 0
         for seen, delivery in enumerate(deliveries):
             unseen = delivery.delivery_count - 1 - seen
@@ -170,7 +174,10 @@ class Ledger:
                 certain += 1
 
     def _check_key_order(self) -> None:
-        """Assert that no message is delivered until its key's earlier ones are done or dead."""
+        """Assert that messages with the same ordering key are delivered one at a time, in order.
+
+        A message may be delivered only after the previous one was processed or dead-lettered.
+        """
         by_key = defaultdict(list)
         for delivery in self.deliveries.values():
             by_key[self.sent[delivery.id].key].append(delivery)

@@ -224,10 +224,10 @@ class _Client:
             time.sleep(0.05)
 
     def _request(self, op: str, name: str, args: dict[str, Any]) -> tuple[int, Any]:
-        """Send a request, retrying if this client retries, and return the status and body.
+        """Send a request, and return the response's status and body.
 
-        Only a client that does not retry returns UNKNOWN. A 503 means that the request had no
-        effect.
+        If the outcome is unknown, retry when `self.retries` is set, and otherwise return UNKNOWN. A
+        503 is not an unknown outcome: it means that the request had no effect.
         """
         began, maybe_executed = time.monotonic(), False
         key = self.client.next_key() if self.retries else ""

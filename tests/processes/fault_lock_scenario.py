@@ -55,7 +55,10 @@ class LockScenario:
         print(f"\n{report[-1].line()}")
 
     def heal_and_wait(self, title: str = "") -> None:
-        """Heal all links, and wait until every node serves requests, within the promised time."""
+        """Heal all links, and wait until every node serves requests and reports ready.
+
+        Each wait times out after twice CONVERGED_S. With a `title`, report the recovery time.
+        """
         began = time.monotonic()
         self.cluster.heal()
         names = self.cluster.names("lock")

@@ -46,7 +46,7 @@ class AvailabilityMonitor:
             thread.start()
 
     def hold_permanently(self, url: str) -> None:
-        """Acquire one more permanent lock through the node at `url`."""
+        """Acquire a new lock through the node at `url`, and keep it for `assert_nothing_lost`."""
         client, name = HttpClient(), f"{self.prefix}/kept-{len(self.permanent_locks)}"
         status, held = client.request(url, "acquire", name, {"session": self.session}, "")
         client.close()
@@ -92,14 +92,20 @@ class AvailabilityMonitor:
         self.cluster.until(all_serving, f"{' '.join(names)} serve again", timeout_s)
 
     def gap_ms(self, names: Sequence[str], since: float, to: float) -> int:
-        """Return the longest gap between grants by the given nodes that starts in [since, to)."""
+        """Return the longest period in which none of the given nodes granted a lock.
+
+        Only periods that start in [since, to) count.
+        """
         times = sorted(ended for name in names for _, ended in list(self.grants[name]))
         line = [since, *(at for at in times if at > since), time.monotonic()]
         gaps = [b - a for a, b in pairwise(line) if a < to]
         return round(max(gaps) * 1_000)
 
     def assert_nothing_lost(self) -> None:
-        """Assert that every node reports each permanent lock as held with its original token."""
+        """Assert that the locks from `hold_permanently` are still held, according to every node.
+
+        Each lock must also still have its original fencing token.
+        """
         client = HttpClient()
         for url in self.cluster.urls("lock"):
             for name, token in self.permanent_locks.items():

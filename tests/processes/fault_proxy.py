@@ -90,7 +90,10 @@ async def _connect(far: _Pipe, port: int) -> None:
 
 
 class _Pipe(asyncio.Protocol):
-    """One side of a connection. It reads from `source`, and `other` writes to `target`."""
+    """One direction of a proxied connection, from the node `source` to the node `target`.
+
+    It reads from the socket to `source`. The opposite pipe, `other`, owns the socket to `target`.
+    """
 
     def __init__(self, proxy: Proxy, source: str, target: str) -> None:
         self.proxy = proxy
@@ -144,7 +147,10 @@ class _Pipe(asyncio.Protocol):
             self.other.transport.write(data)
 
     def apply_rule(self) -> None:
-        """Apply the current rule after it has changed or the other side has connected."""
+        """Forward, keep or drop the buffered bytes, according to this direction's fault rule.
+
+        This is called when the rule changes, and when the other side of the connection opens.
+        """
         if self.rule.mode == DROP:
             self.lost = self.lost or bool(self.buffered)
             self.buffered.clear()
@@ -210,8 +216,9 @@ async def serve() -> None:
 
 
 class FaultProxy:
-    """A handle on the proxy process. Each pair is (source, target). Call `stop()` to end the
-    process.
+    """Starts and controls the proxy process. Call `stop()` to end the process.
+
+    The methods that inject faults identify each link by a (source node, target node) pair.
     """
 
     def __init__(self) -> None:

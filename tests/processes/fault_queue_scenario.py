@@ -133,7 +133,7 @@ class QueueWorkload:
         self._until(taken_over, f"other processes take over from {name}")
 
     def pause_while_busy(self, name: str) -> None:
-        """Send SIGSTOP to a process at a moment when it holds messages that it has not started."""
+        """Send SIGSTOP to a worker process while it holds messages that it has yet to process."""
         process = self.processes[name]
 
         def try_pause() -> bool:
@@ -226,9 +226,10 @@ class QueueScenario(NamedTuple):
             workload.processes[next(iter(workload.processes))].send_signal(number)
 
     def wait_for_takeover(self) -> None:
-        """Wait until other processes take over the messages of each workload's first process.
+        """Wait until other processes take over the messages of each workload's first worker.
 
-        This must happen long before the queue's own visibility timeout.
+        The takeover must come from that worker's short leases expiring, so the timeout is far below
+        the queue's visibility timeout.
         """
         for workload in self.workloads:
             workload.wait_for_takeover(next(iter(workload.processes)))

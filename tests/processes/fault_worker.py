@@ -44,7 +44,7 @@ class Journal:
         os.write(self._file, line.encode() + b"\n")
 
     def instrument(self) -> None:
-        """Patch `Queue` to record every receive and every settlement in this process."""
+        """Patch `Queue` to record each received message, ack, nack, reject, release and extend."""
         receive = Queue.receive
 
         async def recording_receive(queue: Queue, *args: Any, **kwargs: Any) -> list[Message]:

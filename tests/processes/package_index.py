@@ -46,7 +46,10 @@ def build(folder, files):
 
 
 def wheel(folder: Path, name: str, version: str, metadata: list[str], files: dict[str, str]) -> str:
-    """Write one wheel; `ENTRY` among the files is its entry_points.txt."""
+    """Write a wheel to `folder`, and return its file name.
+
+    `files` maps paths to their text. The special path `ENTRY` stands for entry_points.txt.
+    """
     plain = re.sub(r"[-_.]+", "_", name).lower()
     info = f"{plain}-{version}.dist-info"
     contents = {
@@ -73,7 +76,7 @@ def _digest(text: str) -> str:
 
 
 def module_of(requirement: str) -> str:
-    """`google-crc32c>=1.5` -> `google_crc32c`."""
+    """Return a requirement's module name, such as `google_crc32c` for `google-crc32c>=1.5`."""
     name = re.match(r"[A-Za-z0-9._-]+", requirement)
     assert name is not None
     return name.group().replace("-", "_").lower()

@@ -53,7 +53,7 @@ def compute(request):
 
 
 def lose(request):
-    """Lose a lock, and query the database in the guard's callback."""
+    """End a held lock's session, and query the database from the resulting `on_lost` callback."""
     results = queue.Queue()
     with (
         suppress(LockLost),

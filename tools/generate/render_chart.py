@@ -192,8 +192,8 @@ def _test() -> str:
 def _rbac() -> str:
     """Return the RBAC template: a ClusterRole, or one Role per watched namespace.
 
-    The operator's own namespace also gets a Role for the Lease. If that namespace is watched too,
-    one Role has both sets of rules, as in manifests/namespaced.
+    The operator's own namespace also gets a Role for the leader election Lease. If that namespace
+    is watched too, one Role has both sets of rules, as in manifests/namespaced.
     """
     account, cluster_role, cluster_binding, role, binding = _manifest("rbac.yaml")
     watched = '{{- include "dss-operator.rules" . }}\n'

@@ -203,7 +203,7 @@ class Cluster:
         )  # fmt: skip
 
     def leader(self) -> str:
-        """Return the pod that leads the lock service's data group, according to the status."""
+        """Return the pod that the DSSCluster's status names as the lock service's Raft leader."""
         member = wait_until("the status names a leader", lambda: self.status().get("leader"))
         return f"{self.name}-{member}"
 

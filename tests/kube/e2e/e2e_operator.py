@@ -31,7 +31,10 @@ class Operator:
         self.kubectl, self._scratch, self.base = kubectl, scratch, base
 
     def folder(self) -> str:
-        """Return the directory for `kubectl -k`: the manifests, or an image overlay."""
+        """Return the directory for `kubectl -k`.
+
+        This is the manifests' directory or, for a custom operator image, an overlay that sets it.
+        """
         if OPERATOR_IMAGE == DEFAULT_OPERATOR_IMAGE:
             return self.base
         name, _, tag = OPERATOR_IMAGE.rpartition(":")

@@ -145,9 +145,10 @@ async def events_of(http, query="", **headers):
 
 
 async def five_events(consensus, http):
-    """Produce five events and return the first grant's token.
+    """Produce five lock events, and return the first grant's fencing token.
 
-    The events are: granted a, granted b, waiting a, released a, granted a.
+    The events concern the locks `a` and `b`: granted a, granted b, waiting a, released a, granted
+    a.
     """
     one, two = await session_of(http, "one"), await session_of(http, "two")
     _, held = await post(http, "/v1/locks/a/acquire", {"session": one})

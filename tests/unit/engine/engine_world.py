@@ -20,7 +20,11 @@ CONFIGURATION = Configuration(tuple(Member(n, f"inc-{n}") for n in "abc"))
 
 
 class WaitingTally(Tally):
-    """A Tally in which an Add with padding blocks, and an Add without padding wakes all waiters."""
+    """A `Tally` test state machine whose commands can wait for their results, as acquires do.
+
+    An `Add` command with `padding` waits. An `Add` without `padding` completes all waiting
+    commands.
+    """
 
     def __init__(self):
         super().__init__()
@@ -49,7 +53,7 @@ class WaitingTally(Tally):
 
 
 class Node:
-    """One engine and its hooks. `world` delivers its messages and advances its clock."""
+    """A Raft engine and its I/O callbacks. `world` delivers its messages and advances its clock."""
 
     def __init__(self, world, name, configuration):
         self.world, self.name, self.configuration = world, name, configuration
@@ -153,7 +157,7 @@ class World:
         return self.nodes[name]
 
     def run(self, ms=0):
-        """Advance the clock by `ms`, delivering messages and running cycles every millisecond."""
+        """Advance the clock by `ms`. Every millisecond, deliver messages and run the engines."""
         for _ in range(ms + 1):
             for node in self.nodes.values():
                 if node.up:

@@ -32,7 +32,7 @@ class StatusSink:
 
 
 class Loop:
-    """An engine and its hooks. Offloaded work stays queued until the test runs it."""
+    """A Raft engine and its I/O callbacks. Background jobs stay queued until the test runs them."""
 
     def __init__(self, configuration: Configuration = ALONE, **options: Any) -> None:
         self.now = 0

@@ -132,7 +132,10 @@ class ChangesLab(Lab):
         self.make(monitoring=monitoring, **_with_partitions(spec))
 
     def strand(self, member, *, terminating=False):
-        """Make a member's pod unschedulable, or unable to terminate on the machine m1."""
+        """Make a member's pod unschedulable or, with `terminating`, stuck in Terminating.
+
+        A terminating pod is placed on the Kubernetes node `m1`.
+        """
         status = self.unschedulable_status()
 
         def keep(pod):

@@ -5,8 +5,8 @@ field ownership and conflicts, merge patches, the status subresource, preconditi
 defaults, garbage collection by ownerReferences, and a StatefulSet controller that runs on demand.
 It is a `Transport` and needs no sockets; test_http.py puts it behind kmock's HTTP server.
 
-For fault injection, `faults` and `fault_by` fail chosen calls, and `kill_at` simulates a crash of
-the operator before (odd) or after (even) a call.
+For fault injection, `faults` and `fault_by` fail chosen calls. `kill_at` simulates a crash of the
+operator: 2n - 1 crashes it just before its nth call, and 2n just after that call.
 """
 
 from __future__ import annotations

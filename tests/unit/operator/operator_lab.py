@@ -225,7 +225,10 @@ class Lab:
         self.api.add("nodes", {"metadata": meta, "spec": {"taints": taints}, "status": status})
 
     def pin_volume(self, member: str, label: str = HOSTNAME, value: str = "m1") -> None:
-        """Bind the member's PVC to a volume that was provisioned for the machine m1."""
+        """Bind the member's PVC to a volume that was provisioned on the Kubernetes node `m1`.
+
+        The volume's node affinity is `label`=`value`. If `label` is empty, it has no node affinity.
+        """
         rule = {"key": label, "operator": "In", "values": [value]}
         affinity = {"required": {"nodeSelectorTerms": [{"matchExpressions": [rule]}]}}
         meta = {"name": f"pv-{member}", "namespace": ""}
@@ -236,7 +239,7 @@ class Lab:
         claim["metadata"]["annotations"]["volume.kubernetes.io/selected-node"] = "m1"
 
     def unschedulable_status(self) -> dict[str, Any]:
-        """Return the status of a pod that the scheduler refuses from now on."""
+        """Return the `status` of a Pending pod that has just become unschedulable."""
         refusal = {
             "type": "PodScheduled", "status": "False", "reason": "Unschedulable",
             "message": f"{SCHEDULER} no new claims to deallocate, preemption: not helpful",

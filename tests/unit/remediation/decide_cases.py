@@ -1,4 +1,4 @@
-"""The table of cases for `decide`."""
+"""Test cases for `decide`, which chooses the next action against a stuck Raft election."""
 
 from __future__ import annotations
 
@@ -27,7 +27,10 @@ def uncertain(leaderless_ms: int = 60_000) -> Diagnosis:
 
 
 def ladder(*ages_s: float, **fields: Any) -> list[Attempt]:
-    """backoff, restart, alert, so many seconds ago."""
+    """Return past remediation attempts: a backoff, a restart and an alert, in that order.
+
+    `ages_s` gives each attempt's age in seconds. With fewer ages, the later attempts are omitted.
+    """
     kinds = ("backoff", "restart", "alert")
     return [row(k, NOW - s, **fields) for k, s in zip(kinds, ages_s, strict=False)]
 

@@ -1,4 +1,4 @@
-"""The tables of cases for `diagnose`."""
+"""Test cases for `diagnose`, which detects stuck elections from the members' Raft status."""
 
 from __future__ import annotations
 

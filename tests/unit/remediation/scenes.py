@@ -1,4 +1,7 @@
-"""Sample sets ("scenes") for remediation tests: a three-voter split vote, and variations."""
+"""Test inputs for election remediation: a split vote among three voters, and variations of it.
+
+A "scene" is a list of samples. Each sample is one member's Raft status at one moment.
+"""
 
 from __future__ import annotations
 

@@ -269,7 +269,10 @@ class Model:
     def new_wait(
         self, kind: str, names: tuple[str, ...], holder: HolderId, command: Any, request: Request
     ) -> Wait:
-        """Build a wait at the back of the queue. `try_then_wait` applies any reserved position."""
+        """Build a waiting request for the back of the wait queue.
+
+        If a position was reserved for this request, `try_then_wait` moves the request there.
+        """
         return Wait(
             self.ticket + 1,
             names,
@@ -410,7 +413,7 @@ class Model:
         return True
 
     def serve_queues(self, names: list[str]) -> None:
-        """Grant each named lock to the head of its wait queue for as long as possible."""
+        """Grant the requests in each named lock's wait queue in order, until one is blocked."""
         for name in dict.fromkeys(names):
             while (queue := self.queue(name)) and self.ready(queue[0]):
                 self.waits.remove(queue[0])

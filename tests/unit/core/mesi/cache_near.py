@@ -81,8 +81,9 @@ class NearReader:
         world.at(when, deliver)
 
     def resume_later(self, on_response: Callable[[], None]) -> None:
-        """Run a response handler slightly later, like an awaiting task. Invalidations may overtake
-        it.
+        """Run `on_response` after a short delay, as when a task that awaits a response resumes.
+
+        The client may process later invalidations before `on_response` runs.
         """
         stream = self.streams
         self.woken = max(self.woken, self.world.now + self.world.random.choice([0, 0, 1]))

@@ -38,7 +38,10 @@ def simulate(seed: int, forgets: float = 0, stops: float = 0, loads: bool = Fals
 
 
 def judge(world: World) -> None:
-    """Assert that the history is linearizable, all requests finished, and no home withdrew."""
+    """Assert that the run's history is linearizable and that all requests finished.
+
+    Also assert that every running node still serves the keys whose home it is.
+    """
     for key in world.keys:
         history = [op for op in world.history if op.key == key]
         assert linearizable(history), f"{key}: not linearizable"

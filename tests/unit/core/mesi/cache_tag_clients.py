@@ -3,12 +3,12 @@
 That code is written for asyncio, so it runs on an event loop that the simulated world drives. A
 seed therefore determines the whole run.
 
-The property under test: a read that starts after an invalidation of a tag has returned never
-returns a value that got the tag before that invalidation started. A value has got its tags once its
-write has returned, once any client has read it, or once its load lease has been granted.
+The property under test: once a tag's invalidation has returned, no new read returns a value that
+had the tag before the invalidation started. A value counts as having its tags as soon as its write
+returns, any client reads it, or its load lease is granted.
 
-One exception is inherited from the world: if the backing store is restored from an older copy and
-no home can notice, the old generation of a tag counts again.
+There is one exception, as in cache_world.py. If the backing store is restored from an older copy
+and no home node can detect that, the invalidations made since that copy are undone.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ class SimLoop(asyncio.AbstractEventLoop):
 class SimService(CacheService):
     """The production CacheService, with a simulated node in place of its CacheProcess.
 
-    It belongs to one boot of the node. After a crash its requests are never completed.
+    An instance works only until that node crashes. After that, its requests never complete.
     """
 
     def __init__(self, node: SimNode, loop: SimLoop) -> None:
@@ -97,7 +97,7 @@ class SimService(CacheService):
 
 
 class TagWorld(World):
-    """A world that also has homes for the tags and the tagged keys."""
+    """A simulated cluster that also assigns a home node to each tag and each tagged key."""
 
     def __init__(self, seed: int) -> None:
         super().__init__(seed, takeover_enabled=seed % 2 == 0)
@@ -108,7 +108,7 @@ class TagWorld(World):
 
 @dataclass
 class TaggedItem:
-    """An operations.Item."""
+    """A key, value and tags to write to the cache. Implements `operations.Item`."""
 
     key: str
     value: bytes
@@ -159,7 +159,10 @@ class TagClients:
                 self._record_tagged(item.value)
 
     async def load(self, service: SimService) -> None:
-        """Read through a load lease. If granted, store the value later, through any node."""
+        """Read a key, and request a load lease (the right to fill the key) on a miss.
+
+        If the lease is granted, store a value after a delay, through a random node.
+        """
         item, cutoffs = self._new_item(), dict(self._invalidated_at)
         outcome, token = await load_leases.get_or_acquire(
             service, item.key, load_ms=1_000, wait_ms=200, tag_names=item.tags
@@ -182,7 +185,10 @@ class TagClients:
         self.counts["invalidations"] += 1
 
     async def get(self, service: SimService) -> None:
-        """Read as the stream does: from local copies if possible, or else through the homes."""
+        """Read a tagged key from the node's own copies if possible, or else from the home nodes.
+
+        A node serves reads on a WebSocket stream in the same way.
+        """
         cutoffs = dict(self._invalidated_at)
         read = operations.start_read(service, self._random.choice(TAGGED_KEYS))
         local = tags.verify_locally(service, read) if isinstance(read, CacheResult) else None
@@ -205,7 +211,7 @@ class TagClients:
         await self._increment(service, key)
 
     async def _increment(self, service: SimService, key: str) -> None:
-        """Increment a value. The sum counts as a read of that value."""
+        """Increment a value, and check the result for staleness as if it had been read."""
         cutoffs = dict(self._invalidated_at)
         outcome = await operations.increment(service, key, 1)
         if outcome.status < 400:
@@ -218,7 +224,8 @@ class TagClients:
     async def check_recovery(self, service: SimService) -> None:
         """Check that storing, reading and invalidating all work once the faults have ended.
 
-        A node may still consider a home silent until its next probe, so early attempts may fail.
+        Early attempts may fail: a node may consider a key's home node unresponsive until it next
+        probes that home node.
         """
         for _ in range(RECOVERY_ATTEMPTS - 1):
             with suppress(DssError):
@@ -258,7 +265,11 @@ class TagClients:
             self._check_value(outcome.value, cutoffs)
 
     def _check_value(self, value: bytes, cutoffs: dict[str, int]) -> None:
-        """Check a value against the invalidations that had returned when its read started."""
+        """Assert that no tag of `value` was invalidated between its tagging and this read.
+
+        `cutoffs` maps each tag to the start time of its latest invalidation, among those that had
+        returned when the read began.
+        """
         tagged_at = self._record_tagged(value)
         for tag in self._tags_of[int(value) // ID_STEP]:
             rolled_back = (TAG_KEY_PREFIX + tag, b"") in self._world.brought_back

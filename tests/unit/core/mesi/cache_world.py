@@ -5,7 +5,7 @@ The backing store is `dss.memory.tables` on an in-memory SQLite database. The fa
 * Messages are delayed, reordered and duplicated. Links break, losing what is in flight, and heal.
 * Nodes pause, crash and restart. Their clocks run at different rates within the drift bound.
 * Nodes shut down gracefully and return. A successor serves their keys, unless a legacy node is
-  present. Its takeover of the slots may be applied after it has timed out.
+  present. The store may apply a successor's request to take over slots after the request timed out.
 * The store is slow, refuses operations, or leaves a write's outcome unknown and applies it late or
   never.
 * The store loses everything, some slot records or some values, or rolls back to a snapshot.
@@ -101,9 +101,10 @@ class SimMemory:
         return row[0] if row else None
 
     def apply(self, ledger: Ledger | None, stamp: Stamp, effect: Any) -> Any:
-        """Execute a store effect and return its result event.
+        """Execute a node's read or write in the backing store, and return the result event.
 
-        `ledger` is the sender's, or None if the sender has stopped waiting for the result.
+        `ledger` is that node's record of its acknowledged writes. It is None if the node has
+        stopped waiting for the result.
         """
         key, txn, database = effect.key, effect.txn, self.database
         if isinstance(effect, fx.ReadMemory):
@@ -165,7 +166,7 @@ class SimMemory:
 
 
 class SimNode:
-    """A simulated cache node. It drives one core at a time, and creates a new one on restart."""
+    """A simulated cache node. It runs the real, I/O-free `CacheNode`, a new one per restart."""
 
     def __init__(self, world: World, name: str) -> None:
         self.world = world
@@ -247,7 +248,10 @@ class SimNode:
         self.feed(fx.LinkUp(other.name, other.boot, both))
 
     def leave(self, away: int) -> None:
-        """Shut down gracefully: hand over, finish requests and exit. Restart `away` ms later."""
+        """Shut down gracefully, and restart `away` ms after exiting.
+
+        The node first hands its keys over to a successor and finishes its pending requests.
+        """
         world, boots = self.world, self.boots
         assert self.core is not None
         self.leaves = True
@@ -301,8 +305,9 @@ class SimNode:
         return self.core is not None and not self.drains and self.world.now >= self.paused_until
 
     def request(self, event: Callable[[int], Any], done: Callable[[fx.CacheResult], None]) -> None:
-        """Send a request outside the history. `event` builds it from a `ref`; `done` gets the
-        result.
+        """Send a request that is not recorded for the linearizability check.
+
+        `event` builds the request from a request id. `done` is called with the result.
         """
         self.world.request_count += 1
         number = -self.world.request_count
@@ -310,13 +315,13 @@ class SimNode:
         self.feed(event(number))
 
     def feed(self, event: Any) -> None:
-        """Step the core with `event` now or, if the node is paused, when the pause ends."""
+        """Pass `event` to the node's `CacheNode` now or, if the node is paused, when it resumes."""
         if self.core is not None:
             self.unfed.append((self.boots, event))
             self.feed_waiting()
 
     def feed_waiting(self) -> None:
-        """Deliver the buffered events in order, even if the pause was extended or cut short."""
+        """Deliver the buffered events in order. If the node is paused, retry when it resumes."""
         if self.world.now < self.paused_until:
             self.world.at(self.paused_until, self.feed_waiting)
             return
@@ -374,7 +379,10 @@ class SimNode:
             self.memory_effect(effect)
 
     def probe_or_heartbeat(self, effect: fx.Heartbeat | fx.ProbeSlot) -> None:
-        """Execute a probe or heartbeat. The store may apply it and then lose the reply."""
+        """Write this node's heartbeat to the backing store, or read a peer's heartbeat there.
+
+        The store may execute the operation and then lose the reply.
+        """
         world, boots, ledger = self.world, self.boots, self.ledger
         self.memory_free_at = max(self.memory_free_at, world.now) + world.random.randint(0, 5)
 
@@ -740,7 +748,10 @@ class World:
         self.history += [Operation(key, "delete", start=self.now, maybe=True) for key in hit]
 
     def accept_rollback(self, slot: int) -> None:
-        """Accept the slot's rolled-back values as current, because no node can detect them now."""
+        """Let clients read the old values that a backing store rollback restored in `slot`.
+
+        Call this once no node can detect the rollback any more.
+        """
         for restored in self.unnoticed.pop(slot, []):
             self.history.append(restored)
             self.brought_back.add((restored.key, restored.arg))
@@ -754,7 +765,11 @@ class World:
     # --- checks -----------------------------------------------------------------------------
 
     def check(self) -> None:
-        """Assert that an E or M copy is the only one, and that readable copies match the store."""
+        """Assert that the nodes' cached copies of each key are coherent.
+
+        An Exclusive or Modified copy must be the only copy. Readable copies must have the backing
+        store's version or, in a run with data loss, the same version as each other.
+        """
         for reader in self.readers:
             reader.check_copies()
         for key in self.keys:

@@ -1,4 +1,4 @@
-"""Cache cores that a test steps by hand through a failover."""
+"""Helpers that drive I/O-free `CacheNode` state machines through a failover, event by event."""
 
 from __future__ import annotations
 
@@ -36,9 +36,11 @@ def received(peer: str, message: Any) -> fx.Receive:
 
 
 def take_over(successor: CacheNode, numbers: list[int]) -> tuple[int, list[fx.Effect]]:
-    """Disconnect the home at 5,000 ms, and answer the successor's probes with `numbers` in order.
+    """Disconnect the home node `a` at 5,000 ms, and run `successor` until it takes over.
 
-    Return the time and the effects of the step that starts the takeover, or (0, []) if none does.
+    `successor` polls the backing store for the heartbeat sequence number of `a`, and gets `numbers`
+    in order. Return the time and the effects of the step that starts the takeover, or (0, []) if no
+    step does.
     """
     now_ms = 5_000
     successor.step([fx.LinkDown("a")], now_ms)
