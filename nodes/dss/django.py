@@ -124,7 +124,8 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
     def _strict(self) -> DssCache:
         """Return a copy of this backend without the `wait` and `on_error` options.
 
-        The copy waits for a failover, and never reports an outage as a cache miss.
+        The copy uses their defaults: it waits for a failed cache node to be replaced (a failover),
+        and never reports an outage as a cache miss.
         """
         strict = copy.copy(self)
         # Sentry and the debug toolbar replace an instance's methods with wrappers that call the
@@ -141,7 +142,10 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
 
     @staticmethod
     def _seconds(timeout: float | None) -> float | None:
-        """Clamp a Django timeout to the allowed TTL range. 0 deletes, and None never expires."""
+        """Convert a Django timeout to a TTL within the range that DSS allows.
+
+        Return 0 (delete the key) for a timeout of 0 or less, and None (never expire) for None.
+        """
         if timeout is None:
             return None
         return min(max(timeout, _TTL_S_MIN), CACHE_TTL_MS_MAX / 1_000) if timeout > 0 else 0
@@ -191,7 +195,10 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
         return _loaded(key, entry.value) is _NOTHING and self._replace(key, entry.version, b"", 0)
 
     def _replace(self, key: str, version: str, raw: int | bytes, ttl: float | None) -> bool:
-        """Compare-and-swap; a `ttl` of 0 deletes. Return False if the key has changed."""
+        """Store `raw` only if the key's value still has `version`. Return True if stored.
+
+        A `ttl` of 0 deletes the key instead.
+        """
         try:
             self._cache.set(key, raw, ttl=ttl, if_version=version)
         except Conflict as error:
@@ -252,7 +259,7 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
         return total
 
     def _incr(self, key: str, delta: Any) -> Any:
-        """Return the sum, or None if the key is missing."""
+        """Add `delta` to the key's value. Return the new value, or None if the key is missing."""
         if _is_counted(delta):
             # Invalid: the value or the sum is no 64-bit integer, or the node is an older one.
             with suppress(Invalid, OlderNode):

@@ -47,9 +47,10 @@ class Applier:
     def apply(self, group: Group) -> None:
         """Apply a bounded amount of the group's committed entries, and schedule the rest.
 
-        The method yields to the event loop, so that heartbeats are not delayed, after about
-        BATCH_ITEMS_MAX commands, APPLY_STEP_BYTES of payload or APPLY_STEP_EFFORT queue messages.
-        It resumes on the next loop iteration, even while a thread is syncing the WAL.
+        So that heartbeats are not delayed, the method yields to the event loop when it reaches one
+        of three limits: BATCH_ITEMS_MAX commands, APPLY_STEP_BYTES of payload, or APPLY_STEP_EFFORT
+        queue messages leased or acknowledged. It resumes on the next loop iteration, even while a
+        thread is syncing the WAL.
         """
         if group.encoding_snapshot:
             return  # The snapshotter resumes applying when it has finished.
@@ -246,7 +247,8 @@ class Applier:
     def on_leaderless_timeout(self, group: Group, now_ms: int) -> None:
         """Fail the proposals of a Raft group that has had no leader for too long.
 
-        Blocked requests, such as lock waits, fail only once their own deadline has passed too.
+        Blocked requests, such as lock waits, are already committed and can wait longer. They fail
+        only once the group has had no leader for WAITS_LEADERLESS_MS.
         """
         self.fail_from(group, 0)
         if not group.waits or self.leaderless_deadline_ms(group) <= now_ms:

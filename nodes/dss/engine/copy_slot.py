@@ -22,7 +22,7 @@ class CopySlot:
         self._waiting: deque[Callable[[], None]] = deque()
 
     def acquire(self, start: Callable[[], None]) -> None:
-        """Call `start` now, or after all earlier jobs have called `release`."""
+        """Acquire the mutex and call `start`: now if it is free, or else after all earlier jobs."""
         if self.busy:
             self._waiting.append(start)
         else:

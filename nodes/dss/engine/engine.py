@@ -156,19 +156,18 @@ class Engine:
         return self.cycles == self.cycles_finished and not self.unsynced
 
     def between_cycles(self, action: Callable[[], None]) -> None:
-        """Call `action` after the pending or running WAL write and sync, or now if there is
-        none.
-        """
+        """Call `action` when the running or pending group commit ends, or now if there is none."""
         if self._is_idle:
             action()
         else:
             self._at_end.append(action)
 
     def reset_group(self, gid: int, machine: Machine, left_at: int) -> bool:
-        """Discard the data of a group that this node has left, and restart it with `machine`.
+        """Discard the data of a Raft group that this node has left, and restart the group empty.
 
-        The group remains with an empty configuration, like a newly joined one, so the node can be
-        added again. It keeps its term and vote, so the node cannot vote twice in one term.
+        The group stays open with no members, as on a node that has just joined, so that this node
+        can be added again. The term and vote are kept, so that the node cannot vote twice in one
+        term.
 
         Args:
             machine: an empty state machine.
@@ -318,7 +317,10 @@ class Engine:
     def _propose_in_parts(
         self, gid: int, rids: Sequence[int], items: bytes, commands: Sequence[Any], sink: Sink
     ) -> None:
-        """Propose a batch that is too large for one entry in parts, keeping each item's bytes."""
+        """Split a batch of commands that is too large for one log entry, and propose each part.
+
+        The commands are not encoded again: each part reuses their bytes from `items`.
+        """
         raws = msgspec.msgpack.decode(join_items(len(rids), [items]), type=list[msgspec.Raw])
         for start in range(0, len(rids), limits.BATCH_ITEMS_MAX):
             part = slice(start, start + limits.BATCH_ITEMS_MAX)
@@ -415,7 +417,7 @@ class Engine:
         return bool(self._dirty or self.unsynced)
 
     def begin(self) -> bool:
-        """Start a group commit: run each Raft core that has events, send, and write the WAL.
+        """Start a group commit: run each Raft core that has events, send messages, write the WAL.
 
         Return True if the caller must call `sync` before `finish`.
         """
@@ -445,7 +447,11 @@ class Engine:
         self.wal.sync()
 
     def finish(self) -> None:
-        """Finish a group commit after the fsync: acknowledge, apply committed entries, respond."""
+        """Finish a group commit after the fsync.
+
+        Send the Raft messages that waited for the fsync, apply committed entries, and respond to
+        clients.
+        """
         after_sync, self.after_sync = self.after_sync, []
         if after_sync:
             for peer, message in after_sync:

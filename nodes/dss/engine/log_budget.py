@@ -78,8 +78,9 @@ class LogBudget:
     def _bound_wal(self, limit: int) -> None:
         """If the WAL exceeds its size limit, snapshot the groups that keep it from shrinking.
 
-        The size limit includes the total size of all snapshots. Rewriting the snapshots therefore
-        never costs more I/O than the WAL writes that made it necessary.
+        The WAL's size limit is a multiple of `limit`, the log memory budget, plus the total size of
+        all snapshots. The WAL must therefore grow by more than the snapshots' size before they are
+        rewritten, so the rewrite costs no more I/O than the WAL writes did.
         """
         wal, groups = self._engine.wal, self._engine.groups
         snapshots = (group.raft.log.snapshot for group in groups.values())
@@ -119,7 +120,10 @@ class LogBudget:
             self._engine.snapshotter.take(group)
 
     def _startable(self, groups: Iterable[Group]) -> Iterator[Group]:
-        """Return as many of `groups` as may start a snapshot now, in order."""
+        """Return those of `groups` that can take a snapshot now, in order.
+
+        The result is limited so that at most SNAPSHOTS_MAX snapshots run at once.
+        """
         busy = sum(group.snapshot_busy for group in self._engine.groups.values())
         possible = filter(self._engine.snapshotter.can_take, groups)
         return islice(possible, max(0, SNAPSHOTS_MAX - busy))

@@ -48,7 +48,7 @@ class Seeds(Protocol):
         """
 
     async def discard(self) -> None:
-        """Delete the copy of the backup, once the groups created from it are durable."""
+        """Delete this node's copy of the backup. Call this once the restored groups are on disk."""
 
 
 class Consensus(Protocol):
@@ -200,7 +200,7 @@ class StreamSink(Sink, Protocol):
     """A client's stream connection, which limits its requests in flight (api/stream.py)."""
 
     def take(self, request_ids: Sequence[int]) -> int:
-        """Register the requests of one message as in flight, before responding to any of them.
+        """Register the requests in one client message as in flight. Call this before responding.
 
         Returns:
             How many of the leading requests may proceed. The caller must refuse the rest with 429.

@@ -36,7 +36,11 @@ def is_last(chunk: SnapshotChunk) -> bool:
 
 
 def _prepare(machine: PreparedMachine, data: SnapshotData) -> Callable[[], None]:
-    """Decode a snapshot. If it is large, pause garbage collection, which would stall the loop."""
+    """Decode a snapshot, and return a function that installs it in `machine`.
+
+    Garbage collection is paused while a large snapshot is decoded, because a collection would stall
+    the event loop.
+    """
     if len(data) < LARGE_BYTES:
         return machine.prepare(data)
     gc.disable()
@@ -60,9 +64,10 @@ class SnapshotInstaller:
         self._store = store
 
     def withhold_chunk(self, group: Group, peer: str, chunk: SnapshotChunk) -> bool:
-        """Return True to keep `chunk` from the Raft core while a thread decodes a snapshot.
+        """Return True if the caller must not pass the snapshot chunk to the Raft core.
 
-        If `chunk` is the last chunk of its snapshot, start that thread.
+        That is the case while a thread decodes a snapshot that this group has received. If `chunk`
+        completes a snapshot, this call starts that thread.
         """
         if group.incoming is not None:
             return True  # A snapshot is being prepared. The sender will resend this chunk.
@@ -81,9 +86,7 @@ class SnapshotInstaller:
         return True
 
     def discard_if_rejected(self, group: Group) -> None:
-        """Discard a decoded snapshot from the leader if the Raft core has declined to install
-        it.
-        """
+        """Discard a decoded snapshot from the leader if the Raft core declined to install it."""
         incoming = group.incoming
         if incoming is not None and incoming.ready:
             self._drop(group, incoming)
@@ -146,7 +149,10 @@ class SnapshotInstaller:
         self._drop(group, incoming)
 
     def _drop(self, group: Group, incoming: IncomingSnapshot) -> None:
-        """Free the unused or replaced state in a thread, because it may hold many objects."""
+        """Free a received snapshot's state or, if it was installed, the state that it replaced.
+
+        This runs in a thread, because freeing many objects would block the event loop.
+        """
         group.incoming = None
 
         def free() -> None:

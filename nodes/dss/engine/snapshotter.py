@@ -140,12 +140,14 @@ class Snapshotter:
                 taken += SMALL_SHARE if self.take(group) else 1
 
     def take(self, group: Group) -> bool:
-        """Start a snapshot so that the log can be compacted. Return True if it was a small one.
+        """Start a snapshot so that the log can be compacted.
+
+        Return True only if a snapshot was started and is smaller than SMALL_BYTES.
 
         A snapshot must record the group's members, so none is taken on a newly joined node that has
         not yet applied a configuration (consensus/bootstrap.py). Only one large state machine is
-        copied in memory at a time. If another one is being copied, this call does nothing and a
-        later call retries.
+        copied in memory at a time. If this group's state is large and another is being copied, this
+        call does nothing, and a later call retries.
         """
         machine = self._large(group.machine)
         if not group.configuration.voters or (machine is not None and self._slot.busy):
@@ -208,7 +210,8 @@ class Snapshotter:
     def export(self, group: Group, deliver: Callable[[Export | None], None]) -> None:
         """Serialize the group's current state for a backup, and pass it to `deliver`.
 
-        Nothing is saved to disk. `deliver` receives None if another snapshot interferes.
+        Nothing is saved to disk. `deliver` receives None if the group is already taking a snapshot,
+        or if its state is replaced meanwhile, for example by a snapshot from the leader.
         """
         machine = self._large(group.machine)
         if machine is None:
@@ -338,13 +341,14 @@ class Snapshotter:
         )
 
     def discard_if_rejected(self, group: Group) -> None:
-        """Discard a decoded snapshot from the leader if the Raft core has declined to install
-        it.
-        """
+        """Discard a decoded snapshot from the leader if the Raft core declined to install it."""
         self._installer.discard_if_rejected(group)
 
     def withhold_chunk(self, group: Group, peer: str, chunk: SnapshotChunk) -> bool:
-        """Return True to keep `chunk` from the Raft core while a thread decodes a snapshot."""
+        """Return True if the caller must not pass the snapshot chunk to the Raft core.
+
+        That is the case while a thread decodes a snapshot that this group has received.
+        """
         return self._installer.withhold_chunk(group, peer, chunk)
 
     def store_chunk(self, group: Group, effect: fx.StoreChunk) -> None:

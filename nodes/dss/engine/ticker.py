@@ -35,7 +35,10 @@ class Ticker:
             self._contact_ms[peer] = self._engine.hooks.now_ms()
 
     def tick(self) -> None:
-        """Fire due Raft timers, and propose the commands of due state machine timers (expiries)."""
+        """Fire the Raft timers and state machine timers that are due.
+
+        For a state machine timer, such as a lease expiry, the leader proposes a command.
+        """
         self._next_ms = None
         now_ms = self._engine.hooks.now_ms()
         for group in self._engine.groups.values():
@@ -103,7 +106,8 @@ class Ticker:
         """Return the monotonic time at which `tick` should run next, at most a second from now.
 
         This is called after every group commit, which usually affects one Raft group out of many.
-        So only the changed groups are examined, except after a `tick`.
+        It therefore examines only the groups that have changed. The first call after a `tick`
+        examines all groups.
         """
         now_ms = self._engine.hooks.now_ms()
         groups: Iterable[Group] = self.changed_groups

@@ -27,12 +27,18 @@ in flight.
 
 
 class Relay:
-    """A destination for responses on another node, which is also notified when a request blocks."""
+    """A destination for the responses to requests that another node has forwarded to this one.
+
+    That node is also notified when one of its requests blocks, for example on a held lock.
+    """
 
     __slots__ = ()
 
     def report_blocked(self, request_id: int, command_id: CommandId) -> None:
-        """Report that the request is blocked in the state machine as the command `command_id`."""
+        """Notify the forwarding node that its request is blocked, for example on a held lock.
+
+        `command_id` is the position of the request's command in the Raft log.
+        """
         raise NotImplementedError
 
 
@@ -55,7 +61,7 @@ class Waits:
             sink.report_blocked(request_id, command_id)
 
     def adopt(self, command_id: CommandId, sink: Sink, request_id: int) -> None:
-        """Register a forwarded request that the leader has reported as blocked.
+        """Register a request that this node forwarded to the leader, and that has blocked there.
 
         If this node has already applied the entry that unblocks the request, respond immediately.
         """
@@ -66,7 +72,7 @@ class Waits:
             sink.respond(request_id, wake.status, wake.body)
 
     def resolve(self, wake: Wake) -> tuple[Sink, int] | None:
-        """Remove the blocked request whose final result is `wake`.
+        """Remove the request that `wake` unblocks. `wake` holds that request's final result.
 
         Return its (response destination, request id), or None if no such request is registered.
         """

@@ -60,7 +60,7 @@ def _database_of_driver(obj: object) -> Database | None:
 
 
 def in_transaction(cursor: Cursor) -> bool | None:
-    """Return True if the cursor's last write is in an open transaction, or None if unknown."""
+    """Return whether a transaction is open after a write on `cursor`, or None if unknown."""
     database = database_of(cursor)
     if database is Database.SQLITE:
         return bool(cursor.connection.in_transaction)  # type: ignore[attr-defined]

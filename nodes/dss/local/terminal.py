@@ -19,7 +19,10 @@ from collections.abc import Iterator, Mapping
 
 @contextlib.contextmanager
 def own_foreground(environ: Mapping[str, str]) -> Iterator[None]:
-    """Make this process the terminal's foreground group during the block, if run by make."""
+    """Under `make`, have Ctrl-C reach only this process for the duration of the `with` block.
+
+    To do so, this process starts its own process group and puts it in the terminal's foreground.
+    """
     if "MAKELEVEL" not in environ or not sys.stdin.isatty():
         yield
         return

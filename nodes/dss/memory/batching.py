@@ -67,13 +67,14 @@ cannot write, so it is retried as a FENCE operation, which restores the record a
 def retention_ms(ttl_ms: int) -> int:
     """Return how long the backing store should keep a value that has `ttl_ms` left.
 
-    The key's home node expires a value by its own clock, so the store must not remove it earlier.
-    The store is given a duration rather than a time, so that only the clocks' rates matter. One
-    more second covers the network delay.
+    The cache node responsible for the key expires the value by its own clock, and the store must
+    not remove the value before then. The store is given a duration rather than a time, so an offset
+    between the two clocks does not matter. The result adds 0.1% for clock drift, and one second for
+    network delay.
 
-    Correctness does not depend on an expired value still being stored. A late write is rejected
-    because its version is below the hash slot's sequence number, and a missing value is fetched
-    from a node that has it cached.
+    Correctness does not depend on the store keeping an expired value. A delayed write of an older
+    value is still rejected, because the store tracks the newest version per hash slot. If the store
+    has dropped a value, it is fetched from a node that has it cached.
     """
     return max(ttl_ms, 0) * (DRIFT_PARTS + 1) // DRIFT_PARTS + EXPIRED_RETENTION_MS
 
@@ -171,9 +172,10 @@ class OperationQueue:
         return len(self._waiting)
 
     def take(self) -> list[Operation]:
-        """Dequeue the next batch, and attach the data that proves ownership of each hash slot.
+        """Dequeue the next batch of operations, and attach a `Stamp` to each that needs one.
 
-        Only one batch may be in flight at a time.
+        The store uses the stamp to check that this process owns the key's hash slot. Only one batch
+        may be in flight at a time.
         """
         count = min(len(self._waiting), limits.MEMORY_BATCH_OPS_MAX)
         batch = [self._waiting.popleft() for _ in range(count)]

@@ -196,7 +196,7 @@ class EmbeddedMemory(OperationQueue):
         return True
 
     def _sweep(self) -> None:
-        """Delete expired values, fast enough to keep up with the batches that write them."""
+        """Delete some expired values. If more remain, make the next sweep due immediately."""
         full = False
         if self._database is not None:
             try:
@@ -207,7 +207,7 @@ class EmbeddedMemory(OperationQueue):
         self._sweep_at = time.monotonic() + (0.0 if full else SWEEP_EVERY_S)
 
     def _shrink(self, database: sqlite3.Connection) -> None:
-        """Evict more values if the file still exceeds `max_mib`, e.g. after that was lowered."""
+        """Evict values if the database exceeds `max_mib`, for example after a limit change."""
         if self._bytes_max and tables.excess_bytes(database, self._bytes_max):
             database.execute("BEGIN IMMEDIATE")
             tables.evict_oldest(database, (), self._bytes_max)

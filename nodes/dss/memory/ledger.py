@@ -107,16 +107,20 @@ class Ledger:
     def on_acquired(
         self, owner: str, epoch: int, numbers: dict[int, int], *, is_failover: bool = False
     ) -> None:
-        """Record that `owner` has acquired hash slots. `numbers` has each one's sequence number."""
+        """Record that `owner` has acquired hash slots in the backing store.
+
+        `numbers` maps each slot to its sequence number. New writes must use higher version numbers.
+        """
         self._owner, self._epoch = owner, epoch
         self._acquired.update(dict.fromkeys(numbers, NO_RENEWAL) if is_failover else numbers)
         self._acknowledged.update(numbers)
         self._sent.update(numbers)
 
     def renounce(self) -> None:
-        """Stop restoring the hash slots' ownership records when the backing store loses them.
+        """Prepare to hand this process's hash slots over to another node.
 
-        Another node is about to take over the slots, and a restore could take them back from it.
+        Normally, if the backing store loses the record of who owns a slot, this process writes that
+        record again. From now on it does not, because that could take the slot from its new owner.
         """
         self._acquired = dict.fromkeys(self._acquired, NO_RENEWAL)
 

@@ -115,9 +115,10 @@ class Memory(Protocol):
         ...
 
     def renounce(self) -> None:
-        """Stop restoring the hash slots' ownership records when the backing store loses them.
+        """Prepare to hand this process's hash slots over to another node.
 
-        Another node is about to take over the slots, and a restore could take them back from it.
+        Normally, if the backing store loses the record of who owns a slot, this process writes that
+        record again. From now on it does not, because that could take the slot from its new owner.
         """
         ...
 

@@ -84,7 +84,10 @@ class RedisServer:
         raise RedisError(f"no Sentinel returned the master's address; last attempt: {reason}")
 
     async def _query_sentinel(self, host: str, port: int) -> list[bytes] | None:
-        """Query one Sentinel for the master, with the Redis password and then without one."""
+        """Query one Sentinel for the master's address.
+
+        If the Sentinel rejects the Redis password, connect again without a password.
+        """
         try:
             connection = await self._open(host, port, 0, self.credentials)
         except AuthenticationError:
@@ -151,8 +154,9 @@ class RedisServer:
     async def _addresses(self, host: str, port: int) -> list[str]:
         """Resolve `host` to its addresses, reusing a lookup that is already in progress.
 
-        A lookup can outlast a batch's timeout, because a resolver whose first server is down takes
-        seconds. Its result then serves the next batch.
+        A DNS lookup takes seconds if the first name server is down, so the batch of Redis
+        operations that needs it may time out. The lookup keeps running, and the next batch uses its
+        result.
         """
         lookup = self._lookups.get(host)
         if lookup is None:

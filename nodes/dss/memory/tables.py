@@ -112,11 +112,12 @@ def acquire_slots(
     """Make `owner` the owner of these hash slots, and return their new sequence numbers.
 
     `epoch` is the version of the caller's hash ring. Return None if a slot was already acquired
-    with a newer version. If `predecessor` (the previous owner) is given, skip the slots that
-    neither `predecessor` nor `owner` owns.
+    with a newer epoch. If `predecessor` (the previous owner) is given, skip the slots that neither
+    `predecessor` nor `owner` owns.
 
-    `at_least` is the minimum sequence number. It is the Unix time in microseconds, which keeps
-    versions from repeating after a data loss (ledger.py).
+    Each write to a slot must have a version above the slot's sequence number. `at_least` is the
+    minimum for that number. It is the Unix time in microseconds, which keeps the versions of writes
+    from repeating after a data loss (ledger.py).
     """
     numbers = {}
     for slot in slots:

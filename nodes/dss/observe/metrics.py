@@ -75,7 +75,7 @@ class Histogram:
 
 
 class _Family:
-    """All time series of one metric name. Values come from labelled children or from a callback."""
+    """All time series of one metric name: one per set of labels, or read from a callback."""
 
     def __init__(
         self,
@@ -136,7 +136,9 @@ class Registry:
         ProcessCollector(registry=self._prometheus)
 
     def counter(self, name: str, help: str, **labels: str) -> Counter:
-        """Return the counter with these labels, creating it if needed. Callers should keep it.
+        """Return the counter with these labels, creating it if needed.
+
+        Keep a reference to the result, to avoid this lookup on every increment.
 
         Args:
             name: of the form `dss_<subsystem>_<quantity>_total`.
@@ -149,7 +151,10 @@ class Registry:
     def histogram(
         self, name: str, help: str, buckets: Sequence[float] = SECONDS_BUCKETS, **labels: str
     ) -> Histogram:
-        """Return the histogram with these labels, creating it if needed. Callers should keep it."""
+        """Return the histogram with these labels, creating it if needed.
+
+        Keep a reference to the result, to avoid this lookup on every observation.
+        """
         family = self._family("histogram", name, help, tuple(labels))
         child = family.children.setdefault(tuple(labels.values()), Histogram(buckets))
         assert isinstance(child, Histogram)

@@ -183,7 +183,7 @@ class DeadLetters(Partition):
     def _select_letters(
         self, queue: Queue, command: Redrive | DropDead
     ) -> tuple[list[DeadLetter], BulkResult]:
-        """Return the dead letters that `command` selects, and the command's result."""
+        """Return the dead letters to redrive or drop, and the response that reports their count."""
         if command.sequences:
             sequences = dict.fromkeys(command.sequences)
             letters = [queue.dead[each] for each in sequences if each in queue.dead]

@@ -79,7 +79,7 @@ def _check_metadata(queue: Queue, context: str) -> None:
 
 
 def _check_batches(queue: Queue, context: str) -> None:
-    """Assert that each record batch is indexed under exactly its own sequence numbers."""
+    """Assert that `queue.records` maps a batch's sequence numbers, and no others, to that batch."""
     for sequence, batch in queue.records.items():
         if isinstance(batch, RecordBatch):
             assert queue.key_queues is None, context

@@ -162,7 +162,10 @@ class QueueMachine(Sends, Receives, Settlements):
         self.prepare(data)()
 
     def prepare(self, data: SnapshotData) -> Callable[[], None]:
-        """Decode a snapshot into a separate machine, and return a function that swaps it in."""
+        """Decode a snapshot, and return a function that replaces this machine's state with it.
+
+        This machine is unchanged until that function is called.
+        """
         fresh = QueueMachine(self.partition, self._prioritized)
         fresh._load(data)
         # Break the reference cycle, so that the replaced state is freed without a collection.
@@ -249,7 +252,7 @@ class QueueMachine(Sends, Receives, Settlements):
         return _memory(self._bytes + self._metadata_memory, self._messages, self._dedup_id_count)
 
     def memory_of(self, queue: str) -> int:
-        """Return the part of `memory_bytes` that belongs to `queue`."""
+        """Estimate the memory used by the messages, dead letters and dedup ids of `queue`."""
         found = self._queues.get(queue)
         if found is None:
             return 0
@@ -257,7 +260,7 @@ class QueueMachine(Sends, Receives, Settlements):
         return _memory(found.bytes + found.metadata_memory, messages, len(found.dedup_ids))
 
     def memory_by_queue(self) -> dict[str, int]:
-        """Return `memory_of` for each queue that holds anything."""
+        """Return the estimated bytes of memory of each queue that holds anything, by name."""
         used = (q for q in self._queues.values() if q.records or q.dead or q.dedup_ids)
         return {queue.name: self.memory_of(queue.name) for queue in used}
 
@@ -270,7 +273,10 @@ class QueueMachine(Sends, Receives, Settlements):
         return found.bytes + found.metadata_bytes if found else 0
 
     def mean_size(self, queue: str) -> int:
-        """Return the mean `size` of the queue's messages and dead letters in this partition."""
+        """Return the mean bytes per message of `queue` in this partition, dead letters included.
+
+        A message's bytes are those of its body, key and headers.
+        """
         return self.size(queue) // max(1, self.length(queue) + self.dead(queue))
 
     def dedup_ids(self, queue: str) -> int:
@@ -303,14 +309,14 @@ class QueueMachine(Sends, Receives, Settlements):
     def queues(self) -> dict[str, tuple[int, int]]:
         """Return each queue's (incarnation, settings version) in this partition, by name.
 
-        The incarnation distinguishes queues that reuse a name.
+        The incarnation is a number that changes when a queue is deleted and created again.
         """
         return {queue.name: (queue.incarnation, queue.version) for queue in self._queues.values()}
 
     def configured(self, queue: str) -> tuple[int, int] | None:
         """Return the (incarnation, settings version) of `queue`, or None if it is unknown here.
 
-        The incarnation distinguishes queues that reuse a name.
+        The incarnation is a number that changes when a queue is deleted and created again.
         """
         found = self._queues.get(queue)
         return (found.incarnation, found.version) if found else None

@@ -188,10 +188,11 @@ class Partition:
         self._set_state(queue, record, BEHIND)
 
     def _demote_head(self, queue: Queue, blocked: list[tuple[int, Record]], first: Record) -> None:
-        """Block the message `first` behind an older message with the same key that was requeued.
+        """Make the message `first` wait behind an older message that has the same ordering key.
 
-        This happens in an ordered queue when a dead letter is redriven. `first` was next in line
-        for its key, and must not be leased. If it is delayed, it keeps the remainder of its delay.
+        This happens in an ordered queue when the older message returns from the dead letters (a
+        redrive). Until then, `first` was the next message to deliver for its key. The caller must
+        ensure that `first` is not leased. If `first` is delayed, it keeps the rest of its delay.
         """
         options = first.options
         if first.state == DELAYED:
@@ -210,7 +211,10 @@ class Partition:
         self._block(queue, blocked, demoted)
 
     def _activate(self, queue: Queue, record: Record) -> None:
-        """Make an unblocked message visible, or delay it if its delay has not ended yet."""
+        """Make a message visible to consumers, or hide it until its delivery delay has ended.
+
+        In an ordered queue, the message must be the first one with its key.
+        """
         not_before_ms = record.options.not_before_ms if record.options is not None else 0
         if not_before_ms > self._log_ms:
             self._delay(queue, record, not_before_ms)
@@ -260,7 +264,10 @@ class Partition:
         self._bytes -= len(self._dequeue(queue, record).body)
 
     def _count_metadata(self, queue: Queue, record: Record, sign: int) -> None:
-        """Add (`sign` 1) or subtract (-1) the memory of a message's key, headers and options."""
+        """Update the partition's memory estimate for a message's key, headers and options.
+
+        `sign` is 1 when the message is added, and -1 when it is removed.
+        """
         message = record.message
         if message.key is not None or message.headers is not None or record.options is not None:
             self._metadata_memory += queue.count_metadata(record, sign)

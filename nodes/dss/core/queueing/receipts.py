@@ -34,7 +34,10 @@ def parse_id(text: str) -> tuple[int, int]:
 
 
 def receipt(partition: int, sequence: int, deliveries: int) -> str:
-    """Format a receipt. Clients that use the compact encoding build the same string themselves."""
+    """Format a receipt, the string with which a consumer acknowledges one delivery of a message.
+
+    Clients that request compact responses build receipts themselves, in this same format.
+    """
     return f"{partition}-{sequence}-{deliveries}"
 
 
@@ -51,10 +54,10 @@ def parse_receipt(text: str) -> tuple[int, int, int]:
 
 
 def parse_receipts(texts: Sequence[str]) -> tuple[int, tuple[tuple[int, int], ...]] | None:
-    """Parse many receipts of one partition in a single pass, into (partition, deliveries).
+    """Parse receipts in a single pass, into (partition, [(sequence, delivery count), ...]).
 
-    Return None if they span partitions or are not in canonical form. The caller then falls back to
-    `parse_receipt`.
+    Return None if the receipts belong to several partitions, or are not formatted exactly as
+    `receipt` formats them. The caller then falls back to `parse_receipt`.
     """
     first = _numbers(texts[0], 3) if texts else None
     if first is None or "".join(texts).encode("ascii", "replace").translate(None, b"0123456789-"):
@@ -95,9 +98,10 @@ def receipt_ranges(texts: Sequence[str]) -> tuple[int, tuple[tuple[int, int], ..
 
 
 def _consecutive_count(texts: Sequence[str], at: int, partition: int, first: int) -> int:
-    """Count the receipts from index `at` whose sequence numbers count up from `first`.
+    """Count the consecutive receipts from `texts[at]` on: sequence `first`, `first + 1` and so on.
 
-    The end of the range is found by binary search and then verified. Return 0 if that check fails.
+    A binary search finds the likely end of that range. Every receipt in the range is then checked,
+    and the result is 0 if one is out of sequence.
     """
 
     def breaks(step: int) -> bool:

@@ -24,7 +24,11 @@ in progress, and most of them are never applied.
 
 
 class Receives(DeadLetters, RecordBatches):
-    """Applies receive commands, and tracks those whose result this node no longer waits for."""
+    """Applies receive commands, which lease messages to consumers.
+
+    It also tracks the receive commands that this node has stopped waiting for, so that the messages
+    that they lease can be released.
+    """
 
     def _receive(self, command: Receive) -> Result:
         queue = self._queues.get(command.queue)
@@ -90,9 +94,10 @@ class Receives(DeadLetters, RecordBatches):
             del self._abandoned[next(iter(self._abandoned))]
 
     def take_orphaned(self) -> list[tuple[str, list[Delivered]]]:
-        """Return and clear the messages that were leased after their caller had stopped waiting.
+        """Return and forget the messages leased by receive commands that this node had abandoned.
 
-        Each item is (queue, messages). The caller should release them.
+        No consumer will get these messages, so the caller should release them. Each item is (queue,
+        messages).
         """
         orphaned, self._orphaned = self._orphaned, []
         return orphaned
@@ -141,7 +146,7 @@ class Receives(DeadLetters, RecordBatches):
         return taken
 
     def _take_fresh(self, queue: Queue, count: int, bytes_left: int) -> list[Record | RecordBatch]:
-        """Take messages in FIFO order: the fast path when none is requeued or has a priority."""
+        """Take messages in FIFO order: the fast path if no message is requeued or prioritized."""
         fresh = queue.fresh
         taken: list[Record | RecordBatch] = []
         while count and fresh:
@@ -197,7 +202,7 @@ class Receives(DeadLetters, RecordBatches):
         return count - fit, bytes_left - part.size
 
     def _size(self, message: Message) -> int:
-        """Return the bytes that `message` counts towards a receive's `bytes_max`.
+        """Return how much of a receive request's `bytes_max` limit `message` uses.
 
         This is the size of its body, key and headers. Below feature level 3, only the body counts.
         """

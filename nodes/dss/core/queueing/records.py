@@ -108,8 +108,8 @@ class Record(msgspec.Struct, gc=False):
     """One stored message and its delivery state.
 
     `due_ms` is when the message's lease or delay ends, on the leader's clock as recorded in the
-    Raft log. If the message is neither leased nor delayed, it is the end of its TTL. 0 means that
-    there is no timer.
+    Raft log. If the message is neither leased nor delayed, `due_ms` is when its TTL expires. 0
+    means that there is no timer.
     """
 
     sequence: int
@@ -294,13 +294,14 @@ class Queue:
             yield one.record(sequence) if isinstance(one, RecordBatch) else one
 
     def distinct(self) -> Iterator[Record | RecordBatch]:
-        """Yield each stored record once, although a batch is indexed once per message."""
+        """Yield each value of `records` once. That dict lists a batch once per message."""
         return (one for sequence, one in self.records.items() if one.sequence == sequence)
 
     def count_metadata(self, item: Record | DeadLetter, sign: int) -> int:
-        """Add (`sign` 1) or subtract (-1) a message's key and headers in the queue's size totals.
+        """Update the queue's size totals for a message's key and headers.
 
-        Return the change in estimated memory, which also covers options and a failure reason.
+        `sign` is 1 when the message is added, and -1 when it is removed. Return the change in
+        estimated memory, which also includes delivery options or a dead letter's failure reason.
         """
         size, memory = metadata_size(item.message, ordered=self.key_queues is not None)
         if isinstance(item, DeadLetter):
@@ -336,7 +337,7 @@ class Queue:
         self.key_queues, self.dead, self.moved, self.dedup_ids = None, {}, {}, {}
 
     def index_moved(self, record: Record) -> None:
-        """Index a message that was moved to this dead-letter queue under its original queue."""
+        """Add a message of this dead-letter queue to `moved`, an index by original queue name."""
         self.moved.setdefault(origin_of(record.message), {})[record.sequence] = record
 
     def unindex_moved(self, record: Record) -> None:
@@ -351,9 +352,10 @@ class Queue:
                 del self.moved[origin]
 
     def drop_tombstones(self) -> None:
-        """Pop already removed messages from the front of the delivery indexes.
+        """Pop tombstones (entries of removed messages) from the front of the delivery indexes.
 
-        Removing messages in delivery order then never requires an index rebuild.
+        If messages are removed in delivery order, this keeps tombstones from accumulating, so the
+        indexes never need a rebuild.
         """
         while self.fresh and self.fresh[0].state == GONE:
             self.fresh.popleft()

@@ -191,7 +191,11 @@ class Sends(RecordBatches):
         return Record(sequence, item.message, now_ms, options=options)
 
     def _wrong_incarnation(self, command: Send | SendWithOptions) -> Result:
-        """Return the error for a send whose queue is not configured here yet, or was recreated."""
+        """Return the error for a send command that does not match this partition's queue.
+
+        Either the partition has not learned of the queue yet (503), or the queue has since been
+        deleted and created again (404).
+        """
         queue = self._queues.get(command.queue)
         if queue is None or queue.incarnation < command.incarnation:
             return problem(

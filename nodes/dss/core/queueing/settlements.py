@@ -65,10 +65,10 @@ class Settlements(DeadLetters, RecordBatches):
         return (200, Settled(tuple(stale))) if stale else DONE
 
     def _ack_ranges(self, command: AckRanges) -> Result:
-        """Acknowledge ranges of consecutive messages, removing stored batches in bulk.
+        """Acknowledge ranges of messages that have consecutive sequence numbers.
 
-        At the first message that is not part of a leased `RecordBatch`, fall back to `_ack` for the
-        rest.
+        Messages that are stored together in a leased `RecordBatch` are removed in bulk. From the
+        first message that is not, the rest of the command is passed to `_ack`.
         """
         queue = self._queues.get(command.queue)
         if queue is None:
@@ -156,9 +156,9 @@ class Settlements(DeadLetters, RecordBatches):
         """Fire the timers that are due, stopping after about DUE_ITEMS_MAX messages.
 
         All timers of the same millisecond fire together, in order of the messages' sequence
-        numbers. This keeps replicas identical. The timer heap of a replica that was restored from a
-        snapshot groups messages differently from that of a replica that replayed the log, so the
-        result must not depend on the grouping.
+        numbers. This keeps replicas identical. One entry of the timer heap can cover several
+        messages, and which messages share an entry depends on whether the replica loaded a snapshot
+        or replayed the log. The firing order must therefore not follow the heap entries.
         """
         fired = 0
         while self._timers and self._timers[0][0] <= self._log_ms and fired < DUE_ITEMS_MAX:

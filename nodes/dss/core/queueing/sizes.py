@@ -93,7 +93,7 @@ def messages_memory(messages: Iterable[Message | MessageWithOptions]) -> int:
 
 
 def send_memory(command: Send | SendBodies | SendWithOptions) -> int:
-    """Estimate the memory that a send would add to a partition."""
+    """Estimate the memory that a send command would add to a partition."""
     if isinstance(command, SendBodies):
         return bodies_memory(command.bodies)
     return messages_memory(command.messages)

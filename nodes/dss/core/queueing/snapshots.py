@@ -114,7 +114,7 @@ def decode_state(data: SnapshotData) -> PartitionState:
 
 
 def _begin(fields: Collection[Any], more: int) -> bytes:
-    """Encode the start of an array: its header and `fields`. `more` items will follow."""
+    """Encode the start of a msgpack array: `fields`, to which the caller appends `more` items."""
     return array_header(len(fields) + more) + b"".join(map(_encode, fields))
 
 

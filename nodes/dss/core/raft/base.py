@@ -184,8 +184,9 @@ class RaftBase:
     def _reset_randomized_timeout(self) -> None:
         """Pick a new random election timeout and restart the timer. A sole voter does not wait.
 
-        After an election without a winner, each voter picks its timeout from its own part of the
-        timeout range, assigned in id order. The same two candidates then do not collide again.
+        After an election without a winner, the range of timeouts is divided among the voters in
+        order of node id, and each voter picks from its own part. This keeps the same two candidates
+        from campaigning simultaneously again.
         """
         low, high = self.settings.election_min_ms, self.settings.election_max_ms + 1
         voters = list(self.membership.voters)
@@ -199,11 +200,14 @@ class RaftBase:
         self._restart_timer()
 
     def _restart_timer(self) -> None:
-        """Restart the election timer. It does not fire until any requested backoff has ended."""
+        """Restart the election timer. It cannot fire during the wait set by a `Backoff` event."""
         self._election_ms = max(self.now_ms + self._timeout_ms, self._backoff_until_ms)
 
     def has_live_leader(self) -> bool:
-        """Return True if a live leader is known. Such a node refuses all votes (§4.2.3, §9.6)."""
+        """Return True if this node is the leader, or believes that the leader is alive.
+
+        This node then refuses to vote, except in a leader transfer (§4.2.3, §9.6).
+        """
         if self.role == LEADER or self.quiescent:
             return True
         silence_ms = self.now_ms - self._leader_contact_ms

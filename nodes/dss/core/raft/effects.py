@@ -107,7 +107,7 @@ class Backoff(msgspec.Struct, frozen=True, gc=False):
 
 
 class Unquiesce(msgspec.Struct, frozen=True, gc=False):
-    """Resume the suspended heartbeats and timers of an idle Raft group, as a peer is silent.
+    """Resume an idle Raft group's suspended heartbeats and timers, because a peer is silent.
 
     A follower gets this event when nothing has arrived from the leader's node for
     `election_min_ms`. A leader gets it when any one member's node has been silent that long.
@@ -140,7 +140,7 @@ class TrimLog(msgspec.Struct, frozen=True, gc=False):
 
 
 class SnapshotInstalled(msgspec.Struct, frozen=True, gc=False):
-    """A snapshot from the leader is durable and restored, so the log continues from `index`."""
+    """A snapshot from the leader is on disk and loaded. The log continues after `index`."""
 
     index: int
     term: int

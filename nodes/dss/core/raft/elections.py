@@ -33,7 +33,7 @@ class Elections(RaftBase):
 
     @property
     def backoff_ms(self) -> int:
-        """The remaining time during which this node must not campaign, as of the last event."""
+        """How much longer this node must not campaign, measured from the latest `step` call."""
         return max(0, self._backoff_until_ms - self.now_ms)
 
     def _on_tick(self, event: fx.Tick) -> None:

@@ -256,7 +256,10 @@ class Leadership(Replication):
     # --- time ------------------------------------------------------------------------------
 
     def _next_heartbeat_ms(self) -> int:
-        """Return the next multiple of `heartbeat_ms`, so that all Raft groups send together."""
+        """Return when the next heartbeat is due: at the next multiple of `heartbeat_ms`.
+
+        All Raft groups on this node therefore send their heartbeats at the same moment.
+        """
         now, every = self._raft.now_ms, self._settings.heartbeat_ms
         return now - now % every + every
 
@@ -308,8 +311,9 @@ class Leadership(Replication):
     def unquiesce(self) -> None:
         """Resume an idle group's heartbeats now, and give the followers time to respond.
 
-        Each follower's last contact time is set to half an election timeout ago. That is old enough
-        that heartbeats cannot be suspended again until every follower has actually responded.
+        Each follower's last contact time is set to half an election timeout ago. That is recent
+        enough that the leader does not step down for lack of a quorum. It is also old enough that
+        heartbeats cannot be suspended again until every follower has actually responded.
         """
         now = self.heartbeat_due_ms = self._raft.now_ms
         for progress in self.peers.values():

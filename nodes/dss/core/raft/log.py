@@ -174,9 +174,9 @@ class RaftLog:
     def first_conflict(self, entries: Sequence[Entry]) -> int:
         """Return how many leading `entries` are already in the log with the same term.
 
-        The caller must have matched the entry before them. By the log matching property, logs that
-        agree at one index agree at all earlier ones, so the matching entries form a prefix, which
-        is usually all or none of them.
+        The caller must have checked that the log matches the leader's just before `entries[0]`.
+        Logs that agree at one index agree at all earlier ones (the log matching property), so the
+        matching entries form a prefix of `entries`. Usually all of them match, or none.
         """
         first = entries[0].index
         overlap = min(len(entries), self.last_index - first + 1)

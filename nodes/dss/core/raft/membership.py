@@ -84,7 +84,7 @@ class Membership:
         return bool(changes)
 
     def truncate_from(self, index: int) -> bool:
-        """Undo the changes from `index` on. Return True if an earlier configuration is restored."""
+        """Undo configuration changes at log `index` and later. Return True if there were any."""
         history = self._history
         if history[-1][0] < index:
             return False

@@ -115,9 +115,9 @@ class Progress:
         self.snapshot_sent_ms = now_ms
 
     def can_send(self, count_max: int, bytes_max: int) -> bool:
-        """Return True if the unacknowledged append requests are below both limits.
+        """Return True if the count and bytes of unacknowledged appends are both below their limits.
 
-        The request that is sent next may exceed `bytes_max`.
+        The size of the next append is not considered, so it may take the total over `bytes_max`.
         """
         return len(self.inflight) < count_max and self.inflight_bytes < bytes_max
 
@@ -128,7 +128,7 @@ class Progress:
         self.inflight_bytes += size
 
     def acknowledged(self, index: int) -> bool:
-        """Record an acknowledgement up to `index`. Return True if it advances `match`."""
+        """Record that the follower has the log up to `index`. Return True if `match` advances."""
         if index <= self.match:
             return False
         self.match = index
@@ -140,7 +140,10 @@ class Progress:
         return True
 
     def is_stale_rejection(self, rejected: int) -> bool:
-        """Return True if a rejection of prev_index `rejected` is outdated and must be ignored."""
+        """Return True if the follower's rejection of an append is outdated and must be ignored.
+
+        `rejected` is the `prev_index` of that append request.
+        """
         # If the first of eight pipelined requests does not match, the follower rejects all eight.
         # The first rejection makes the leader backtrack; the other seven must not make it start
         # over.

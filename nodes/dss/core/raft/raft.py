@@ -100,7 +100,11 @@ class Raft(Follower):
 
     @property
     def replicated_index(self) -> int:
-        """The index up to which no follower needs this node's log entries, under this leader."""
+        """The index up to which no follower still needs log entries from this node.
+
+        On the leader, this is the slowest follower's match index, ignoring followers that already
+        need a snapshot. On any other node, it is the end of the log.
+        """
         if self._leading is None:
             return self.log.last_index
         matches = (progress.match for progress in self._leading.peers.values())
@@ -226,7 +230,10 @@ class Raft(Follower):
         self._message_handlers[type(message)](event.peer, message)
 
     def _admit(self, peer: str, message: msg.RaftMessage) -> bool:
-        """Handle a message from a different term (§3.3). Return True to process it further."""
+        """Handle a message whose term differs from this node's (§3.3).
+
+        Return True if the caller should go on to process the message, or False to drop it.
+        """
         kind = type(message)
         if isinstance(message, msg.VoteRequest):
             return self._admit_vote_request(peer, message)
@@ -397,6 +404,6 @@ class Raft(Follower):
 
 
 def _keeps_quiescent(message: msg.RaftMessage) -> bool:
-    """Return True if an idle member keeps its timers suspended when it receives `message`."""
+    """Return True if `message` does not restart the suspended timers of an idle Raft group."""
     kind = type(message)
     return kind is msg.HeartbeatResponse or (isinstance(message, msg.Heartbeat) and message.quiesce)

@@ -55,7 +55,7 @@ class ThriftyPolicy:
         return peer in self._lazy
 
     def reset(self) -> None:
-        """Send entries to all voters immediately, until the next commit shows the fastest ones."""
+        """Send entries to all voters without delay, until a commit shows which are the fastest."""
         self.eager = self._lazy = ()
         self.reselect_ms = NEVER_MS
 
@@ -101,7 +101,10 @@ class ThriftyPolicy:
         return deferred
 
     def _release_deferred(self, last_index: int) -> tuple[str, ...]:
-        """Stop deferring the entries up to `last_index`, and return an empty tuple of peers."""
+        """Stop holding back the entries up to `last_index` from any voter.
+
+        Return the voters whose entries are still held back, which is always an empty tuple.
+        """
         self._deferred_from = last_index + 1
         self.due_ms = NEVER_MS
         return ()

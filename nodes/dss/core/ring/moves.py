@@ -18,7 +18,11 @@ TRANSFER: Final = "transfer leadership from"
 
 
 class Step(NamedTuple):
-    """The leader's next membership change. For TRANSFER, `member` is the leader itself."""
+    """The next change that a partition's leader makes to the members of its Raft group.
+
+    `kind` is ADD, REMOVE or TRANSFER. TRANSFER means that the member to remove is the leader
+    itself, which must first transfer its leadership.
+    """
 
     kind: str
     member: Member
@@ -32,11 +36,10 @@ def next_step(
 ) -> Step | None:
     """Return the next change towards the `desired` voters, or None if there is nothing to do now.
 
-    A member that has lost its disk is removed first, because it cannot vote, and its node cannot
-    rejoin while the old member is in the Raft configuration. Then new members are added one by one.
-    Surplus members are removed only once all new members are voters, so a move never reduces the
-    number of replicas. An unreachable learner is removed if a reachable node is waiting to be
-    added.
+    A member that has lost its disk is removed first. It cannot vote, and its node cannot rejoin
+    with a new disk until that removal. Then new members are added one by one. Surplus members are
+    removed only once all new members are voters, so a move never reduces the number of replicas. An
+    unreachable learner is removed if a reachable node is waiting to be added.
     """
     listed = {member.node_id: member for member in current.voters + current.learners}
     for member in desired:
