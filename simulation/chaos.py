@@ -325,10 +325,10 @@ class Chaos:
     def _bit_rot(self) -> bool:
         """Flip a stored bit, and kill the process so that it reads the damage on restart.
 
-        Each disk gets at most one flip, and never together with a power loss. Recovery tells
-        corruption from a torn write by a file that records how much of the WAL is durable
-        (storage/durable_mark.py). A power loss can lose that file's latest update. Recovery could
-        then mistake the flipped bit for a torn write, and silently truncate the log.
+        Each disk gets at most one flip, and never together with a power loss. To distinguish
+        corruption from a torn write, recovery reads a file that records how much of the WAL is
+        durable (storage/durable_mark.py). A power loss can lose that file's latest update. Recovery
+        could then mistake the flipped bit for a torn write, and silently truncate the log.
         """
         node, rng = self._pick(), self._rng
         files = rng.choice([node.wal_files, node.wal_files, node.snapshot_files])

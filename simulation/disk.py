@@ -50,7 +50,7 @@ class _Inode:
         """
 
     def copy(self) -> _Inode:
-        """Return an exact copy, including the record of unsynced and lost sectors."""
+        """Return an exact copy, including which sectors are unsynced or failed to sync."""
         twin = _Inode(self.data)
         twin.durable[:] = self.durable
         twin.dirty, twin.lost = dict(self.dirty), dict(self.lost)
@@ -88,7 +88,10 @@ class _Inode:
         self.dirty.clear()
 
     def drop_lost(self, rng: Random) -> None:
-        """Evict some lost sectors from the page cache, so that reads return the old bytes."""
+        """Evict from the page cache a random subset of the sectors whose `datasync` failed.
+
+        Reads of those sectors then return the old bytes from the disk.
+        """
         share = rng.choice((0.0, 0.5, 1.0))
         for sector in [each for each in self.lost if rng.random() < share]:
             start, end = sector * SECTOR_BYTES, min((sector + 1) * SECTOR_BYTES, len(self.data))

@@ -67,10 +67,10 @@ class Invariants:
         )
 
     def forget(self, node: str, raft: Raft | None = None) -> None:
-        """Forget a node's term and checked commit index.
+        """Forget a node's last seen term, and how much of its committed log has been checked.
 
-        This is needed only to test the simulator with a deliberate bug, in which a wiped node
-        returns with its old disk id.
+        Only one planted bug needs this: a wiped node that rejoins with its old disk id. Such bugs
+        test that the simulator detects violations.
         """
         self._terms.pop(node, None)
         self._seen[node] = 0

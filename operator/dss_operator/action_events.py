@@ -9,7 +9,10 @@ from dss_operator.state import Action, Key
 def events_for_actions(
     done: list[Action], replaced_secrets: set[Key], *, changed: bool
 ) -> list[Event]:
-    """Return one Event for all creations, one for all prunes, and one for each other change.
+    """Return the Kubernetes Events that report the executed actions in `done`.
+
+    All creations share one Event, as do all deletions of objects that are no longer needed. Each
+    other change gets its own Event.
 
     Args:
         replaced_secrets: the Secrets that were lost, and recreated with new values.

@@ -77,7 +77,10 @@ class Outcome(msgspec.Struct, kw_only=True):
 
     @property
     def pending_work(self) -> tuple[str, ...]:
-        """The deferred and executed actions, as text. If there are any, reconcile again soon."""
+        """Descriptions of the actions that were deferred or just executed.
+
+        Both kinds need a follow-up reconcile soon: to retry the action, or to observe its effect.
+        """
         return (*self.waiting, *(f"{each.verb} {each.kind} {each.name}" for each in self.done))
 
 
@@ -247,12 +250,12 @@ class Applier:
         return live
 
     def _record_result(self, action: Action, live: Object | None, outcome: Outcome) -> None:
-        """Record the action as done, or as refused if the live object differs from the desired one.
+        """Record the action as done, or as refused if the write did not produce the desired object.
 
-        A remaining difference means that a webhook or the API server rewrites the object, so a
-        retry would not help. Extra fields in the live object count as a difference only after a
-        `strip` action, whose job is to remove them. After any other action, they are left for the
-        next reconcile to remove.
+        `live` is the object after the write. If it differs from the desired object, a webhook or
+        the API server is rewriting it, so a retry would not help. Extra fields in `live` count as a
+        difference only after a `strip` action, whose job is to remove them. After any other action,
+        the next reconcile removes them.
         """
         remaining = differences(action.obj, live) if live is not None else []
         changed = [str(each) for each in remaining if action.verb == "strip" or not each.extra]

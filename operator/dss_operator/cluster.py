@@ -500,7 +500,7 @@ class ClusterReconciler:
         return self._secrets.get(f"{self.name}-tokens", {}).get("operator", "")
 
     def _busy_reason(self, resource: Resource, observed: Observed) -> str:
-        """Return why no lock node may be disrupted now to end a stuck election, or ""."""
+        """Return why the operator must not act on a stuck election now, or "" if it may."""
         if resource.paused:
             return "spec.paused is true"
         age_s = self._deps.clock() - self._observed_at
@@ -542,9 +542,9 @@ class ClusterReconciler:
     # --- status and events ---
 
     async def _store(self, record: Record) -> None:
-        """Write the history of election remediation actions to the status immediately.
+        """Write the status immediately, to persist the history of actions against stuck elections.
 
-        If the write fails, the action that was about to start is not executed.
+        `Remediator` calls this before each action, and skips the action if the write fails.
         """
         await self._write_status(immediate=True)
 

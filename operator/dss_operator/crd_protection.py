@@ -25,7 +25,10 @@ RETRY_INTERVAL_S: Final = 10.0
 async def protect_crd(
     kube: Kube, leadership: Leadership, sleep: Callable[[float], Any] = asyncio.sleep
 ) -> None:
-    """Apply the policy, retrying until it succeeds or the API server answers 403 or 404."""
+    """Install the admission policy that blocks deletion of the DSS CRDs.
+
+    Retry until that succeeds, or until the API server responds with 403 or 404.
+    """
     while True:
         await leadership.wait()
         try:

@@ -82,8 +82,8 @@ def login(**kwargs: Any) -> kopf.ConnectionInfo | None:
 def api_address(environ: Mapping[str, str]) -> str:
     """Return the API server's URL from the pod's environment, or "" outside a pod.
 
-    kopf would use a DNS name. The operator must keep working if the machine with the only DNS pod
-    fails, so it uses the IP address.
+    The URL has an IP address, whereas kopf's default has a DNS name. The operator must keep working
+    even if the machine that runs the only DNS pod fails.
     """
     host = environ.get("KUBERNETES_SERVICE_HOST", "")
     port = environ.get("KUBERNETES_SERVICE_PORT_HTTPS") or environ.get("KUBERNETES_SERVICE_PORT")

@@ -116,7 +116,10 @@ def _restart_fields(template: Object) -> tuple[Any, ...]:
 
 
 def _patch(old_template: Object, newest: Object, revision: str) -> Object:
-    """Build the merge patch that updates a pod's metadata and keeps other managers' labels."""
+    """Build the merge patch that gives a pod the labels and annotations of the template `newest`.
+
+    Labels and annotations that did not come from a template are kept.
+    """
     patch: Object = {}
     for part in ("labels", "annotations"):
         before, after = (each["metadata"].get(part) or {} for each in (old_template, newest))

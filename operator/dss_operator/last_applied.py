@@ -86,8 +86,8 @@ def with_counts(spec: DSSCluster, counts: Mapping[str, int]) -> DSSCluster:
 def with_current_members(spec: DSSCluster, observed: Observed) -> DSSCluster:
     """Return `spec` with each node role's replica count set to its current number of members.
 
-    Members that are joining or leaving are not counted. The counts differ from the requested ones
-    while the cluster is scaling.
+    Members that are joining or leaving are not counted. The result differs from `spec` while the
+    cluster is scaling.
     """
     stages = {role: stage_of(spec, observed, role) for role in ROLES}
     return with_counts(spec, {role: each.pods - each.in_transit for role, each in stages.items()})
@@ -202,7 +202,10 @@ def _containers(obj: Object) -> list[dict[str, Any]]:
 
 
 def _keep_selector(obj: Object, live: Object) -> None:
-    """Keep the live selector if it still matches the pods, because selectors are immutable."""
+    """Copy the live StatefulSet's selector into `obj`, because selectors are immutable.
+
+    Do nothing if the live selector would not match the pods that `obj` describes.
+    """
     current = live["spec"].get("selector") or {}
     labels = obj["spec"]["template"].get("metadata", {}).get("labels") or {}
     if (
@@ -213,10 +216,10 @@ def _keep_selector(obj: Object, live: Object) -> None:
 
 
 def _keep_pvc_templates(obj: Object, live: Object, observed: Observed, refused: list[str]) -> None:
-    """Keep the live PVC templates, unless the new ones can safely replace them.
+    """Copy the live StatefulSet's PVC templates into `obj`, unless changing them is safe.
 
-    Replacing is safe while no PVC is bound, or once all volumes have expanded to the new size. Any
-    other change is added to `refused`.
+    A change is safe while no PVC is bound. A larger size is also safe once all volumes have
+    expanded to it. Any other change to a template's spec adds a message to `refused`.
     """
     requested = obj["spec"].get("volumeClaimTemplates") or []
     current = live["spec"].get("volumeClaimTemplates") or []

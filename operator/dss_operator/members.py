@@ -157,9 +157,9 @@ def set_ready(observed: Observed, name: str) -> bool:
 
 
 def volatile_members(observed: Observed) -> frozenset[str]:
-    """Return the members whose data is not on a PVC, and so would be lost in a restart.
+    """Return the members that would lose their data in a restart, because they have no PVC.
 
-    The operator never disrupts them to end a stuck election.
+    When the operator acts to end a stuck election, it leaves these members alone.
     """
     volatile = set()
     for member, pod in pods_by_member(observed).items():

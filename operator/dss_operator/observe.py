@@ -139,7 +139,7 @@ class Observer:
         return await asyncio.shield(future)
 
     async def _read(self, namespace: str) -> None:
-        """List Kubernetes objects in batches, for each cluster in `namespace` awaiting a read."""
+        """Serve the pending `observe` calls for `namespace`, sharing LIST calls among clusters."""
         try:
             while pending := self._pending.get(namespace):
                 batch = {name: pending.pop(name) for name in list(pending)[:BATCH_CLUSTERS_MAX]}

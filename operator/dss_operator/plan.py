@@ -56,11 +56,11 @@ class DesiredState(msgspec.Struct, frozen=True, kw_only=True):
 def desired_state(
     rendered: Iterable[Object], observed: Observed, *, forming: bool = False
 ) -> DesiredState:
-    """Turn rendered objects into the desired state.
+    """Turn rendered Kubernetes objects into the objects that the operator will apply.
 
-    StatefulSets keep the fields that must not change, and the last-applied state is recorded on
-    them and on the peers ConfigMap. Secrets are base64-encoded. Every object except a Secret is
-    annotated with a digest of its content.
+    A StatefulSet keeps its live values in fields that must not change. Its images and replica count
+    are recorded in annotations, on itself and on the ConfigMap of peer lists. Secrets are
+    base64-encoded. Every object except a Secret is annotated with a digest of its content.
 
     Args:
         forming: True if the cluster has never been ready.

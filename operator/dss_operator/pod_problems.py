@@ -41,8 +41,8 @@ _CREATES: Final = re.compile(r"^create Pod \S+ in StatefulSet \S+ failed error: 
 class PodProblems:
     """Tracks why each of a cluster's unready pods is not ready.
 
-    A description is kept for as long as it still applies, so that two alternating Events do not
-    cause a status write on every reconcile.
+    A pod's recorded problem is kept for as long as it still applies. Otherwise two alternating
+    Kubernetes Events about the pod would cause a status write on every reconcile.
     """
 
     def __init__(self, kube: Kube, nodes: NodeClient, clock: Callable[[], float]) -> None:

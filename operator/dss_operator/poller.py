@@ -28,12 +28,13 @@ class StatusPoller:
     async def poll(
         self, cluster: str, observed: Observed, token: str, *, all_roles: bool = False
     ) -> dict[str, MemberStatus]:
-        """Poll the members that are due, and return the results for the lock nodes.
+        """Poll the members' Raft status, and return the results for the lock nodes.
 
-        The result is empty while the lock StatefulSet does not exist.
+        Lock nodes are polled on every call, and other nodes every `SLOW_POLL_INTERVAL_S`. The
+        result is empty while the lock StatefulSet does not exist.
 
         Args:
-            all_roles: poll the queue and cache nodes even if they are not due.
+            all_roles: poll the queue and cache nodes now, regardless of that interval.
         """
         due = all_roles or self._clock() >= self._slow_polled_at + SLOW_POLL_INTERVAL_S
         roles = ["queue", "cache"] if due else []

@@ -157,10 +157,10 @@ def plan_pvcs(desired: Iterable[Object], observed: Observed) -> list[Action]:
 
 
 def _differs_from_template(pvc: Object, template: Object) -> bool:
-    """Return True if a PVC was created from a template with another size or StorageClass.
+    """Return True if a PVC was created with a size or StorageClass other than `template`'s.
 
-    The PVC's `dss.io/claimed` annotation records those two values, and is compared with the current
-    template's. PVCs created by an earlier release lack it, so their spec is compared instead.
+    Both objects record those two values in their `dss.io/claimed` annotation. If either lacks the
+    annotation, as PVCs from older DSS releases do, their specs are compared instead.
     """
     desired = (template["metadata"].get("annotations") or {}).get(CLAIMED)
     created_with = (pvc["metadata"].get("annotations") or {}).get(CLAIMED)

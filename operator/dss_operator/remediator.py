@@ -48,7 +48,7 @@ OUTCOME_UNKNOWN: Final = "unknown: the operator restarted during the action"
 
 
 def policy_of(spec: DSSCluster | None) -> Policy:
-    """Return the policy in `spec.remediation`. Remediation is off if the spec is invalid."""
+    """Return the policy for ending stuck elections. Its mode is Off if the spec is invalid."""
     if spec is None:
         return Policy(mode="Off")
     given = spec.remediation
@@ -63,13 +63,14 @@ def policy_of(spec: DSSCluster | None) -> Policy:
 def sample_interval_s(policy: Policy, longest_s: float) -> float:
     """Return the seconds between two polls of the lock nodes, at most `longest_s`.
 
-    The interval is short enough that an election can still be diagnosed if one poll is late.
+    Diagnosing a stuck election takes several polls within `policy.window_ms`. The interval is short
+    enough that the window has enough polls even if one is late.
     """
     return min(longest_s, policy.window_ms / 1_000 / SAMPLES_PER_WINDOW)
 
 
 class Target(msgspec.Struct, frozen=True, kw_only=True):
-    """The pod, address and token needed to execute a remediation action on a member."""
+    """The pod, address and API token of a lock node that is acted on to end a stuck election."""
 
     namespace: str
     pod: str
@@ -111,10 +112,12 @@ class Remediator:
         self.diagnoses: list[Diagnosis] = []
 
     def load(self, status: Mapping[str, Any], *, merge: bool = False) -> None:
-        """Load the remediation record from the status, where another process may have left it.
+        """Load the history of actions against stuck elections from the DSSCluster's status.
+
+        Another operator process may have written that history.
 
         Args:
-            merge: merge it with the record in memory instead of replacing the record in memory.
+            merge: if True, add to the history in memory instead of replacing it.
         """
         try:
             stored = Record.from_status(status.get("remediation"))
@@ -153,12 +156,12 @@ class Remediator:
         now: float,
         target: Callable[[str], Target | None],
     ) -> Action:
-        """Decide on at most one action, execute it, and return it.
+        """Choose at most one action to end a stuck Raft election, execute it, and return it.
 
         Args:
             busy: why no member may be disrupted now, or "".
             now: Unix time in seconds.
-            target: returns how to reach a member, or None if it is unreachable.
+            target: returns a member's pod, address and token, or None if it is unreachable.
         """
         if self.record_error:
             return Action(kind="none", reason="Unreadable", message=self.record_error)
@@ -192,14 +195,17 @@ class Remediator:
         return action
 
     def _log_idle(self, action: Action) -> None:
-        """Log and count the reason for taking no action, whenever that reason changes."""
+        """Log and count the reason for not intervening in an election, when that reason changes."""
         if action.reason != self._idle_reason:
             self._idle_reason = action.reason
             self._count("none", action.reason)
             log.info("%s: nothing to do: %s: %s", self._cluster, action.reason, action.message)
 
     async def _execute(self, action: Action, target: Target) -> str:
-        """Make a Raft candidate stop campaigning, or restart it. Return `DONE` or why it failed."""
+        """Tell a Raft candidate to stop campaigning, or restart its pod, as `action` specifies.
+
+        Return `DONE`, or why the action failed.
+        """
         if action.kind == "backoff":
             return await self._back_off(action, target)
         try:

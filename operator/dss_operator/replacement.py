@@ -39,7 +39,7 @@ class ReplacementStep(msgspec.Struct, frozen=True):
 
 
 def is_empty(member_status: MemberStatus | None) -> bool:
-    """Return True if a member responds, but reports no Raft group, or a group without data.
+    """Return True if a member responds, but has no Raft groups or lacks the data of any one group.
 
     Such a member may have lost its disk. A member that was removed on purpose still has its data,
     so it does not count as empty.

@@ -164,9 +164,9 @@ def max_unavailable(
 ) -> dict[str, int]:
     """Return the `maxUnavailable` of each node role's PodDisruptionBudget.
 
-    The value is one, plus the number of pods that have been unready for `GONE_AFTER_S`. Without
-    that allowance, a lost member would block Kubernetes node drains forever. Values above one are
-    capped at the number of failures that the role tolerates.
+    The value is one, plus the number of pods that have been unready for `GONE_AFTER_S`. Otherwise a
+    permanently lost pod would use up the budget, and block Kubernetes node drains forever. The
+    value is capped at the number of failures that the role tolerates, but is always at least one.
     """
     gone = gone_pods(observed, now)
     limits = {}

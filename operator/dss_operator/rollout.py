@@ -103,7 +103,10 @@ def is_outdated(pod: Object, live: Object) -> bool:
 
 
 def is_rolling(observed: Observed, name: str) -> bool:
-    """Return True if a StatefulSet is being created or updated. A missing pod does not count."""
+    """Return True if a StatefulSet is being created, or is rolling out a new pod template.
+
+    A missing pod alone does not make the result True.
+    """
     live = observed.owned.get(("StatefulSet", name))
     if live is None or generation_unobserved(live):
         return True
@@ -282,10 +285,10 @@ def _next_restarts(
 
 
 def _displaced(new: MemberState, old: MemberState) -> bool:
-    """Return True if the pod of `new` is unschedulable, and a spec change may be the cause.
+    """Return True if `new` is unschedulable, possibly because of a change to the pod template.
 
-    A spec change may be the cause if the pods of `new` and `old` have different placement rules, or
-    have the same node role but different resources.
+    `old` is a member whose pod still has an old template. The change is suspected if the two pods
+    have different placement rules, or have the same node role but different resources.
     """
     if new.pod is None or old.pod is None or not unschedulable(new.pod):
         return False
@@ -299,10 +302,10 @@ def _displaced(new: MemberState, old: MemberState) -> bool:
 def _is_serving(
     component: str, states: Sequence[MemberState], statuses: Mapping[str, MemberStatus]
 ) -> bool:
-    """Return True if the lock, queue or cache service may still be available.
+    """Return True unless the lock, queue or cache service is known to be down.
 
-    While the service may be available, its unready pods must not all be restarted at once, because
-    an unready lock or queue node can still vote.
+    Only a service that is down may have all its unready pods restarted at once. An unready lock or
+    queue node can still vote, so restarting it could cost a working Raft group its quorum.
     """
     if component == "cache":
         return any(not state.problem for state in states)

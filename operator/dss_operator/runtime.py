@@ -117,7 +117,8 @@ class Runtime:
     def changed(self, namespace: str, name: str, fingerprint: object) -> None:
         """Handle a DSSCluster watch event by waking the cluster's reconciler.
 
-        An event with an unchanged `fingerprint` changed only the status, and is ignored.
+        `fingerprint` holds the resource's UID, generation, annotations and deletion state. If it is
+        the same as in the previous event, as after a status write, the event is ignored.
         """
         cluster = self._clusters.get((namespace, name))
         if cluster is not None and cluster.fingerprint == fingerprint:
@@ -126,10 +127,10 @@ class Runtime:
         self._clusters[namespace, name].fingerprint = fingerprint
 
     def wake(self, namespace: str, name: str, *, known_only: bool = False) -> None:
-        """Request a reconcile of a cluster, and start its task if necessary.
+        """Request a reconcile of a cluster, and start the cluster's reconcile task if it has none.
 
         Args:
-            known_only: do not start a task. Used for the events of owned objects.
+            known_only: ignore a cluster that has no task. Used for StatefulSet watch events.
         """
         key = (namespace, name)
         cluster = self._clusters.get(key)

@@ -406,7 +406,7 @@ def _unschedulable(inputs: StatusInputs) -> list[str]:
 
 
 def _layout(inputs: StatusInputs) -> dict[str, int]:
-    """Return the queue partition count and replication factor of the stored data, if known."""
+    """Return the queue partition count and replication factor found on the volumes, if known."""
     known = inputs.resource.status.get("queue", {}) | inputs.changes.layout
     return {key: known[key] for key in ("partitions", "replicationFactor") if key in known}
 
@@ -460,7 +460,7 @@ def _restored(inputs: StatusInputs) -> Verdict | None:
 
 
 def _election_stuck(inputs: StatusInputs, forming: bool) -> Verdict:
-    """Evaluate the ElectionStuck condition from the Raft group with the worst diagnosis."""
+    """Evaluate the ElectionStuck condition from the Raft group whose election is least healthy."""
     if inputs.resource.spec is None:
         return Verdict(
             "Unknown", "InvalidSpec", "elections are not monitored while the spec is invalid"

@@ -47,11 +47,11 @@ class Rejoin(msgspec.Struct, frozen=True):
 def apply_heartbeat(
     memory: BackingStore, rows: Rows, stamp: Stamp, effect: fx.Heartbeat
 ) -> tuple[Rows, fx.HeartbeatResult, int]:
-    """Write a cache node's heartbeat to the backing store.
+    """Write a cache node's heartbeat to the backing store, which shows that the node is alive.
 
     Returns:
-        The store's new rows, the result event for the node, and the version that the store
-        acknowledged.
+        The store's new rows, the result to deliver to the node, and the version number that the
+        store acknowledged for this write.
     """
     done = memory.apply(rows, stamp, fx.FenceMemory("", 0, effect.slot, effect.version))
     lost = type(done.result) is fx.MemoryFailed

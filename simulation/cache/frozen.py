@@ -26,7 +26,7 @@ from dss.memory.ledger import Ledger
 
 
 class Process:
-    """A simulated cache node: its state machine, and the write versions the store acknowledged."""
+    """A simulated cache node: its state machine, and a record of its acknowledged store writes."""
 
     __slots__ = ("core", "ledger")
 

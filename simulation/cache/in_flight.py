@@ -28,7 +28,7 @@ class StoreRequest(msgspec.Struct, frozen=True):
 class AcquireRequest(msgspec.Struct, frozen=True):
     """A cache node's request to the backing store for ownership of a hash slot.
 
-    The slot is either the node's own, or that of the key's failed home node.
+    The node requests either its own slot or, in a failover, the slot of the failed node.
     """
 
     node: int
@@ -47,9 +47,10 @@ class Link(msgspec.Struct, frozen=True):
 
 
 class AcquireReply(msgspec.Struct, frozen=True):
-    """The backing store's reply to an `AcquireRequest`.
+    """The backing store's reply to a cache node's request for ownership of a hash slot.
 
-    It replaces fx.SlotsAcquired and fx.SlotsTakenOver, because memoized steps need hashable events.
+    The node's own events for this (fx.SlotsAcquired, fx.SlotsTakenOver) are not hashable. The model
+    uses this class instead, because it memoizes each node step by its event.
     """
 
     slot: int

@@ -89,11 +89,12 @@ def check_result(
 ) -> History:
     """Assert that a client's result is linearizable, and return the key's updated history.
 
-    The history gains a state if a miss reveals that the backing store has lost the value.
+    `history` lists the key's successive states. If a miss reveals that the backing store has lost
+    the value, a state without a value is appended.
 
     Args:
-        since: the history's last index when the operation began.
-        claim: the load lease token that a "fill" used.
+        since: the last index in `history` when the operation began.
+        claim: for a "fill" (a write after a miss), the token of the lease that allowed the write.
         may_fail: True if the scenario has faults, so that errors are acceptable.
     """
     status, kind = result.status, op.kind
@@ -135,7 +136,10 @@ def check_result(
 def _check_write_result(
     op: ClientOp, result: fx.CacheResult, history: History, since: int, claim: int, description: str
 ) -> None:
-    """Assert that the write took effect during the request, and that its condition held."""
+    """Assert that a write took effect between its request and its response.
+
+    For a conditional write, such as "create", also assert that the condition was true.
+    """
     for index in range(since + 1, len(history)):
         before, after = history[index - 1], history[index]
         if op.kind == "delete":
@@ -177,8 +181,8 @@ def check_writes(history: History, ops: Iterable[ClientOp]) -> None:
 def check_load_leases(claims: Iterable[int], history: History) -> None:
     """Assert that at most one load lease (the right to fill the key after a miss) is valid.
 
-    If two clients hold leases, the older lease must have been ended before the newer one was
-    granted, by a write of the key or by the key's move to a new home node.
+    `claims` holds the tokens of the clients' leases. Between any two grants, the key must have been
+    written or have moved to a new home node, because either event ends the older lease.
     """
     last = 0
     for claim in sorted(claims):

@@ -60,11 +60,12 @@ class BackingStore:
     def acquire_slots(
         self, rows: Rows, boot: str, slot: int, at_least: int, predecessor: str = ""
     ) -> tuple[Rows, int]:
-        """Make the process `boot` the owner of a hash slot in the backing store.
+        """Make the cache process with boot id `boot` the owner of a hash slot in the backing store.
 
         Returns:
-            The new rows, and the number from which the slot's key versions continue. The number is
-            0 if `predecessor`, the process to take the slot from, no longer owns it.
+            The store's new rows, and the starting point for new version numbers of the slot's keys.
+            In a failover, `predecessor` is the process from which the slot is taken. If that
+            process no longer owns the slot, the starting point is 0.
         """
         memo_key = rows, boot, slot, at_least, predecessor
         acquired = self._acquired.get(memo_key)

@@ -5,8 +5,8 @@ message, a store operation, a link that is coming up) can arrive next. A scenari
 limits how often each of these happens: a message is lost or duplicated, time advances, a node
 restarts, the home node fails, or the backing store fails or loses data.
 
-A node's step depends only on the node's state, the event and the time. Each distinct step therefore
-runs once in the real core and is then memoized (frozen.py).
+A node's step depends only on the node's state, the event and the time. The production `CacheNode`
+code therefore runs once for each distinct step, and the result is memoized (frozen.py).
 """
 
 from __future__ import annotations
@@ -149,7 +149,7 @@ class Scenario(NamedTuple):
 
 
 class View(NamedTuple):
-    """A summary of one cache node: its copy's MESI state and version, and its next timer."""
+    """The MESI state and version of one node's copy of the key, and when its next timer is due."""
 
     copy: tuple[LineState, int]
     due_ms: int
@@ -205,11 +205,15 @@ class Model:
 
     @property
     def steps(self) -> int:
-        """The number of distinct (node state, event, time) steps that the real core has run."""
+        """The number of distinct (node state, event, time) inputs that `CacheNode` has executed."""
         return len(self._steps)
 
     def first(self) -> World:
-        """Return the initial state: all nodes serve, setup is done, and nothing is in flight."""
+        """Return the initial global state of the search.
+
+        All nodes are serving, the scenario's `before` operations have completed, and nothing is in
+        flight.
+        """
         last = tuple((ClientOp(node, "get"),) for node in range(len(NAMES)))
         self.ops = (*self.scenario.clients, *last)
         world = World(
@@ -325,9 +329,10 @@ class Model:
             )
 
     def is_end(self, world: World) -> bool:
-        """Return True if no message or event can arrive in the state `world`.
+        """Return True if no message or event can arrive in the global state `world`.
 
-        Restarts and reconnections that the scenario defers to the liveness check are ignored.
+        Some scenarios postpone node restarts and reconnections until the final liveness check.
+        Those pending events do not count.
         """
         return not any(self._may_arrive(world, self._items[n]) for n in world.in_flight)
 
@@ -339,7 +344,10 @@ class Model:
         return world
 
     def check(self, world: World) -> None:
-        """Assert that all cached copies of the key are coherent. `_step` checks each node."""
+        """Assert that all cached copies of the key are coherent.
+
+        Each node's internal invariants are checked in `_step` instead.
+        """
         copies = [self.view(world, node).copy for node in range(len(NAMES))]
         check_copies(copies, world.history[-1])
         check_near(world.near, world.history[-1], world.now_ms)
@@ -497,9 +505,9 @@ class Model:
         return world
 
     def _cut(self, world: World) -> World:
-        """Cut the key's home node off from the backing store and from its failover node.
+        """Disconnect the key's home node from the store and from the node that would replace it.
 
-        Its writes in flight time out, but may still reach the store.
+        The home node's pending writes time out, but may still reach the store.
         """
         world = self._drop_packets(world, HOME, SUCCESSOR)
         for number in world.in_flight:
@@ -547,7 +555,10 @@ class Model:
         event: fx.Event | AcquireReply | Take | Dropped,
         acknowledged: int = 0,
     ) -> World:
-        """Deliver `event` to a node, then any immediate replies. Return the new global state."""
+        """Deliver `event` to a node, and return the new global state.
+
+        Any resulting messages that the model treats as instantaneous are delivered too.
+        """
         return self._deliver_all(*self._feed_one(world, node, event, acknowledged))
 
     def _deliver_all(self, world: World, immediate: list[Delivery]) -> World:
@@ -564,7 +575,11 @@ class Model:
         event: fx.Event | AcquireReply | Take | Dropped,
         acknowledged: int = 0,
     ) -> tuple[World, list[Delivery]]:
-        """Deliver `event` to a node. Return the new global state and the immediate replies."""
+        """Deliver `event` to a node, and return the new global state.
+
+        Also return the resulting messages that the model treats as instantaneous, such as lease
+        renewals. The caller must deliver them.
+        """
         memo_key = world.nodes[node], event, acknowledged, world.now_ms
         known = self._steps.get(memo_key)
         if known is None:
@@ -616,10 +631,11 @@ class Model:
         acknowledged: int,
         now_ms: int,
     ) -> tuple[int, tuple[Any, ...]]:
-        """Run the real core on the node snapshot `number`. Return the new snapshot id and outputs.
+        """Apply `event` to the cache node that is stored as snapshot `number`.
 
-        Each output for the backing store is paired with the node's proof of slot ownership
-        (`Stamp`).
+        Return the number of the resulting snapshot, and the node's effects. Each backing store
+        operation among them is paired with a `Stamp`, which proves that the node owns the hash
+        slot.
         """
         process = self.freezer.thaw(number)
         core, ledger = process.core, process.ledger

@@ -19,32 +19,39 @@ CLIENT: Final = 1
 
 
 class Copy(NamedTuple):
-    """The version in a client's near cache (0 for none), and the time when its lease expires."""
+    """The copy of the key in a client's near (in-process) cache.
+
+    `version` is the key's version, or 0 if the client has no copy. The client may read the copy
+    until `until_ms`, when its lease from the cache node expires.
+    """
 
     version: int = 0
     until_ms: int = 0
 
 
 class Take(msgspec.Struct, frozen=True):
-    """The event in which the client renews its lease and takes a copy of the value."""
+    """The event in which a client renews its near-cache lease and caches the key locally."""
 
 
 class Drop(msgspec.Struct, frozen=True):
-    """An invalidation in flight from `node` to its client."""
+    """A message in flight from `node` that invalidates the key in its client's near cache."""
 
     node: int
     number: int
 
 
 class Dropped(msgspec.Struct, frozen=True):
-    """The client's acknowledgement of an invalidation, in flight to `node`."""
+    """A client's confirmation, in flight to `node`, that it dropped its cached copy of the key."""
 
     node: int
     number: int
 
 
 def step(core: CacheNode, event: Take | Dropped, now_ms: int) -> list[fx.Effect | Copy]:
-    """Apply a client event to the node. Return its effects, and the Copy if one was granted."""
+    """Apply an event from a near-cache client to the cache node `core`.
+
+    Return the node's effects, plus a `Copy` if the node allowed the client to cache the key.
+    """
     out: list[fx.Effect | Copy] = []
     if type(event) is Dropped:
         core.near.dropped(CLIENT, event.number)
@@ -58,7 +65,10 @@ def step(core: CacheNode, event: Take | Dropped, now_ms: int) -> list[fx.Effect 
 
 
 def check(copy: Copy, now: KeyState, now_ms: int) -> None:
-    """Assert that the client's copy is the newest version, unless its lease has expired."""
+    """Assert that a client's near cache has the key's newest version.
+
+    A copy whose lease has expired may be stale, because the client no longer reads it.
+    """
     if now_ms < copy.until_ms:
         newest = now.value is not None and copy.version == now.version
         assert newest, (

@@ -61,15 +61,19 @@ class Watcher(Protocol):
     """Receives the lock events that the checker finds in the log. Implemented in load.py."""
 
     def granted(self, lock: str, holder: HolderId, hold: Hold) -> None:
-        """Report a new holder, or an existing holder with a new token after an upgrade."""
+        """Report that `holder` got a lock, or upgraded it to exclusive with a new fencing token."""
 
     def ended(self, session: str, *, expired: bool) -> None: ...
 
     def done(self, effect: Effect, token: int) -> None:
-        """Report that a lock command took effect. `token` is the fencing token afterwards."""
+        """Report that a lock command took effect. `token` is the resulting fencing token."""
 
     def lost(self, lock: str, holder: HolderId, token: int, *, broken: bool) -> None:
-        """Report a lock revoked by an administrator, or because its grant was never confirmed."""
+        """Report that `holder` lost a lock that it had not released.
+
+        `broken` is True if an administrator force-released the lock, and False if the client did
+        not confirm the grant in time.
+        """
 
 
 class LockSession(msgspec.Struct):
@@ -172,9 +176,10 @@ class AcquireRules:
             self._check_immediate_result(at, request, result)
 
     def _check_withdrawn(self, location: tuple[int, int], inner: Any) -> bool:
-        """Check the `stopping` error of a waiting request whose node is shutting down.
+        """Check the `stopping` error that a queued lock request gets when its node shuts down.
 
-        Return True if the wait stays in the queue because a retry of the request still shares it.
+        A request and its retries share one entry in the lock's wait queue. Return True if that
+        entry stays, because at least one of them was not withdrawn.
         """
         assert isinstance(inner, Withdraw), "`stopping` without a Withdraw"
         wait = self.model.joined_at(location)
@@ -191,7 +196,10 @@ class AcquireRules:
         return True
 
     def _continues_wait(self, wait: Wait, request: AcquireCommand, result: Result) -> bool:
-        """Return True if an owner's new `request` takes over its existing `wait` in the queue."""
+        """Return True if `request` keeps the queue position of the same client's earlier `wait`.
+
+        It does so if it must wait too, and asks for the same locks with the same options.
+        """
         if result[0] or not request.wait_ms:
             return False
         new = self._wait_of(request, wait.at)
@@ -275,9 +283,10 @@ class AcquireRules:
         assert not ahead, f"{wait} overtook {ahead}"
 
     def _check_deadlock(self, victim: Wait, cycle: Sequence[dict[str, Any]]) -> None:
-        """Check that a reported deadlock cycle exists, and starts with the aborted wait, `victim`.
+        """Check that a reported deadlock cycle exists.
 
-        The victim must be the youngest wait in the cycle.
+        `victim` is the waiting request that was aborted to break the deadlock. It must be listed
+        first in `cycle`, and must have started waiting last.
         """
         stuck = self.model.stuck()
         assert any(each is victim for each in stuck), f"{victim} was in no deadlock"
@@ -312,7 +321,10 @@ class AcquireRules:
         self._touched.update(dict.fromkeys(_names(command)))
 
     def _wait_of(self, command: AcquireCommand, at: tuple[int, int]) -> Wait:
-        """Build the wait that `command` would start, using any queue position kept for a retry."""
+        """Build the wait queue entry that `command` would get if it had to wait for its locks.
+
+        If `command` retries an aborted wait whose position is still reserved, use that position.
+        """
         names = _names(command)
         holder = _holder_of(command)
         kind = {Acquire: "one", AcquireMany: "many", Upgrade: "upgrade"}[type(command)]
@@ -368,7 +380,7 @@ class AcquireRules:
             self._check_holder(command, held=False)
 
     def _already_holds(self, command: AcquireCommand) -> bool:
-        """Return True if the owner already holds every lock that `command` requests."""
+        """Return True if the requester already holds every lock that `command` asks for."""
         return all(
             self.model.hold(name, _holder_of(command)) is not None for name in _names(command)
         )

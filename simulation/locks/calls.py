@@ -68,7 +68,7 @@ class ClientSession:
 
     @property
     def safe_until_world(self) -> float:
-        """The time until which the session's locks are guaranteed, on the simulator's clock."""
+        """The simulator time until which the client is guaranteed to hold this session's locks."""
         return self.safe_until / self.rate
 
     def next_seq(self) -> int:

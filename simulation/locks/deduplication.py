@@ -48,9 +48,9 @@ class DeduplicationModel:
         """Predict how the lock state machine handles the command with deduplication id `name`.
 
         Returns:
-            None if the command is new and must be executed. A retry gets the first attempt's stored
-            result, or that attempt's wait if it is still waiting for a lock. An invalid id gets an
-            error result.
+            None if the command is new and must be executed. For a retry, the first attempt's
+            result, or its `Wait` if it is still queued for a lock. For an invalid id, an error
+            result.
         """
         refused = self._key(name[1], digest, now_ms) if not name[0] else self._number(name, ack)
         if refused is not None:
@@ -100,7 +100,10 @@ class DeduplicationModel:
         self._waiting[name] = wait
 
     def woken(self, wait: Wait, result: Result) -> None:
-        """Record `result` for a waiting acquire that ended or was replaced by a newer one."""
+        """Record the `result` of a lock request that has stopped waiting, for its retries to get.
+
+        This includes a request that was replaced in the wait queue by a newer one.
+        """
         for name in dedup_ids_of(wait):
             if self._waiting.pop(name, None) is not None:
                 self.record_result(name, result)
@@ -120,7 +123,10 @@ class DeduplicationModel:
 
 
 def dedup_ids_of(wait: Wait) -> list[DedupId]:
-    """Return the deduplication ids of the wait's latest request."""
+    """Return the ids (`seq`, Idempotency-Key) that identify retries of a waiting lock request.
+
+    If several requests have shared the queue entry `wait`, these are the ids of the latest.
+    """
     names: list[DedupId] = []
     if wait.seq:
         names.append((wait.holder[0], wait.seq))

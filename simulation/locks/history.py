@@ -115,8 +115,9 @@ class History:
     def complete(self) -> None:
         """Add the operations that no client saw: session ends, and requests with lost responses.
 
-        Each is taken from the Raft log, and placed at the time a node first applied it. In a
-        correct system those times are in log order, and fall between a request and its response.
+        Each operation is taken from the Raft log, and gets the time at which a node first applied
+        it. In a correct system, those times follow the log order, and a command is applied after
+        its request is sent and before its response arrives.
         """
         for session, now in self._ends.items():
             for lock in self._used.get(session, {}):

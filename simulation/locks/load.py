@@ -124,10 +124,10 @@ class LockWorkload:
         node.run_now(lambda: node.propose(self.gid, self.next_number(), command, self))
 
     def respond(self, request_id: int, status: int, body: Any) -> None:
-        """Count each successful session creation by `burst` or `probe` as an acknowledged command.
+        """Handle the response to a command that this workload proposed (`engine.ports.Sink`).
 
-        Those two methods create sessions only to give the Raft group commands to commit. This
-        method implements `engine.ports.Sink`.
+        `burst` and `probe` create sessions only to give the Raft group commands to commit. Each
+        successful creation increments `acknowledged`.
         """
         self.acknowledged += status == 201
 
@@ -194,9 +194,10 @@ class LockWorkload:
             self.sim.world.after(self._rng.uniform(0.1, 3.0) * self.sim.plan.ttl_ms, client.unpause)
 
     def withdraw(self, node: SimNode, places: list[tuple[int, int]]) -> None:
-        """Ask the leader `node` to withdraw the queued lock requests of a node that is stopping.
+        """Cancel the waiting lock requests that came through a node that is shutting down.
 
-        `places` has the (log index, position in the entry) of each request.
+        `node` is the Raft leader. `places` identifies each request by its log index and its
+        position within that log entry.
         """
         command = Withdraw(places)
         node.run_now(lambda: node.propose(self.gid, 0, command, self))

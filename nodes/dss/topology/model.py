@@ -202,7 +202,7 @@ def validate(cluster: DSSCluster) -> list[str]:
 
 
 def _validate_services(cluster: DSSCluster) -> list[str]:
-    """Validate the fields that only apply on Kubernetes. The CRD's rules check the same."""
+    """Validate the fields that apply only on Kubernetes. The CRD has the same validation rules."""
     faults = []
     redis, monitoring, ingress = cluster.redis, cluster.monitoring, cluster.ingress
     sources = [redis.enabled, bool(redis.external_url), bool(redis.secret_ref.name)]

@@ -50,11 +50,11 @@ def render_local(
 ) -> tuple[LocalNode, ...]:
     """Return all nodes of a local cluster, in the order lock, queue, cache.
 
-    Without `memory_url`, the backing store is a SQLite file in `data_dir`. It evicts values above
-    `memory_mib`, unless that is 0.
+    Without `memory_url`, the cache's backing store is a SQLite file in `data_dir`. That store
+    evicts values when its total size exceeds `memory_mib`. 0 means no limit.
 
     Raises:
-        ConfigProblem: the model or the base port is invalid.
+        ConfigProblem: `cluster` or `base_port` is invalid.
     """
     ensure_valid(cluster)
     if not 1 <= base_port <= 65_535 - _PORT_SPAN:

@@ -54,7 +54,10 @@ def check_env_file(env: EnvFile, environ: Mapping[str, str] | None = None) -> li
 
 
 def env_file_warnings(env: EnvFile, environ: Mapping[str, str] | None = None) -> list[Problem]:
-    """Return warnings about unchanged example secrets and lines that the shell overrides."""
+    """Warn about secrets that still have their example value, and overridden `.env` lines.
+
+    A line is overridden if the shell (`environ`) sets the same variable to another value.
+    """
     shell = environ or {}
     values = _settings(env, shell).values
     known = [

@@ -39,10 +39,10 @@ class PendingCalls:
         return future
 
     def open(self, node_id: str, method: str, timeout_ms: int) -> tuple[int, asyncio.Future[bytes]]:
-        """Register a call and start its timeout. Return its call id and its future.
+        """Register an outgoing RPC and start its timeout. Return its id and its response future.
 
-        If too many calls are pending, the id is 0 and the future has failed. Do not send the call
-        then.
+        If too many calls are pending, the id is 0, the future has already failed, and the caller
+        must not send the request.
         """
         if len(self._pending) >= limits.PEER_CALLS_MAX:
             return 0, self.refused("too many pending calls to other nodes", retry_after_ms=100)

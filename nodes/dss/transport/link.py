@@ -221,11 +221,11 @@ class Link(asyncio.Protocol):
                 self.transport = None
 
     def _send_proof(self, proof: bytes, peer: Peer, polls_left: int) -> None:
-        """Send the last handshake message (Proof), unless the peer's own connection wins.
+        """Send the last handshake message (Proof), unless the peer connected to this node first.
 
         When two nodes dial each other at once, the second connection would replace the first, and
-        the messages sent on the first would be lost. The node with the lower id decides which
-        connection is kept. If that node has already replied to the handshake on the incoming
+        the messages sent on the first would be lost. To prevent that, the node with the lower id
+        keeps only one connection. If it has already replied to the handshake on the incoming
         connection, it delays the Proof on its outgoing connection. If it has already sent the
         Proof, it rejects the incoming connection.
         """

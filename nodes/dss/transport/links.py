@@ -306,9 +306,10 @@ class Links:
         return any(link.node_id == node_id for link in self._unauthenticated)
 
     def has_just_dialed(self, node_id: str, boot_id: str) -> bool:
-        """Return True if this node dialed that peer process and has received no frame from it.
+        """Return True if this node dialed its current link to a peer, and no frame has arrived yet.
 
-        In that case, the peer may not have received this node's last handshake message yet.
+        In that case, the peer may not have received this node's last handshake message yet. A link
+        to another run of the peer's process (a different `boot_id`) does not count.
         """
         link = self._up.get(node_id)
         if link is None or link.peer is None or link.dialer is None:

@@ -17,7 +17,10 @@ from dss.transport.wire import Message
 
 
 class CacheList(msgspec.Struct, frozen=True, array_like=True):
-    """What a cache node announces in its handshake: its CACHE_PEERS and its start time."""
+    """A cache node's list of all cache nodes (CACHE_PEERS), and the time when the node started.
+
+    A cache node announces both in its handshake.
+    """
 
     nodes: str = ""
     since_ms: int = 0

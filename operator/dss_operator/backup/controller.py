@@ -171,9 +171,9 @@ class BackupController:
     async def _converge(
         self, backup: Backup, cluster: Resource | None, runs: list[Run]
     ) -> State | None:
-        """Create or update the backup's Job or CronJob.
+        """Create or update the backup's Job or CronJob, and return None.
 
-        If that is not possible, return the reason and message for the Ready condition.
+        If that is not possible, return why, as the reason and message of the Ready condition.
         """
         spec, namespace, name = backup.spec, backup.namespace, backup.cron_job_name
         live = await self._kube.get(CRON_JOBS, namespace, name) if spec.schedule else None

@@ -75,7 +75,10 @@ def previous_clusters_note(status: Object) -> str:
 
 
 def due_at(backup: Backup, status: Object, created: str) -> float | None:
-    """Return the Unix time at which a scheduled backup is overdue, or None if none is due."""
+    """Return the Unix time at which the next scheduled backup becomes overdue.
+
+    Return None if the DSSBackup has no schedule or is suspended.
+    """
     if not backup.spec.schedule or backup.spec.suspend:
         return None
     return unix(status.get(SUCCESS, {}).get("at", created)) + 3_600 * backup.spec.max_age_hours

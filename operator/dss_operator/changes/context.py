@@ -69,7 +69,7 @@ class ReconcileContext(msgspec.Struct, frozen=True, kw_only=True):
         return {m: pod["status"]["podIP"] for m, pod in sorted(pods.items()) if pod_ready(pod)}
 
     def retained_members(self, role: str, stage: Stage) -> list[str]:
-        """Return a node role's members that have fully joined and that the spec does not drop."""
+        """Return the members of a node role that have fully joined and will stay after scaling."""
         return member_ids(role, min(self.spec.replicas(role), stage.pods - stage.in_transit))
 
     async def describe_unhealthy(self, members: Iterable[str]) -> str:

@@ -26,10 +26,10 @@ from dss_operator.replacer import QUEUE_NODES
 async def adopt_layout(
     context: ReconcileContext, stages: Mapping[str, Stage], nodes: NodeClient
 ) -> dict[str, Stage]:
-    """Return `stages` with each node role's pod count set to the number of members on the volumes.
+    """Return `stages` adjusted to the lock and queue membership that is stored on the volumes.
 
-    `stages` holds the image and pod count of the lock, queue and cache nodes. The membership stored
-    on the volumes can differ from it if a new DSSCluster reuses the volumes of an earlier one.
+    `stages` holds the image and pod count of each node role. If a new DSSCluster reuses the volumes
+    of an earlier one, the stored number of members can differ from that pod count.
     """
     after = dict(stages)
     recorded = "partitions" in context.status.get("queue", {})
@@ -86,7 +86,10 @@ async def _lock_stage(context: ReconcileContext, stage: Stage) -> tuple[Stage, s
 
 
 def _with_members(stage: Stage, count: int) -> Stage:
-    """Return `stage` with at least `count` pods. Any beyond `count` are marked as joining."""
+    """Return `stage` with its pod count raised to at least `count`, the number of members.
+
+    Any pods beyond `count` are marked as still joining the cluster.
+    """
     return replace(stage, pods=max(stage.pods, count), in_transit=max(0, stage.pods - count))
 
 

@@ -34,7 +34,10 @@ UNKNOWN: Final = Machine("unknown")
 
 
 async def machine_of_volume(kube: Kube, pvc: Object) -> Machine:
-    """Find the one machine that holds a PVC's volume. Network and zonal volumes have none."""
+    """Return the Kubernetes Node whose local disk holds a PVC's volume.
+
+    Return `UNKNOWN` for a network or zonal volume, or if the lookup fails.
+    """
     name = pvc["spec"].get("volumeName")
     try:
         volume = await kube.get(PERSISTENT_VOLUMES, "", name) if name else None

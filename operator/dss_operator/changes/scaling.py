@@ -80,7 +80,7 @@ async def scale(
 
 
 class _ScalingStep:
-    """One reconcile's step in adding or removing the lock, queue or cache nodes being scaled."""
+    """The work that one reconcile does to add or remove lock, queue or cache nodes."""
 
     def __init__(
         self, context: ReconcileContext, role: str, stage: Stage, nodes: NodeClient

@@ -106,7 +106,7 @@ class UserTokens:
         return tokens
 
     async def _confirm(self, context: ReconcileContext, present: dict[str, TokenSpec]) -> None:
-        """Try new tokens on every ready node, and emit an Event once clients can use them."""
+        """Test new API tokens on every ready node, and emit an Event once all of them accept."""
         self._accepted &= {token.sha256 for token in present.values()}
         new = {value: t for value, t in present.items() if t.sha256 not in self._accepted}
         addresses = context.addresses().values()

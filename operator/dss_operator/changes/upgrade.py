@@ -145,7 +145,8 @@ async def _unfinished(context: ReconcileContext, role: str, stage: Stage) -> str
 def _rolls_to(context: ReconcileContext, role: str, image: str) -> bool:
     """Return True if a node role's rollout is in progress, and some pod does not run `image` yet.
 
-    Comparing images alone is not enough, because an admission webhook may rewrite image names.
+    An admission webhook may rewrite image names, so a different name alone does not prove that a
+    pod is outdated.
     """
     pods = [pod for m, pod in pods_by_member(context.observed).items() if m.startswith(role)]
     differs = any(image_of(pod) != image for pod in pods)

@@ -172,7 +172,10 @@ def grafana_stateful_set(cluster: DSSCluster, ref: ClusterRef, config: Object) -
 
 
 def service_monitor(ref: ClusterRef) -> Object:
-    """Return a ServiceMonitor for the user's Prometheus Operator, whose CRD may be missing."""
+    """Return a ServiceMonitor with which the user's Prometheus Operator scrapes the nodes.
+
+    The ServiceMonitor CRD may not be installed.
+    """
     labels = selector(ref, "lock")
     del labels["app.kubernetes.io/component"]
     spec = {"selector": {"matchLabels": labels}, "endpoints": [nodes_endpoint()]}
@@ -205,8 +208,8 @@ def nodes_endpoint() -> Object:
 def operator_endpoint() -> Object:
     """Return a ServiceMonitor endpoint that scrapes the operator.
 
-    The operator's time series keep their own labels, because those labels name the DSS cluster that
-    a series describes.
+    It sets `honorLabels`, because the labels on the operator's time series name the DSS cluster
+    that each series describes. Prometheus must not replace them with the operator pod's labels.
     """
     return {
         "port": "metrics",

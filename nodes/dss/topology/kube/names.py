@@ -82,10 +82,10 @@ def stateful_set_selector(ref: ClusterRef, component: str) -> dict[str, str]:
 
 
 def pvc_labels(ref: ClusterRef, component: str) -> dict[str, str]:
-    """Return the labels of a component's PVCs.
+    """Return the labels of a component's PVCs, which omit `app.kubernetes.io/instance`.
 
-    Retained PVCs have no owner. With the `app.kubernetes.io/instance` label, Argo CD would treat
-    them as its own and prune them, because they are not in its repository.
+    Argo CD treats an object with that label and no owner reference, such as a retained PVC, as its
+    own. It would then prune the PVC, because the PVC is not in its Git repository.
     """
     found = labels(ref, component)
     del found[INSTANCE_LABEL]

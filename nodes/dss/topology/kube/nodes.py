@@ -45,7 +45,10 @@ POD_INDEX_LABEL: Final = "apps.kubernetes.io/pod-index"
 
 
 def peers_config_map(cluster: DSSCluster, ref: ClusterRef) -> Object:
-    """Return the ConfigMap of peer lists. Pods mount it, so a change restarts none of them."""
+    """Return the ConfigMap that lists the ids and addresses of all nodes.
+
+    Pods read the lists from mounted files, which Kubernetes updates without a pod restart.
+    """
     data = {
         name: json.dumps(
             [

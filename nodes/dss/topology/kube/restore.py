@@ -1,13 +1,13 @@
 """Render `spec.restoreFrom`: an init container restores each lock and queue node's volume.
 
 The pod template is the same during and after the restore, so no pod restarts when the restore ends.
-A ConfigMap records whether the cluster has ever been ready, which it can be only after every node
-has loaded the backup. Once the cluster has been ready, the init container exits immediately, and a
-member with an empty volume gets its data from the other members.
+Instead, a ConfigMap records whether the cluster has ever been ready. The cluster first becomes
+ready only after every node has loaded the backup. From then on, the init container exits
+immediately, and a member with an empty volume gets its data from the other members.
 
 The nodes do not mount the backup's PVC, because most PVCs attach to one machine and would force all
-members onto it. Instead, one pod mounts the PVC and serves the backup over HTTP until the cluster
-is ready.
+members onto it. A separate pod mounts the PVC and serves the backup over HTTP until the cluster is
+ready.
 """
 
 from __future__ import annotations
@@ -81,7 +81,10 @@ def _with_init_container(nodes: Object, cluster: DSSCluster, ref: ClusterRef) ->
 
 
 def _courier(cluster: DSSCluster, ref: ClusterRef) -> list[Object]:
-    """Return the objects that serve the backup over HTTP from its PVC. An S3 backup needs none."""
+    """Return the Kubernetes objects that serve a backup from its PVC to the nodes, over HTTP.
+
+    Return none for a backup in S3.
+    """
     place = cluster.restore_from
     if not place.claim_name:
         return []

@@ -27,7 +27,10 @@ Existing = Mapping[str, Mapping[str, str]]
 
 
 def secret_names(cluster_name: str) -> tuple[str, ...]:
-    """Return the names of all Secrets a cluster may own. The operator cannot list Secrets."""
+    """Return the names of all Secrets that a cluster may own.
+
+    The operator reads Secrets by name, because it has no permission to list them.
+    """
     return tuple(f"{cluster_name}-{kind}" for kind in _KINDS)
 
 
