@@ -160,7 +160,7 @@ def start_empty(cluster: FaultCluster, name: str) -> None:
 
 
 def replace(cluster: FaultCluster, name: str) -> None:
-    """Run `dss members replace`, and check that the lock node becomes a Raft voter again."""
+    """Run `dss members replace`, and check that the lock node is a voter of each group again."""
     args = ("members", "replace", name, "--json", "--endpoints", cluster.endpoints())
 
     def done() -> str | None:
@@ -171,6 +171,6 @@ def replace(cluster: FaultCluster, name: str) -> None:
         return str(run.stdout)
 
     groups = json.loads(cluster.until(done, f"{name} is replaced", 10))["groups"]
-    roles = {m["node_id"]: m["role"] for group in groups for m in group["members"]}
-    assert roles[name] == "voter", groups
+    roles = [m["role"] for group in groups for m in group["members"] if m["node_id"] == name]
+    assert roles == ["voter"] * len(groups), groups
     cluster.until(cluster.all_ready, "every node is ready", 30)
