@@ -15,7 +15,7 @@ from waiting import until
 
 from dss.base.errors import ConfigProblem
 from dss.base.limits import MIB
-from dss.core.mesi.messages import PUT
+from dss.core.mesi.messages import PUT, TAG_KEY_PREFIX
 from dss.core.ring.ring import slot_of
 from dss.local.options import UpOptions
 from dss.local.up import up
@@ -89,7 +89,7 @@ def test_tag_is_evicted__an_invalidated_value_does_not_come_back(tmp_path: Path)
             for n in range(5):
                 await service.write(f"large{n}", PUT, bytes(MIB))
             await service.write("k", PUT, b"loaded before the forget", mark)
-            line = tags.KEY_PREFIX + "t"
+            line = TAG_KEY_PREFIX + "t"
             assert await service.memory.read(slot_of(line), line) is None
             await made.stop("cache-1")  # this drops the node's copy of the tag
             service = (await made.start("cache-1")).service
