@@ -63,7 +63,10 @@ class Chaos:
             self.counts[kind] += 1
 
     def _calm(self) -> bool:
-        """Return True during a periodic fault-free interval. Heal all faults when one begins."""
+        """Return True if the simulation is in one of its periodic fault-free intervals.
+
+        At the start of each such interval, heal all existing faults.
+        """
         calm = (
             self.sim.plan.has_calm_periods
             and self.sim.world.now % CALM_EVERY_MS < CALM_EVERY_MS / 3
@@ -95,7 +98,7 @@ class Chaos:
             self.died(node)
 
     def died(self, node: SimNode, *, power: bool = True) -> None:
-        """Cut a node's power (or only kill its process), and schedule its restart."""
+        """Crash a node and schedule its restart. If `power` is True, simulate a power loss too."""
         if not node.alive:
             return
         node.crash(power=power)
@@ -300,10 +303,10 @@ class Chaos:
     # --- disks ---
 
     def _disk_error(self) -> None:
-        """Inject an I/O error into an upcoming WAL operation, or the next multi-sector fsync.
+        """Make a WAL operation fail: a random upcoming one, or the next fsync of several sectors.
 
-        A failed multi-sector fsync is worth testing separately, because the next WAL record
-        overwrites only some of the sectors that the fsync failed to persist.
+        The second case needs its own test. The next WAL record rewrites only some of the sectors
+        that the failed fsync did not persist, so the others remain readable but not durable.
         """
         files, operations = self._pick().wal_files, self._rng.randrange(1, 20)
         if operations % 2:
@@ -323,11 +326,11 @@ class Chaos:
         self.sim.world.after(self._rng.uniform(100.0, 3_000.0), restore_capacity)
 
     def _bit_rot(self) -> bool:
-        """Flip a stored bit, and kill the process so that it reads the damage on restart.
+        """Flip a bit on a node's disk, and kill the process so that it reads the damage on restart.
 
-        Each disk gets at most one flip, and never together with a power loss. To distinguish
-        corruption from a torn write, recovery reads a file that records how much of the WAL is
-        durable (storage/durable_mark.py). A power loss can lose that file's latest update. Recovery
+        Each disk gets at most one flip, and the power stays on. Recovery tells corruption from a
+        torn write by a marker that records how much of the WAL is durable
+        (storage/durable_mark.py). After a power loss, that marker may be out of date. Recovery
         could then mistake the flipped bit for a torn write, and silently truncate the log.
         """
         node, rng = self._pick(), self._rng

@@ -1,6 +1,7 @@
 """Raft membership changes that an administrator makes while faults are being injected.
 
-* Replace: a node with a new disk is removed, and then added again with its new disk id.
+* Replace: a node whose disk was replaced is removed from its Raft groups, and then added again. Its
+  membership entry then has the id of the new disk.
 * Remove: a healthy voter is removed while it runs. Once the removal is committed, the node either
   has its disk wiped or deletes only its Raft groups' data (as a queue node does when a partition
   moves away). The node then rejoins.
@@ -25,7 +26,7 @@ POLL_INTERVAL_MS: Final = 200.0
 
 
 class MemberChanges:
-    """Drives the removal and addition of members, one step per poll.
+    """Removes and adds Raft members in the simulation, one step at a time on a periodic timer.
 
     Attributes:
         endangered: the nodes that are leaving, or whose data is damaged or gone, even if the
@@ -45,7 +46,7 @@ class MemberChanges:
         self._poll()
 
     def may_lose(self, node: SimNode) -> bool:
-        """Return True if this node can lose its data while a majority still keeps theirs."""
+        """Return True if a majority of nodes would still have data after `node` lost its own."""
         if node.node_id in self.endangered:
             return True
         return len(self.endangered) < (len(self.sim.nodes) - 1) // 2
@@ -126,9 +127,9 @@ class MemberChanges:
         )
 
     def _advance_addition(self, node: SimNode, gid: int) -> bool:
-        """Take the next step in adding `node` to a Raft group. Return True once it is a voter.
+        """Take the next step in adding `node` to a Raft group.
 
-        The configuration that makes it a voter must be committed.
+        Return True once the group has committed a configuration in which `node` is a voter.
         """
         leader = self._leader(gid)
         if leader is None:

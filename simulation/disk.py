@@ -362,9 +362,10 @@ class SimFiles:
             raise SimCrash("the process is dead")
 
     def step(self, op: str) -> bool:
-        """Count a mutating operation, and return True if the process must crash during it.
+        """Count one operation that modifies the disk, and apply any fault scheduled for it.
 
-        Raise OSError if an error is scheduled for this operation.
+        Raise OSError for a scheduled I/O error. Return True if the process must crash during the
+        operation.
         """
         self.read_step()
         self.ops += 1

@@ -69,8 +69,8 @@ class Invariants:
     def forget(self, node: str, raft: Raft | None = None) -> None:
         """Forget a node's last seen term, and how much of its committed log has been checked.
 
-        Only one planted bug needs this: a wiped node that rejoins with its old disk id. Such bugs
-        test that the simulator detects violations.
+        This is used only by one of the deliberate bugs that test the simulator (zoo/consensus.py).
+        In that bug, a node loses its data but rejoins under its old identity.
         """
         self._terms.pop(node, None)
         self._seen[node] = 0
@@ -84,7 +84,10 @@ class Invariants:
         self._seen[node] = 0
 
     def stepped(self, node: str, raft: Raft) -> None:
-        """Check a node's term and newly committed entries, after each iteration of its engine."""
+        """Check that a node's term has not decreased, and that its commits match other nodes'.
+
+        Call this after each iteration of the node's Raft loop.
+        """
         self.checks += 1
         raft.check_invariants()
         term = raft.term
@@ -106,10 +109,10 @@ class Invariants:
         self._seen[node] = max(seen, raft.commit_index)
 
     def check_level(self, node: str, raft: Raft, applied_index: int, level: int) -> None:
-        """Check that a state machine's feature `level` matches the log entries that it has applied.
+        """Check that a state machine uses the behaviour version that its Raft log prescribes.
 
-        `level` must be the one set by the last applied entry that sets a level. Call this after
-        `stepped`.
+        That version is the feature level, and LEVEL entries in the log set it. `level` must match
+        the last such entry up to `applied_index`. Call this after `stepped`.
         """
         if raft.membership.configuration.feature_level not in (BASE_LEVEL, *self._levels.values()):
             log = raft.log

@@ -46,7 +46,10 @@ class Specification(Protocol):
     def initial(self) -> Hashable: ...
 
     def step(self, state: Any, what: Any) -> Hashable | None:
-        """Return the state after operation `what`, or None if its result is impossible here."""
+        """Apply the operation `what` to `state`, and return the new state.
+
+        `what` includes the observed result. Return None if `state` cannot produce that result.
+        """
 
 
 class Unknown(Exception):
@@ -82,9 +85,10 @@ class _Event:
 
 
 def _events(history: Sequence[Operation]) -> tuple[_Event, dict[int, _Event]]:
-    """Link all calls and returns in time order, with calls first on a tie.
+    """Build a linked list of every operation's call event and return event, in time order.
 
-    Return the head of the list, and the return events keyed by `id()`.
+    At equal times, call events come first. Return the head of the list, and a dict of the return
+    events keyed by `id()`.
     """
     points: list[tuple[float, int, _Event]] = []
     returns: dict[int, _Event] = {}

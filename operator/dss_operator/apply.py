@@ -79,7 +79,8 @@ class Outcome(msgspec.Struct, kw_only=True):
     def pending_work(self) -> tuple[str, ...]:
         """Descriptions of the actions that were deferred or just executed.
 
-        Both kinds need a follow-up reconcile soon: to retry the action, or to observe its effect.
+        Either kind calls for another reconcile soon. A deferred action must be retried, and the
+        effect of an executed action must be observed.
         """
         return (*self.waiting, *(f"{each.verb} {each.kind} {each.name}" for each in self.done))
 
@@ -162,8 +163,9 @@ class Applier:
     async def _create(self, action: Action, namespace: str, uid: str, outcome: Outcome) -> None:
         """Create an object, unless its name is taken by an object that the cluster does not own.
 
-        Server-side apply would silently take such an object over. If the existing object is the
-        cluster's own and has only lost its label, the apply restores the label.
+        Without this check, server-side apply would silently take over the other object. An existing
+        object may also belong to this cluster, and have been overlooked because its cluster label
+        was removed. That object is applied as usual, which restores the label.
         """
         api = api_of(action.kind)
         if action.kind == "Secret":
@@ -184,9 +186,9 @@ class Applier:
     async def _strip(self, action: Action, outcome: Outcome) -> None:
         """Remove the fields of a live object that are not in the desired object.
 
-        An apply removes the fields that the operator itself declared earlier. Fields added by other
-        managers need a merge patch. If a manager adds the fields again, they are reported as a
-        conflict.
+        Server-side apply removes only fields that the operator itself set earlier. Fields that
+        another field manager added are removed with a merge patch. If that manager adds them again,
+        they are left in place and reported as a conflict.
         """
         key = (action.kind, action.name)
         added = [
@@ -252,10 +254,10 @@ class Applier:
     def _record_result(self, action: Action, live: Object | None, outcome: Outcome) -> None:
         """Record the action as done, or as refused if the write did not produce the desired object.
 
-        `live` is the object after the write. If it differs from the desired object, a webhook or
-        the API server is rewriting it, so a retry would not help. Extra fields in `live` count as a
-        difference only after a `strip` action, whose job is to remove them. After any other action,
-        the next reconcile removes them.
+        `live` is the object that the write returned. If it differs from the desired object, a
+        webhook or the API server is rewriting it, so a retry would not help. Extra fields in `live`
+        are ignored, because the next reconcile removes them. The exception is a `strip` action,
+        which was itself meant to remove them.
         """
         remaining = differences(action.obj, live) if live is not None else []
         changed = [str(each) for each in remaining if action.verb == "strip" or not each.extra]

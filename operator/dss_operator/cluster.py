@@ -398,8 +398,8 @@ class ClusterReconciler:
     async def _roll(self, context: ReconcileContext) -> None:
         """Restart outdated pods, then replace members that lost their disks.
 
-        A pod template that this reconcile changed causes no restart yet, because the StatefulSet
-        controller has not observed it.
+        If this reconcile has just changed a pod template, those pods restart in a later reconcile.
+        The StatefulSet controller must observe the new template first.
         """
         observed, poll, now = context.observed, context.poll, context.now
         spec = with_current_members(context.spec, observed)
@@ -431,9 +431,10 @@ class ClusterReconciler:
         return [*secrets, *render_stages(context, stages)]
 
     def _test_mode(self, resource: Resource) -> tuple[str, str]:
-        """Read the `dss.io/test-mode` annotation, which enables an election fault for tests.
+        """Read the `dss.io/test-mode` annotation, with which tests inject a fault into elections.
 
-        The result is (the fault's name, why the annotation was refused). Either may be "".
+        Return (fault name, "") if the annotation is accepted, ("", reason) if it is refused, and
+        ("", "") if it is not set.
         """
         requested = resource.annotations.get(TEST_MODE, "")
         if not requested:
@@ -542,9 +543,9 @@ class ClusterReconciler:
     # --- status and events ---
 
     async def _store(self, record: Record) -> None:
-        """Write the status immediately, to persist the history of actions against stuck elections.
+        """Write the status now, to persist the operator's attempts to end stuck Raft elections.
 
-        `Remediator` calls this before each action, and skips the action if the write fails.
+        `Remediator` calls this before each attempt, and skips the attempt if the write fails.
         """
         await self._write_status(immediate=True)
 

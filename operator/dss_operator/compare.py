@@ -116,9 +116,9 @@ def _is_addition(path: Path, key: str) -> bool:
 
 
 def _blank(value: Any) -> Any:
-    """Return an empty value of the same type as `value`, to stand in for a missing live field.
+    """Return a placeholder for a missing live field: {}, [] or None, to match `value`.
 
-    Each nested field of the declared value is then reported as a separate difference.
+    Comparing the declared `value` with the placeholder reports each nested field separately.
     """
     return {} if isinstance(value, dict) else [] if isinstance(value, list) else None
 

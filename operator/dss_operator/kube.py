@@ -215,7 +215,8 @@ class Kube:
     async def crd_installed(self) -> bool:
         """Return True if the DSSCluster CRD is installed and visible in API discovery.
 
-        kopf relies on the list of API groups, which lags briefly behind a new CRD.
+        This also checks the API server's list of API groups. kopf discovers resources through that
+        list, and a new CRD appears in it only after a short delay.
         """
         groups = await self.request("get", CLUSTERS, "/apis")
         if not any(each.get("name") == GROUP for each in groups.get("groups") or []):

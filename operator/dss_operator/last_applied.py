@@ -1,11 +1,13 @@
 """The last-applied state of each StatefulSet: images, replica count and Redis memory. No I/O.
 
-A changed `spec.image` must start an upgrade, whereas a manually edited StatefulSet must be
-reverted. The live object alone cannot distinguish the two cases. The operator therefore records
-what it last applied in annotations on each StatefulSet. It keeps a second copy of the record on the
-ConfigMap of peer lists, in case a StatefulSet is deleted. During an upgrade or scaling, the modules
-in changes/ move the recorded values towards the spec step by step. In the annotation names,
-"founded" means last applied.
+If a StatefulSet's image differs from `spec.image`, there are two possible causes. Either the user
+changed the spec, which must start an upgrade, or someone edited the StatefulSet, which must be
+reverted. To tell which, the operator records what it last applied in annotations on each
+StatefulSet. In the names of these annotations, "founded" means last applied.
+
+In case a StatefulSet is deleted, the ConfigMap that lists the nodes' addresses has a second copy of
+the record. During an upgrade or scaling, the modules in changes/ move the recorded values towards
+the spec step by step.
 """
 
 from __future__ import annotations
@@ -94,10 +96,10 @@ def with_current_members(spec: DSSCluster, observed: Observed) -> DSSCluster:
 
 
 def with_stage_annotations(obj: Object, stage: Stage) -> Object:
-    """Return a rendered StatefulSet with two values from `stage` added as annotations.
+    """Return a rendered StatefulSet with annotations that record upgrade and scaling progress.
 
-    The values are the highest feature level that the nodes may use, and the number of pods that are
-    joining or leaving.
+    `stage.level_max` is the highest feature level (version of the replicated behaviour) that the
+    nodes may use. `stage.in_transit` is the number of pods that are joining or leaving the cluster.
     """
     annotated = {LEVEL_MAX: stage.level_max, IN_TRANSIT: stage.in_transit}
     notes = {name: str(number) for name, number in annotated.items() if number}
@@ -216,10 +218,11 @@ def _keep_selector(obj: Object, live: Object) -> None:
 
 
 def _keep_pvc_templates(obj: Object, live: Object, observed: Observed, refused: list[str]) -> None:
-    """Copy the live StatefulSet's PVC templates into `obj`, unless changing them is safe.
+    """Undo unsafe changes to the PVC templates of `obj`, by copying those of the `live` object.
 
-    A change is safe while no PVC is bound. A larger size is also safe once all volumes have
-    expanded to it. Any other change to a template's spec adds a message to `refused`.
+    Any change is safe while no PVC is bound. Otherwise only a larger size is safe, and only after
+    all volumes have been expanded to that size. A change to any other field of a template's spec,
+    or a smaller size, adds a message to `refused`.
     """
     requested = obj["spec"].get("volumeClaimTemplates") or []
     current = live["spec"].get("volumeClaimTemplates") or []

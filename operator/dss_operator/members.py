@@ -219,12 +219,18 @@ def image_of(pod: Object) -> str:
 
 
 def version_of(member_status: MemberStatus) -> str:
-    """Return a member's version, or "" if it did not respond. Release 0.1.0 reports none."""
+    """Return the DSS version that a member runs, or "" if it did not respond.
+
+    A response without a version means 0.1.0, because that release did not report its version.
+    """
     return str(member_status.body.get("version", "0.1.0")) if member_status.body else ""
 
 
 def data_level(statuses: Mapping[str, MemberStatus]) -> int:
-    """Return the highest feature level of any Raft group, or 0 if no group was reported."""
+    """Return the highest feature level that any Raft group uses, or 0 if no group was reported.
+
+    A feature level is a version of the replicated behaviour and data format.
+    """
     groups = (group for member_status in statuses.values() for group in groups_of(member_status))
     return max((int(group.get("feature_level", 1)) for group in groups), default=0)
 
@@ -260,8 +266,8 @@ def leader_of(
 def groups_of(member_status: MemberStatus | None) -> list[dict[str, Any]]:
     """Return the Raft groups for which a member has data.
 
-    A group that the member has left, or is only just joining, has an empty member list in the
-    status response. Such groups are omitted.
+    A member's status response also lists the groups that it has left or is only just joining. Those
+    have no voters or learners, and are omitted here.
     """
     return [
         group
@@ -278,9 +284,10 @@ def all_groups_of(member_status: MemberStatus | None) -> list[dict[str, Any]]:
 
 
 def _raft_role(member: str, member_status: MemberStatus | None, leader: str) -> str:
-    """Return the member's Raft role for the status. Candidates are reported as "voter".
+    """Return the member's Raft role, as shown in the DSSCluster's status.
 
-    Candidacy changes so often that reporting it would cause constant status writes.
+    While there is no leader, followers and candidates are both reported as "voter". Members switch
+    between those two roles so often that reporting them would cause constant status writes.
     """
     for group in groups_of(member_status):
         if group.get("group_id") == LOCK_GROUP and group.get("role") == "learner":

@@ -69,10 +69,10 @@ def parse_resource(obj: Object) -> Resource:
 
 
 def _belongs(secret: Object, cluster: str) -> bool:
-    """Return True if a Secret has the cluster's label or its owner reference.
+    """Return True if a Secret is labelled with `cluster`, or has an owner reference to it.
 
-    Either is enough. If the operator wrongly considered the Secret missing, it would generate new
-    values for it.
+    Either is enough, because overlooking a Secret is harmful: the operator would treat it as
+    missing, and could overwrite it with newly generated values.
     """
     meta = secret["metadata"]
     owners = meta.get("ownerReferences") or []

@@ -1,10 +1,12 @@
 """Decides which operator manages a cluster when two installations watch it.
 
-`status.operator` holds the Lease (`namespace/name`) of the managing operator. Other operators
-ignore the cluster while that Lease is renewed, and for a grace period afterwards, because its
-holder may only be restarting. An operator that watches specific namespaces takes precedence over
-one that watches all of them. The namespace-scoped operator was installed for that namespace on
-purpose, and it may lack permission to read the other operator's Lease.
+`status.operator` names the leader election Lease (`namespace/name`) of the operator that manages
+the cluster. Other operators ignore the cluster while that Lease is being renewed. If renewals stop,
+they wait for a grace period, because the managing operator may only be restarting.
+
+An operator that watches specific namespaces takes precedence over one that watches all of them. It
+was installed for those namespaces on purpose, and it may lack permission to read the other
+operator's Lease.
 
 Leader election among the replicas of a single installation is in lease.py.
 """

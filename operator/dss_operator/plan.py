@@ -59,8 +59,9 @@ def desired_state(
     """Turn rendered Kubernetes objects into the objects that the operator will apply.
 
     A StatefulSet keeps its live values in fields that must not change. Its images and replica count
-    are recorded in annotations, on itself and on the ConfigMap of peer lists. Secrets are
-    base64-encoded. Every object except a Secret is annotated with a digest of its content.
+    are recorded in an annotation on the ConfigMap that lists the nodes, as well as in its own
+    annotations. Secrets are base64-encoded. Every other object is annotated with a digest of its
+    content.
 
     Args:
         forming: True if the cluster has never been ready.
@@ -83,7 +84,7 @@ def desired_state(
 
 
 def _with_digest(obj: Object) -> Object:
-    """Return a copy of the object with its digest annotation."""
+    """Return a copy of the object, annotated with a hash of its content."""
     text = json.dumps(obj, sort_keys=True, separators=(",", ":"))
     digest = hashlib.sha256(text.encode()).hexdigest()[:DIGEST_CHARS]
     notes = (obj["metadata"].get("annotations") or {}) | {DECLARED: digest}
@@ -112,8 +113,9 @@ def decoded_secret(obj: Object) -> dict[str, str]:
 def mounted_secrets(observed: Observed) -> set[str]:
     """Return the names of the Secrets that live StatefulSets and pods still depend on.
 
-    Besides the mounted Secrets, this includes the Secret with the API tokens, for as long as any
-    node mounts the hashes of those tokens. The operator needs its own token to call such a node.
+    These are the mounted Secrets, plus the Secret with the plaintext API tokens. Nodes mount only
+    the hashes of those tokens. While any node does so, the operator needs its plaintext token to
+    call that node.
     """
     specs = [
         live["spec"]["template"]["spec"]

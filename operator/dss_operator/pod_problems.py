@@ -41,8 +41,9 @@ _CREATES: Final = re.compile(r"^create Pod \S+ in StatefulSet \S+ failed error: 
 class PodProblems:
     """Tracks why each of a cluster's unready pods is not ready.
 
-    A pod's recorded problem is kept for as long as it still applies. Otherwise two alternating
-    Kubernetes Events about the pod would cause a status write on every reconcile.
+    Once a cause is recorded for a pod, it is kept for as long as it applies, even if a newer
+    Kubernetes Event names another. Otherwise two alternating Events would change the cluster's
+    status on every reconcile.
     """
 
     def __init__(self, kube: Kube, nodes: NodeClient, clock: Callable[[], float]) -> None:
@@ -58,7 +59,7 @@ class PodProblems:
 
     @property
     def failing(self) -> dict[str, str]:
-        """The entries of `problems` that have outlasted the grace period for starting pods."""
+        """The problem of each pod that has been unready for at least `STARTUP_GRACE_S`."""
         oldest = self._clock() - STARTUP_GRACE_S
         return {
             pod: problem for pod, problem in self.problems.items() if self._since[pod] <= oldest
@@ -68,7 +69,8 @@ class PodProblems:
     def due(self) -> float:
         """The next `clock` time at which an unready pod needs another check.
 
-        That is when the pod has been unready for `QUERY_DELAY_S` or for `STARTUP_GRACE_S`.
+        A pod is checked after `QUERY_DELAY_S`, to look up why it is unready. It is checked again
+        after `STARTUP_GRACE_S`, when its problem starts to count as a failure.
         """
         now = self._clock()
         waited = (

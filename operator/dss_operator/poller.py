@@ -1,4 +1,4 @@
-"""Polls the Raft status of a cluster's members: lock nodes every time, the others less often."""
+"""Polls the Raft status of a cluster's members. Lock nodes are polled more often than the rest."""
 
 from __future__ import annotations
 

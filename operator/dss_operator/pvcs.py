@@ -126,7 +126,7 @@ def _next_request(pvc: Object, template: Object) -> str:
 
 
 def plan_pvcs(desired: Iterable[Object], observed: Observed) -> list[Action]:
-    """Plan the deletion of outdated pending PVCs, and the removal of the instance label.
+    """Plan to delete outdated pending PVCs, and to remove a label that Argo CD would act on.
 
     A pending PVC that differs from the current template is deleted, so that the StatefulSet
     controller recreates it. The `app.kubernetes.io/instance` label is removed from all other PVCs,
@@ -159,8 +159,9 @@ def plan_pvcs(desired: Iterable[Object], observed: Observed) -> list[Action]:
 def _differs_from_template(pvc: Object, template: Object) -> bool:
     """Return True if a PVC was created with a size or StorageClass other than `template`'s.
 
-    Both objects record those two values in their `dss.io/claimed` annotation. If either lacks the
-    annotation, as PVCs from older DSS releases do, their specs are compared instead.
+    The template's `dss.io/claimed` annotation records those two values, and each PVC inherits the
+    annotation when it is created. The annotations are compared if both objects have one. PVCs from
+    older DSS releases do not, so the specs are compared instead.
     """
     desired = (template["metadata"].get("annotations") or {}).get(CLAIMED)
     created_with = (pvc["metadata"].get("annotations") or {}).get(CLAIMED)

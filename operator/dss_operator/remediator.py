@@ -1,7 +1,8 @@
-"""Executes the decisions of `dss.remediation` about one cluster's stuck elections.
+"""Ends stuck Raft elections in one cluster, by executing the actions that `dss.remediation` picks.
 
-Each action is recorded in the resource's status before it is executed, and its outcome afterwards.
-An operator that crashes in between finds the record on restart, and does not repeat the action.
+Each action is recorded in the DSSCluster's status before it is executed, and its outcome is
+recorded afterwards. If the operator crashes in between, it finds the record on restart and does not
+repeat the action.
 """
 
 from __future__ import annotations
@@ -84,7 +85,8 @@ class Remediator:
 
     Args:
         cluster: the cluster's name, for log lines.
-        store: persists a record in the resource's status. An action starts only after it returns.
+        store: writes the history of actions to the DSSCluster's status. Each action is stored
+            before it is executed.
         emit: emits Events.
         count: called with (action, reason) to count a decision in the metrics.
     """
@@ -112,7 +114,7 @@ class Remediator:
         self.diagnoses: list[Diagnosis] = []
 
     def load(self, status: Mapping[str, Any], *, merge: bool = False) -> None:
-        """Load the history of actions against stuck elections from the DSSCluster's status.
+        """Load the history of attempts to end stuck Raft elections from the DSSCluster's status.
 
         Another operator process may have written that history.
 

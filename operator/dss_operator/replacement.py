@@ -39,10 +39,10 @@ class ReplacementStep(msgspec.Struct, frozen=True):
 
 
 def is_empty(member_status: MemberStatus | None) -> bool:
-    """Return True if a member responds, but has no Raft groups or lacks the data of any one group.
+    """Return True if a member responds, but reports no Raft groups or a group without data.
 
-    Such a member may have lost its disk. A member that was removed on purpose still has its data,
-    so it does not count as empty.
+    Such a member may have lost its disk. A member that an administrator removed from the cluster
+    still has its data, so it does not count as empty.
     """
     if member_status is None or member_status.body is None:
         return False
@@ -86,11 +86,12 @@ def plan_replacement(
 
 
 def _lost(empty: Collection[str], view: Mapping[str, Any]) -> dict[str, Verb]:
-    """Return the next replacement step for each member that has no data and must be replaced.
+    """Return the next replacement step for each member in `empty` that has lost its disk.
 
-    A member must be replaced if its disk ID differs from the disk ID recorded for it in the
-    cluster's membership, or if it is a lock node that is missing from a Raft group. Other members
-    without data are still bootstrapping or catching up.
+    `empty` holds the members that have no data. Such a member has lost its disk if its disk ID
+    differs from the one recorded in the cluster's membership (`view`). A lock node that is missing
+    from a Raft group also needs a step: it must be added again. The remaining members are only
+    bootstrapping or catching up.
     """
     if "nodes" in view:
         lost = {row["node_id"] for row in view["nodes"] if row["lost_disk"]}
@@ -126,7 +127,7 @@ def _problem(
 
 
 def _decide(lost: Mapping[str, Verb], others: Mapping[str, str], tolerated: int) -> ReplacementStep:
-    """Choose between replacing the member, waiting, and leaving it to an administrator.
+    """Decide whether to replace a member that lost its disk, wait, or ask an administrator.
 
     Args:
         lost: the next step for each member that lost its disk.

@@ -41,7 +41,7 @@ class PodRoller:
     """Performs the rolling restarts of one cluster.
 
     Attributes:
-        rollout: the plan of the last reconcile, including restarts that the API server refused.
+        rollout: the restarts that the last reconcile planned, whether or not they succeeded.
     """
 
     def __init__(self, kube: Kube, clock: Callable[[], float]) -> None:
@@ -164,9 +164,9 @@ def max_unavailable(
 ) -> dict[str, int]:
     """Return the `maxUnavailable` of each node role's PodDisruptionBudget.
 
-    The value is one, plus the number of pods that have been unready for `GONE_AFTER_S`. Otherwise a
-    permanently lost pod would use up the budget, and block Kubernetes node drains forever. The
-    value is capped at the number of failures that the role tolerates, but is always at least one.
+    The value is normally 1. It increases by 1 for each pod that has been unready for
+    `GONE_AFTER_S`, because such a pod would otherwise use up the budget and block Kubernetes node
+    drains forever. The increase stops at the number of failures that the role tolerates.
     """
     gone = gone_pods(observed, now)
     limits = {}

@@ -105,7 +105,7 @@ def is_outdated(pod: Object, live: Object) -> bool:
 def is_rolling(observed: Observed, name: str) -> bool:
     """Return True if a StatefulSet is being created, or is rolling out a new pod template.
 
-    A missing pod alone does not make the result True.
+    A StatefulSet that is only replacing a lost pod does not count as rolling out.
     """
     live = observed.owned.get(("StatefulSet", name))
     if live is None or generation_unobserved(live):
@@ -216,7 +216,9 @@ def _pod_problem(pod: Object | None) -> str:
 
 
 def node_problem(member: str, ready: set[str], statuses: Mapping[str, MemberStatus]) -> str:
-    """Return why a node with a ready pod is not yet connected and caught up, or "" if it is.
+    """Check that a node is connected to its peers and has caught up with its Raft leaders.
+
+    Return a description of the problem, or "" if there is none.
 
     Args:
         ready: the members of the node's role whose pods are ready.
@@ -285,10 +287,11 @@ def _next_restarts(
 
 
 def _displaced(new: MemberState, old: MemberState) -> bool:
-    """Return True if `new` is unschedulable, possibly because of a change to the pod template.
+    """Return True if the pod of `new` is unschedulable and the new pod template may be the cause.
 
-    `old` is a member whose pod still has an old template. The change is suspected if the two pods
-    have different placement rules, or have the same node role but different resources.
+    `old` is a member whose pod still has the old template. The template is suspected if the two
+    pods have different placement rules, such as node selectors. If the pods have the same node
+    role, different resource requests or limits count too.
     """
     if new.pod is None or old.pod is None or not unschedulable(new.pod):
         return False
@@ -304,8 +307,9 @@ def _is_serving(
 ) -> bool:
     """Return True unless the lock, queue or cache service is known to be down.
 
-    Only a service that is down may have all its unready pods restarted at once. An unready lock or
-    queue node can still vote, so restarting it could cost a working Raft group its quorum.
+    If the service is down, the caller restarts its outdated, unready pods all at once. That would
+    be unsafe for a working service: an unready lock or queue node may still be voting, so its Raft
+    group could lose quorum.
     """
     if component == "cache":
         return any(not state.problem for state in states)

@@ -187,9 +187,9 @@ def _conditions(
 ) -> list[dict[str, Any]]:
     """Build the status conditions, keeping the transition time of those that did not change.
 
-    `kubectl wait` accepts a condition only if its `observedGeneration` is the latest. The Ready
-    condition gets the last generation that was fully applied, so that `kubectl wait` does not
-    mistake a refused change for a finished rollout.
+    `kubectl wait` ignores a condition whose `observedGeneration` is older than the spec. For the
+    Ready condition, that field is set to the last generation that was fully applied. If the
+    operator refuses a spec change, `kubectl wait` therefore does not report success.
     """
     old = {each["type"]: each for each in resource.status.get("conditions") or []}
     conditions = []
@@ -460,7 +460,7 @@ def _restored(inputs: StatusInputs) -> Verdict | None:
 
 
 def _election_stuck(inputs: StatusInputs, forming: bool) -> Verdict:
-    """Evaluate the ElectionStuck condition from the Raft group whose election is least healthy."""
+    """Evaluate the ElectionStuck condition. If the Raft groups differ, report the worst state."""
     if inputs.resource.spec is None:
         return Verdict(
             "Unknown", "InvalidSpec", "elections are not monitored while the spec is invalid"

@@ -18,7 +18,8 @@ class StatusWriter:
     """Writes one cluster's status, skipping redundant writes and limiting their rate.
 
     Attributes:
-        due: the `clock` time at which a postponed status may be written, or infinity if none is.
+        due: the `clock` time at which to retry a write that the rate limit postponed. It is
+            infinity if no write is waiting.
     """
 
     def __init__(self, kube: Kube, clock: Callable[[], float]) -> None:
@@ -30,7 +31,10 @@ class StatusWriter:
         self.due = float("inf")
 
     def overwritten(self, resource: Resource) -> bool:
-        """Return True if a user or another operator replica changed the status we last wrote."""
+        """Return True if the resource's status has changed since this writer last wrote it.
+
+        A user or another operator replica may have changed it.
+        """
         return bool(self._returned) and resource.status != self._returned
 
     async def write(

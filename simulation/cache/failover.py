@@ -1,9 +1,10 @@
 """Models failure detection, for scenarios that kill or partition the cache key's home node.
 
-Every node checks every other node three times per lease. To keep the state space small, these
-checks take no time: each gets its reply immediately, or never if the link is cut. Lease renewals
-and the first messages on a link take no time either. Everything else is interleaved as usual,
-including the HomeFailed message, the takeover of the failed node's keys, and client requests.
+Each cache node sends periodic liveness checks to every other node. To keep the state space small,
+the model delivers a check and its reply in a single step, or drops the check if the link is cut. It
+also delivers lease renewals and the first messages on a new link immediately. All other events are
+explored in every order, including the announcement that a node has failed, the takeover of its
+keys, and client requests.
 """
 
 from __future__ import annotations
@@ -41,17 +42,16 @@ IMMEDIATE: Final = (
 
 
 class Rejoin(msgspec.Struct, frozen=True):
-    """Tells the model to restart a cache node, because another node has taken over its keys."""
+    """Tells the model to restart a cache node that has stopped serving after a failover."""
 
 
 def apply_heartbeat(
     memory: BackingStore, rows: Rows, stamp: Stamp, effect: fx.Heartbeat
 ) -> tuple[Rows, fx.HeartbeatResult, int]:
-    """Write a cache node's heartbeat to the backing store, which shows that the node is alive.
+    """Execute the periodic backing store write with which a cache node shows that it is alive.
 
-    Returns:
-        The store's new rows, the result to deliver to the node, and the version number that the
-        store acknowledged for this write.
+    Return the store's new rows, the result to deliver to the node, and the version number of the
+    write if the store acknowledged it.
     """
     done = memory.apply(rows, stamp, fx.FenceMemory("", 0, effect.slot, effect.version))
     lost = type(done.result) is fx.MemoryFailed
@@ -59,9 +59,10 @@ def apply_heartbeat(
 
 
 def probe(rows: Rows, effect: fx.ProbeSlot, slot: int, boot: str) -> fx.ProbeResult:
-    """Read who owns the hash slot `slot` in the backing store, to detect a failed cache node.
+    """Execute the backing store read with which one cache node checks whether another is alive.
 
-    `boot` is the boot id of the process that sends the probe.
+    The read returns the sequence number of the hash slot `slot`, which the slot owner's heartbeats
+    increase. `boot` identifies the process that reads.
     """
     owner, sequence = next((row[2:] for row in rows[0] if row[0] == slot), ("", 0))
     number = sequence if owner == effect.home_boot else 0

@@ -1,12 +1,12 @@
 """Serializes nodes into immutable snapshots, so that the search can recognise equal states.
 
-A node is frozen after each step and thawed for the next. It is pickled whole, so no part of its
-state can be overlooked. Immutable values (strings, messages) are replaced by indexes into a table,
-and closures are rebuilt from their cells. The trace and the metric counters are cleared, because no
-step reads them.
+A node is serialized (frozen) after each step, and deserialized (thawed) for the next. It is pickled
+whole, so no part of its state can be overlooked. Immutable values (strings, messages) are replaced
+by indexes into a table, and closures are rebuilt from their cells. The node's debug trace and
+metric counters are cleared, because they do not affect its behaviour.
 
-Nodes with equal bytes are equal. Equivalent nodes may have different bytes, which makes the search
-slower but hides no state.
+Two nodes with the same snapshot are in the same state. The reverse is not guaranteed, so the search
+may visit a state twice, but it never skips one.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from dss.memory.ledger import Ledger
 
 
 class Process:
-    """A simulated cache node: its state machine, and a record of its acknowledged store writes."""
+    """A simulated cache node: its state machine and its record of writes to the backing store."""
 
     __slots__ = ("core", "ledger")
 

@@ -28,7 +28,8 @@ class StoreRequest(msgspec.Struct, frozen=True):
 class AcquireRequest(msgspec.Struct, frozen=True):
     """A cache node's request to the backing store for ownership of a hash slot.
 
-    The node requests either its own slot or, in a failover, the slot of the failed node.
+    A node requests the slot that is assigned to it when it starts. In a failover, it requests the
+    failed node's slot.
     """
 
     node: int
@@ -37,9 +38,10 @@ class AcquireRequest(msgspec.Struct, frozen=True):
 
 
 class Link(msgspec.Struct, frozen=True):
-    """A link that has yet to come up between node `newer` and node `other`.
+    """A pending connection between two cache nodes, whose indexes are `newer` and `other`.
 
-    If `newer` has restarted, `other` keeps its link to the old process until this link is up.
+    If node `newer` has restarted, node `other` notices only when this connection is established.
+    Until then, it believes that it is still connected to the old process.
     """
 
     newer: int
@@ -49,8 +51,8 @@ class Link(msgspec.Struct, frozen=True):
 class AcquireReply(msgspec.Struct, frozen=True):
     """The backing store's reply to a cache node's request for ownership of a hash slot.
 
-    The node's own events for this (fx.SlotsAcquired, fx.SlotsTakenOver) are not hashable. The model
-    uses this class instead, because it memoizes each node step by its event.
+    The model caches node steps in a dict keyed by event, so events must be hashable. This class
+    stands in for the real events, fx.SlotsAcquired and fx.SlotsTakenOver, which are not.
     """
 
     slot: int

@@ -26,7 +26,7 @@ It models the real backing store, where a new owner's versions start from the cl
 
 
 class KeyState(NamedTuple):
-    """The version and value of the model's one cache key, between two changes."""
+    """One entry in the history of the model's cache key: a version and its value."""
 
     version: int
     value: bytes | None
@@ -54,10 +54,11 @@ class ClientOp(NamedTuple):
 
 
 def event(op: ClientOp, ref: int, first: KeyState, claim: int) -> fx.Event:
-    """Convert a client operation to an event for the cache node's coherence core.
+    """Convert a client operation to the input event that `CacheNode` expects.
 
-    `first` is the key's state when the search began. `claim` is the client's load lease token: its
-    exclusive right to fill the key after a miss.
+    A "replace" operation is conditional on the version in `first`, the key's initial state. "fill"
+    and "release" use `claim`, the token of the client's exclusive right to load the key after a
+    miss.
     """
     kind = op.kind
     if kind == "release":
@@ -93,7 +94,7 @@ def check_result(
     the value, a state without a value is appended.
 
     Args:
-        since: the last index in `history` when the operation began.
+        since: the index in `history` of the key's state when the operation began.
         claim: for a "fill" (a write after a miss), the token of the lease that allowed the write.
         may_fail: True if the scenario has faults, so that errors are acceptable.
     """
@@ -181,8 +182,8 @@ def check_writes(history: History, ops: Iterable[ClientOp]) -> None:
 def check_load_leases(claims: Iterable[int], history: History) -> None:
     """Assert that at most one load lease (the right to fill the key after a miss) is valid.
 
-    `claims` holds the tokens of the clients' leases. Between any two grants, the key must have been
-    written or have moved to a new home node, because either event ends the older lease.
+    `claims` holds the tokens of all leases that clients were granted. A lease ends when the key is
+    written or moves to another node, so one of those events must separate any two grants.
     """
     last = 0
     for claim in sorted(claims):

@@ -1,7 +1,7 @@
-"""The model's backing store: the real SQL (dss.memory.tables), applied to immutable rows.
+"""The cache model checker's backing store, which runs the production SQL (dss.memory.tables).
 
-The store's contents are a tuple of rows, so they can be part of a search state. Each operation
-returns a new tuple.
+The store's contents are an immutable tuple of rows, so that they can be part of each state that the
+checker explores. Each operation takes such a tuple and returns a new one.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _COLUMNS: Final = (4, 2, 5)
 
 
 class Outcome(msgspec.Struct, frozen=True):
-    """The outcome of one store operation: the new rows and the event for the node."""
+    """The backing store's rows after one operation, and the result to deliver to the cache node."""
 
     rows: Rows
     result: fx.MemoryRead | fx.MemoryWritten | fx.MemoryFailed
@@ -60,12 +60,13 @@ class BackingStore:
     def acquire_slots(
         self, rows: Rows, boot: str, slot: int, at_least: int, predecessor: str = ""
     ) -> tuple[Rows, int]:
-        """Make the cache process with boot id `boot` the owner of a hash slot in the backing store.
+        """Make a cache process the owner of a hash slot in the backing store.
 
-        Returns:
-            The store's new rows, and the starting point for new version numbers of the slot's keys.
-            In a failover, `predecessor` is the process from which the slot is taken. If that
-            process no longer owns the slot, the starting point is 0.
+        `boot` is the id of that process. In a failover, `predecessor` is the id of the failed
+        process, and the slot is acquired only if one of these two processes owns it.
+
+        Return the store's new rows and the slot's new sequence number, which the version of every
+        later write must exceed. The number is 0 if the slot was not acquired.
         """
         memo_key = rows, boot, slot, at_least, predecessor
         acquired = self._acquired.get(memo_key)

@@ -205,7 +205,7 @@ class Model:
 
     @property
     def steps(self) -> int:
-        """The number of distinct (node state, event, time) inputs that `CacheNode` has executed."""
+        """How many steps the real `CacheNode` code has run, excluding memoized repeats."""
         return len(self._steps)
 
     def first(self) -> World:
@@ -329,10 +329,10 @@ class Model:
             )
 
     def is_end(self, world: World) -> bool:
-        """Return True if no message or event can arrive in the global state `world`.
+        """Return True if the global state `world` has no message or event left to deliver.
 
-        Some scenarios postpone node restarts and reconnections until the final liveness check.
-        Those pending events do not count.
+        A pending node restart or reconnection is ignored if the scenario does not explore it. It
+        happens later, during the liveness check.
         """
         return not any(self._may_arrive(world, self._items[n]) for n in world.in_flight)
 
@@ -353,7 +353,7 @@ class Model:
         check_near(world.near, world.history[-1], world.now_ms)
 
     def drain(self, world: World) -> World:
-        """Fire the due timers once, then deliver items until nothing is in flight."""
+        """Fire the timers that are due, then deliver messages and events until none are left."""
         world = self._tick(world)
         while world.in_flight:
             self.steps_taken.append(("arrives", world.in_flight[0]))
@@ -482,7 +482,7 @@ class Model:
         return self._add(world._replace(in_flight=(), clients=clients), *in_flight)
 
     def _restart(self, world: World, node: int) -> World:
-        """Replace the node's process with a new one, whose links have yet to come up."""
+        """Restart a cache node. It reconnects to the other nodes in later steps."""
         world = self._end(world, node)
         boots = tuple(n + (at == node) for at, n in enumerate(world.boots))
         process = self._new_process(node, boots[node], world.now_ms)
@@ -495,7 +495,8 @@ class Model:
     def _kill(self, world: World) -> World:
         """Crash the key's home node, and drop the messages in flight to and from it.
 
-        This loses no cases, because the search also tries delivering them before the crash.
+        Dropping them hides no behaviour: the search also explores the orders in which they arrive
+        before the crash.
         """
         world = self._drop_packets(self._end(world, HOME), HOME, *range(len(NAMES)))
         world = self._send(self._put(world, HOME, DEAD), Restart(HOME))
@@ -505,9 +506,10 @@ class Model:
         return world
 
     def _cut(self, world: World) -> World:
-        """Disconnect the key's home node from the store and from the node that would replace it.
+        """Cut the key's home node off from the backing store and from its failover successor.
 
-        The home node's pending writes time out, but may still reach the store.
+        The home node gets a timeout for each pending write, but the write may still reach the
+        store.
         """
         world = self._drop_packets(world, HOME, SUCCESSOR)
         for number in world.in_flight:
@@ -557,7 +559,8 @@ class Model:
     ) -> World:
         """Deliver `event` to a node, and return the new global state.
 
-        Any resulting messages that the model treats as instantaneous are delivered too.
+        If the node sends messages whose delay is not modelled, such as lease renewals, they are
+        delivered in the same step.
         """
         return self._deliver_all(*self._feed_one(world, node, event, acknowledged))
 
@@ -631,11 +634,11 @@ class Model:
         acknowledged: int,
         now_ms: int,
     ) -> tuple[int, tuple[Any, ...]]:
-        """Apply `event` to the cache node that is stored as snapshot `number`.
+        """Run one event on a cache node. `number` is the id of a snapshot of the node's state.
 
-        Return the number of the resulting snapshot, and the node's effects. Each backing store
-        operation among them is paired with a `Stamp`, which proves that the node owns the hash
-        slot.
+        Return the id of the new snapshot, and the node's outputs (effects). Each backing store
+        operation among the outputs is paired with a `Stamp`, which lets the store check that the
+        node still owns the hash slot.
         """
         process = self.freezer.thaw(number)
         core, ledger = process.core, process.ledger

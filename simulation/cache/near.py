@@ -1,8 +1,10 @@
 """Models a client that holds the key in its near cache, at one of the nodes.
 
-The client takes its copy in a single step. The invalidation and its acknowledgement can each arrive
-at any point, even after the client's lease has expired. Races between a client's requests and
-invalidations are covered by tests/unit/core/mesi/cache_near.py instead.
+A near cache is a cache inside the client's process. The client may read its copy while it has a
+lease from the node. In the model, the client gets the lease and the copy in a single step. The
+node's invalidation and the client's acknowledgement can each be delayed, even until after the lease
+expires. Races between a client's requests and invalidations are covered by
+tests/unit/core/mesi/cache_near.py instead.
 """
 
 from __future__ import annotations
@@ -30,7 +32,10 @@ class Copy(NamedTuple):
 
 
 class Take(msgspec.Struct, frozen=True):
-    """The event in which a client renews its near-cache lease and caches the key locally."""
+    """The event in which a client copies the key into its in-process (near) cache.
+
+    The same event renews the lease that limits how long the client may read that copy.
+    """
 
 
 class Drop(msgspec.Struct, frozen=True):

@@ -54,7 +54,7 @@ _FILL_AND_DELETE: Final = (_LOADERS[1], (ClientOp(B, "delete"),))
 def _taken_over(
     name: str, clients: tuple[tuple[ClientOp, ...], ...], budget: Budget, *before: ClientOp
 ) -> Scenario:
-    """Build a scenario in which the key's home node stays down until a failover node serves it."""
+    """Build a scenario in which the key's home node fails and another node takes over the key."""
     budget = budget._replace(time_steps=len(TAKEOVER_STEPS_MS))
     return Scenario(
         name, clients, budget, before, ordered=True, time_steps_ms=TAKEOVER_STEPS_MS, recoveries=()

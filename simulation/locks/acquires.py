@@ -42,7 +42,7 @@ class Effect(NamedTuple):
     """The effect of a command on one lock. Equivalent requests, such as retries, compare equal.
 
     Attributes:
-        token: the fencing token of the held lock that the command referred to, or 0 for an acquire.
+        token: the fencing token that the command supplied, as a release does. 0 for an acquire.
         dedup_ids: the command's deduplication ids, if any, so that its retries count only once.
     """
 
@@ -71,8 +71,8 @@ class Watcher(Protocol):
     def lost(self, lock: str, holder: HolderId, token: int, *, broken: bool) -> None:
         """Report that `holder` lost a lock that it had not released.
 
-        `broken` is True if an administrator force-released the lock, and False if the client did
-        not confirm the grant in time.
+        `broken` is True if an administrator force-released the lock. It is False if the lock was
+        revoked because the client had to confirm receiving it, and missed the deadline.
         """
 
 
@@ -129,10 +129,11 @@ class AcquireRules:
         result: Result,
         wakes: Sequence[Wake],
     ) -> None:
-        """Check the results that a lock command delivers to earlier, waiting requests (`wakes`).
+        """Check the responses (`wakes`) that applying a command produces for queued lock requests.
 
-        If the command is an acquire, also check its own result. All results are checked in the
-        order in which the state machine must have produced them.
+        For example, a release can grant the lock to a waiter. If the command is itself an acquire
+        (`request`), also check its own `result`. All results are checked in the order in which the
+        state machine must have produced them.
         """
         unchecked = request is not None
         for wake in wakes:
@@ -178,8 +179,8 @@ class AcquireRules:
     def _check_withdrawn(self, location: tuple[int, int], inner: Any) -> bool:
         """Check the `stopping` error that a queued lock request gets when its node shuts down.
 
-        A request and its retries share one entry in the lock's wait queue. Return True if that
-        entry stays, because at least one of them was not withdrawn.
+        A request and its retries, which may have come through other nodes, share one entry in the
+        lock's wait queue. Return True if any of them is still waiting, so that the entry stays.
         """
         assert isinstance(inner, Withdraw), "`stopping` without a Withdraw"
         wait = self.model.joined_at(location)
@@ -196,9 +197,10 @@ class AcquireRules:
         return True
 
     def _continues_wait(self, wait: Wait, request: AcquireCommand, result: Result) -> bool:
-        """Return True if `request` keeps the queue position of the same client's earlier `wait`.
+        """Return True if `request` takes over the queue position of `wait`, an earlier request.
 
-        It does so if it must wait too, and asks for the same locks with the same options.
+        Both requests come from the same requester. The position is taken over only if `request`
+        also has to wait, and asks for the same locks with the same options.
         """
         if result[0] or not request.wait_ms:
             return False
@@ -323,7 +325,8 @@ class AcquireRules:
     def _wait_of(self, command: AcquireCommand, at: tuple[int, int]) -> Wait:
         """Build the wait queue entry that `command` would get if it had to wait for its locks.
 
-        If `command` retries an aborted wait whose position is still reserved, use that position.
+        When a waiting request is aborted, its queue position may be reserved for a retry. If
+        `command` is such a retry, the entry gets the reserved position.
         """
         names = _names(command)
         holder = _holder_of(command)
@@ -345,7 +348,7 @@ class AcquireRules:
     def _check_immediate_result(
         self, at: tuple[int, int], command: AcquireCommand, result: Result
     ) -> None:
-        """Check an acquire's immediate result: a grant, a rejection or the start of a wait."""
+        """Check the result of applying an acquire command: granted, rejected, or queued to wait."""
         status, body = result
         if command.session not in self._sessions:
             return
@@ -461,7 +464,7 @@ class AcquireRules:
         return bool(status == 200)
 
     def _remove_ended_sessions(self) -> None:
-        """Remove the sessions that the current command ends, and release all of their locks."""
+        """Remove from the model each session that the current command ended, and free its locks."""
         raise NotImplementedError
 
 

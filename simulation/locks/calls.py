@@ -51,7 +51,8 @@ class ClientSession:
             held.
         closed: True once the client has ended or abandoned the session, or learned that it expired.
         will_expire: True if the client will stop sending keepalives and let the session expire.
-        sequenced: True if commands are deduplicated by `seq`, False if by Idempotency-Key.
+        sequenced: True if the server recognizes retries by their sequence number (`seq`), and False
+            if it does so by their Idempotency-Key.
     """
 
     def __init__(self, ident: str, ttl_ms: int, sent: float, rate: float) -> None:

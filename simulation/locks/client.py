@@ -158,8 +158,9 @@ class LockClient:
     def _work(self, session: ClientSession, *, default_owner: bool) -> Task:
         """Run one lock scenario after another for as long as the session lasts.
 
-        Each scenario uses a new lock owner name. If `default_owner` is set, some scenarios instead
-        omit the name, so that the session itself is the owner.
+        A lock is held by a named owner within a session, and each scenario uses a new owner name.
+        If `default_owner` is set, some scenarios send no name, so the session itself holds their
+        locks.
         """
         while not session.closed:
             yield self.rng.expovariate(1.0) * self.load.sim.plan.think_ms

@@ -29,7 +29,7 @@ class _Key(msgspec.Struct):
 
 
 class DeduplicationModel:
-    """Tracks deduplicated commands and the result that each one must return.
+    """Predicts which lock commands are retries, and which result each retry must get.
 
     Attributes:
         final: the result of each completed command, kept even after the client acknowledges it.
@@ -45,12 +45,14 @@ class DeduplicationModel:
         self._known: dict[str, dict[int, None]] = {}
 
     def begin(self, name: DedupId, digest: bytes, ack: int, now_ms: int) -> Result | Wait | None:
-        """Predict how the lock state machine handles the command with deduplication id `name`.
+        """Predict whether the lock state machine executes a command or treats it as a retry.
+
+        `name` is the command's deduplication id: its sequence number or its Idempotency-Key.
 
         Returns:
             None if the command is new and must be executed. For a retry, the first attempt's
-            result, or its `Wait` if it is still queued for a lock. For an invalid id, an error
-            result.
+            result, or its wait queue entry (`Wait`) if it has no result yet. An error result if the
+            id is refused, for example because the sequence number is too old.
         """
         refused = self._key(name[1], digest, now_ms) if not name[0] else self._number(name, ack)
         if refused is not None:
@@ -100,9 +102,9 @@ class DeduplicationModel:
         self._waiting[name] = wait
 
     def woken(self, wait: Wait, result: Result) -> None:
-        """Record the `result` of a lock request that has stopped waiting, for its retries to get.
+        """Record the final `result` of a queued lock request. Its retries must get the same result.
 
-        This includes a request that was replaced in the wait queue by a newer one.
+        This also applies when a newer request has replaced the request in the wait queue.
         """
         for name in dedup_ids_of(wait):
             if self._waiting.pop(name, None) is not None:
@@ -125,7 +127,8 @@ class DeduplicationModel:
 def dedup_ids_of(wait: Wait) -> list[DedupId]:
     """Return the ids (`seq`, Idempotency-Key) that identify retries of a waiting lock request.
 
-    If several requests have shared the queue entry `wait`, these are the ids of the latest.
+    A newer request can take over the wait queue entry `wait` from an older one. The ids are then
+    those of the newer request.
     """
     names: list[DedupId] = []
     if wait.seq:

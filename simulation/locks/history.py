@@ -1,9 +1,9 @@
 """Records the clients' operations on each lock, as input for linearize.py.
 
 If a response was lost, the request's outcome is taken from the Raft log, because each unknown
-outcome would otherwise double the linearizability checker's search space. A deduplicated command is
-one operation, however often it was retried. That operation lasts from the first attempt to the
-first response that the client received.
+outcome would double the linearizability checker's search space. If the server deduplicates a
+command's retries, all attempts count as one operation. That operation lasts from the first attempt
+to the first response that the client received.
 """
 
 from __future__ import annotations
@@ -79,7 +79,10 @@ class History:
     # --- events from clients ---
 
     def on_request(self, command: Any) -> None:
-        """Record which locks the command's session uses. Call this before sending the command."""
+        """Record which locks a command names. Call this before sending the command.
+
+        When the command's session ends, that end is added to the history of each of these locks.
+        """
         for effect in effects_of(command, None):
             self._used.setdefault(effect.session, {})[effect.lock] = None
 
@@ -113,11 +116,12 @@ class History:
             self._refused(effects, called, returned, code)
 
     def complete(self) -> None:
-        """Add the operations that no client saw: session ends, and requests with lost responses.
+        """Add the operations for which no client got a response, using the Raft log.
 
-        Each operation is taken from the Raft log, and gets the time at which a node first applied
-        it. In a correct system, those times follow the log order, and a command is applied after
-        its request is sent and before its response arrives.
+        These are the ends of sessions, and the requests whose responses were lost. Each one is
+        dated at the moment when a node first applied it. That time is valid for the linearizability
+        check: commands are applied in log order, and always between their request and their
+        response.
         """
         for session, now in self._ends.items():
             for lock in self._used.get(session, {}):

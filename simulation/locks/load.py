@@ -124,10 +124,10 @@ class LockWorkload:
         node.run_now(lambda: node.propose(self.gid, self.next_number(), command, self))
 
     def respond(self, request_id: int, status: int, body: Any) -> None:
-        """Handle the response to a command that this workload proposed (`engine.ports.Sink`).
+        """Count each session that `burst` or `probe` has created, in `acknowledged`.
 
-        `burst` and `probe` create sessions only to give the Raft group commands to commit. Each
-        successful creation increments `acknowledged`.
+        Those two methods create sessions only to give the Raft group something to commit. They
+        propose their commands directly, so the responses arrive here (`engine.ports.Sink`).
         """
         self.acknowledged += status == 201
 
@@ -194,10 +194,10 @@ class LockWorkload:
             self.sim.world.after(self._rng.uniform(0.1, 3.0) * self.sim.plan.ttl_ms, client.unpause)
 
     def withdraw(self, node: SimNode, places: list[tuple[int, int]]) -> None:
-        """Cancel the waiting lock requests that came through a node that is shutting down.
+        """Propose a command that cancels queued lock requests, as a node does when it shuts down.
 
-        `node` is the Raft leader. `places` identifies each request by its log index and its
-        position within that log entry.
+        `node` is the Raft leader, not necessarily the node that shuts down. `places` identifies
+        each request by its log index and its position within that log entry.
         """
         command = Withdraw(places)
         node.run_now(lambda: node.propose(self.gid, 0, command, self))
@@ -303,7 +303,10 @@ class LockWorkload:
     # --- acquires.Watcher ---
 
     def granted(self, lock: str, holder: HolderId, hold: Hold) -> None:
-        """Check that no client may still believe it holds a lock that conflicts with this grant."""
+        """Check mutual exclusion when `lock` is granted to `holder`.
+
+        Fail if another client could still believe that it holds `lock` in a conflicting mode.
+        """
         if not self.sim.plan.lease_durations_hold:
             return
         now = self.sim.world.now

@@ -51,7 +51,7 @@ def render_local(
     """Return all nodes of a local cluster, in the order lock, queue, cache.
 
     Without `memory_url`, the cache's backing store is a SQLite file in `data_dir`. That store
-    evicts values when its total size exceeds `memory_mib`. 0 means no limit.
+    evicts values once they take more than `memory_mib` MiB in total, unless `memory_mib` is 0.
 
     Raises:
         ConfigProblem: `cluster` or `base_port` is invalid.

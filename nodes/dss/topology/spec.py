@@ -3,8 +3,8 @@
 crd.py turns these structs into the CRD's schema, so users read the descriptions and the first
 paragraph of each docstring in `kubectl explain`. Fields may only be added, always with a default.
 
-In `Meta(extra=...)`, `message` describes the expected format. The API server shows it when a value
-does not match the pattern.
+A field with a regex pattern can describe the expected format in `Meta(extra={"message": ...})`. The
+API server shows that message when it rejects a value.
 """
 
 from __future__ import annotations

@@ -42,7 +42,8 @@ class Variable(msgspec.Struct, frozen=True, kw_only=True):
     """The definition of one environment variable.
 
     Attributes:
-        name: the variable's name. Alternatively, `<name>_FILE` names a file with the value.
+        name: the variable's name. A user can instead set `<name>_FILE` to the path of a file that
+            contains the value.
         scope: `node` (differs per process), `cluster` (the same on every node) or `stack`
             (configures Redis or Grafana in the Compose stack).
         parse: converts the text to a value, or raises BadValue. None for the JSON lists, which

@@ -142,7 +142,10 @@ def _prove(secret: bytes, label: bytes, *transcript: bytes) -> bytes:
 
 
 def _with_proof(welcome: bytes, proof: bytes) -> bytes:
-    """Return the encoded Welcome with its proof replaced, preserving any unknown later fields."""
+    """Return the encoded Welcome message with its `proof` field replaced.
+
+    Fields that a newer release has appended to the message are preserved.
+    """
     fields = msgspec.msgpack.decode(welcome)
     fields[_PROOF_INDEX] = proof
     return _encode(fields)

@@ -225,9 +225,9 @@ class Link(asyncio.Protocol):
 
         When two nodes dial each other at once, the second connection would replace the first, and
         the messages sent on the first would be lost. To prevent that, the node with the lower id
-        keeps only one connection. If it has already replied to the handshake on the incoming
-        connection, it delays the Proof on its outgoing connection. If it has already sent the
-        Proof, it rejects the incoming connection.
+        breaks the tie. While an incoming connection from the peer is mid-handshake, that node
+        delays its Proof and checks again, at most `polls_left` times. If the incoming connection
+        completes in that time, the node closes this outgoing one.
         """
         if self.transport is None or self.closed.done():
             return

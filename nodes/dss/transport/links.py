@@ -135,8 +135,8 @@ class Links:
     def _check_capacity(self) -> float:
         """Return 0 if another connection can be accepted, or else the seconds to wait.
 
-        If too many connections are unauthenticated, close the oldest of them, provided that it has
-        had its grace period to complete the handshake.
+        If too many connections are still in their handshake, close the oldest one to make room. A
+        connection younger than `EVICTION_GRACE_S` is never closed for this reason.
         """
         if len(self._unauthenticated) < PEER_HANDSHAKES_MAX:
             return 0.0
@@ -302,14 +302,14 @@ class Links:
     # --- called by Link ---
 
     def awaits_proof(self, node_id: str) -> bool:
-        """Return True if an incoming connection that claims to be `node_id` is mid-handshake."""
+        """Return True if an incoming connection claims to be `node_id` but is not yet verified."""
         return any(link.node_id == node_id for link in self._unauthenticated)
 
     def has_just_dialed(self, node_id: str, boot_id: str) -> bool:
-        """Return True if this node dialed its current link to a peer, and no frame has arrived yet.
+        """Return True if this node opened the link to `node_id` and has received no frame on it.
 
-        In that case, the peer may not have received this node's last handshake message yet. A link
-        to another run of the peer's process (a different `boot_id`) does not count.
+        The peer may then still be waiting for this node's last handshake message. `boot_id`
+        identifies the peer's process. Return False if the link leads to a different process.
         """
         link = self._up.get(node_id)
         if link is None or link.peer is None or link.dialer is None:
@@ -371,7 +371,10 @@ class Links:
         return (state[2] or "link is down") if state else "it is in no peer list"
 
     def received(self, link: Link, messages: list[Message]) -> None:
-        """Dispatch a frame's messages: calls and casts individually, Raft messages as one batch."""
+        """Pass the messages of a received frame to their handlers.
+
+        RPC and one-way messages are dispatched individually, and Raft messages as one batch.
+        """
         peer = link.peer
         assert peer is not None
         self.frames_received += 1

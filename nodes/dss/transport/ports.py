@@ -17,9 +17,9 @@ from dss.transport.wire import Message
 
 
 class CacheList(msgspec.Struct, frozen=True, array_like=True):
-    """A cache node's list of all cache nodes (CACHE_PEERS), and the time when the node started.
+    """The cache nodes that one cache node is configured with (CACHE_PEERS), and its start time.
 
-    A cache node announces both in its handshake.
+    Each cache node sends this in its handshake, so that its peers can compare configurations.
     """
 
     nodes: str = ""
@@ -56,14 +56,14 @@ class Transport(Protocol):
     """Messaging and RPC to all other nodes. Call every method on the event loop's thread."""
 
     def send(self, node_id: str, message: Message) -> None:
-        """Queue a message for `node_id`, to be written by `flush` or after this loop iteration.
+        """Queue a message for `node_id`. It is sent by `flush`, or after this event loop iteration.
 
-        The message is dropped if the link is down. Raft retransmits its own messages, and a call
-        fails through its future.
+        If the link is down, the message is silently dropped. That is safe because Raft retransmits
+        its own messages, and the caller of an RPC gets an error from the RPC's future.
         """
 
     def flush(self) -> None:
-        """Write all queued messages now. The engine calls this before it starts an fsync."""
+        """Write all queued messages now, so that they need not wait for the caller's next fsync."""
 
     def call(self, node_id: str, method: str, body: bytes, timeout_ms: int) -> Future[bytes]:
         """Call `method` on `node_id`, and return a future for the response body.
@@ -86,9 +86,10 @@ class Transport(Protocol):
         """Register `listener(node_id, up, reason)`, which is called when a link goes up or down."""
 
     def reconnect_as(self, boot_id: str, cache_list: CacheList | None = None) -> None:
-        """Close all links and reconnect with a new run id (`boot_id`), so that peers see a restart.
+        """Close all links and reconnect, so that the peers believe this node has restarted.
 
-        If `cache_list`, the list of cache nodes, is given, the new handshakes announce it.
+        `boot_id` is the new id of this process. If `cache_list` is given, the new handshakes
+        announce it as this node's list of cache nodes.
         """
 
     def peer(self, node_id: str) -> Peer | None:

@@ -203,9 +203,9 @@ class BackupController:
         return None
 
     async def _with_running_image(self, namespace: str, cluster: DSSCluster) -> DSSCluster:
-        """Return the cluster's spec with the image that a ready lock node runs.
+        """Return the cluster's spec, with `image` set to the image of a ready lock node.
 
-        The backup Job uses that image, because `spec.image` may name one that does not work.
+        The backup Job needs an image that is known to work, and `spec.image` may be a broken one.
         """
         pods = await self._kube.list(PODS, namespace, labels=f"{CLUSTER_LABEL}={cluster.name}")
         images = [

@@ -90,12 +90,15 @@ class ReconcileContext(msgspec.Struct, frozen=True, kw_only=True):
         return member_status is not None and member_status.body is not None
 
     async def describe_unresponsive(self) -> str:
-        """Describe the ready members that did not report their feature level, or return ""."""
+        """Return a message that names the ready members whose status poll failed, or "" if none."""
         unresponsive = [member for member in self.addresses() if not await self.responds(member)]
         return f"{', '.join(unresponsive)} did not report a feature level" if unresponsive else ""
 
     async def below_level(self, level: int) -> list[str]:
-        """Return the members that report a feature level below `level`."""
+        """Return the members that do not support feature level `level`, according to their status.
+
+        A feature level is a version of the nodes' replicated behaviour.
+        """
         statuses = await self.poll()
         return [
             m

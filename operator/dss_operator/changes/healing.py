@@ -104,7 +104,10 @@ def _stuck_pods(context: ReconcileContext) -> Iterator[tuple[str, Object, Object
 
 
 def _stuck_since(pod: Object) -> float | None:
-    """Return the Unix time at which the pod became unschedulable or should have terminated."""
+    """Return the Unix time since which the pod has been stuck, or None if it is not stuck.
+
+    This is the time when it became unschedulable, or the deadline for its termination.
+    """
     meta, since = pod["metadata"], unschedulable(pod).get("lastTransitionTime")
     if not since and pod["spec"].get("nodeName") and not meta.get("finalizers"):
         since = meta.get("deletionTimestamp")

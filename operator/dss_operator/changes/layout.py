@@ -26,10 +26,10 @@ from dss_operator.replacer import QUEUE_NODES
 async def adopt_layout(
     context: ReconcileContext, stages: Mapping[str, Stage], nodes: NodeClient
 ) -> dict[str, Stage]:
-    """Return `stages` adjusted to the lock and queue membership that is stored on the volumes.
+    """Adjust the lock and queue pod counts of a new DSSCluster to the data on its volumes.
 
-    `stages` holds the image and pod count of each node role. If a new DSSCluster reuses the volumes
-    of an earlier one, the stored number of members can differ from that pod count.
+    A new DSSCluster may reuse the volumes of an earlier cluster that had a different number of
+    nodes. `stages` holds the image and pod count of each node role. Return an adjusted copy.
     """
     after = dict(stages)
     recorded = "partitions" in context.status.get("queue", {})
@@ -57,10 +57,9 @@ async def adopt_layout(
 
 
 async def _lock_stage(context: ReconcileContext, stage: Stage) -> tuple[Stage, str]:
-    """Adjust the number of lock pods in `stage` to match the Raft membership on the volumes.
+    """Adjust the number of lock pods in `stage` to the member list that the lock nodes report.
 
-    Return the adjusted `stage`, and the ID of the leader of the Raft group for locks ("" if there
-    is no leader).
+    Return the adjusted `stage` and the lock leader's node ID, or "" if there is no leader.
     """
     views = [
         (member, group)
@@ -86,9 +85,9 @@ async def _lock_stage(context: ReconcileContext, stage: Stage) -> tuple[Stage, s
 
 
 def _with_members(stage: Stage, count: int) -> Stage:
-    """Return `stage` with its pod count raised to at least `count`, the number of members.
+    """Return `stage` with at least one pod for each of the `count` existing cluster members.
 
-    Any pods beyond `count` are marked as still joining the cluster.
+    If `stage` has more pods than that, the extra pods are marked as still joining the cluster.
     """
     return replace(stage, pods=max(stage.pods, count), in_transit=max(0, stage.pods - count))
 

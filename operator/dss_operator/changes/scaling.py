@@ -1,11 +1,14 @@
 """Scales the lock, queue or cache nodes.
 
-A node is added to the cluster's membership after its pod starts, and is removed from the membership
-before its pod stops. First an annotation on the StatefulSet marks its highest-numbered pods as *in
-transit*, that is, joining or leaving. Each reconcile then makes at most one membership call, which
-adds or removes one of those members as the spec currently requests. The user can therefore reverse
-a scaling change at any time. Once the nodes report that the membership change is complete, the
-annotation and any surplus pods are removed.
+A new node's pod starts before the node is added to the cluster's membership. A departing node is
+removed from the membership before its pod stops. Scaling has three steps:
+
+1. An annotation on the StatefulSet marks its highest-numbered pods as *in transit*, that is,
+   joining or leaving.
+2. Each reconcile makes at most one API call to add or remove one of those nodes. It follows the
+   current spec, so the user can reverse the change at any time.
+3. Once the nodes report that the change is complete, the annotation and any surplus pods are
+   removed.
 """
 
 from __future__ import annotations
@@ -115,10 +118,10 @@ class _ScalingStep:
         return await self._nodes.change(method, self._address, path, self._context.token, body)
 
     async def _caches(self) -> str:
-        """Return a progress message until every cache node has loaded the new peer list, then "".
+        """Return "" if all ready cache nodes have the new peer list, or else a progress message.
 
-        A removed cache node must not stop while the other cache nodes still list it as a peer,
-        because they would wait for it.
+        A departing cache node must keep running until then. Otherwise the cache nodes that still
+        have the old list would wait for it.
         """
         for member, address in self._context.addresses().items():
             if member.startswith("cache-"):
@@ -194,7 +197,8 @@ class _ScalingStep:
 def _replica_counts(statuses: Mapping[str, MemberStatus]) -> Counter[str]:
     """Count the partitions in which each queue node is a Raft voter.
 
-    Each partition's voters are taken from the leader with the highest term.
+    Each partition's list of voters comes from its leader. If several nodes claim to lead a
+    partition, the one with the highest term is used.
     """
     led = [
         group

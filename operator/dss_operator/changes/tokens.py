@@ -1,8 +1,8 @@
 """Loads API tokens from user-provided Secrets (`spec.auth.tokenSecrets`).
 
-A token that is removed from its Secret stays valid for `spec.auth.overlapSeconds`. To track that
-period, the operator keeps the removed token in the list of token hashes that the nodes mount, under
-a name that records the time of removal. No other state is stored.
+A token that is removed from its Secret stays valid for `spec.auth.overlapSeconds`. During that
+period, the token's hash stays in the list of accepted tokens that the nodes mount. The operator
+writes the time of removal into the name of that list entry, so it needs no other state.
 """
 
 from __future__ import annotations
@@ -106,7 +106,7 @@ class UserTokens:
         return tokens
 
     async def _confirm(self, context: ReconcileContext, present: dict[str, TokenSpec]) -> None:
-        """Test new API tokens on every ready node, and emit an Event once all of them accept."""
+        """Call every ready node with each new API token. Emit an Event once all calls succeed."""
         self._accepted &= {token.sha256 for token in present.values()}
         new = {value: t for value, t in present.items() if t.sha256 not in self._accepted}
         addresses = context.addresses().values()

@@ -1,7 +1,7 @@
 """Runs a short-lived trial pod that reports an image's version before any node is upgraded to it.
 
-If the operator refuses the image, the pod is kept for as long as the spec names that image, because
-its termination message is the evidence for the refusal.
+If the reported version is incompatible, the operator refuses the upgrade. It then keeps the
+finished pod until `spec.image` changes, because the pod's termination message shows why.
 """
 
 from __future__ import annotations

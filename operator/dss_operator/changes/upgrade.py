@@ -28,9 +28,10 @@ from dss_operator.state import Object
 async def upgrade(
     context: ReconcileContext, stages: Mapping[str, Stage], kube: Kube
 ) -> dict[str, Stage]:
-    """Take the next upgrade step, and return each node role's image and pod count.
+    """Take the next upgrade step, and return the image and pod count that each role needs now.
 
-    The roles get `spec.image` in the order lock, queue, cache, each after the previous one is done.
+    The lock nodes are upgraded to `spec.image` first, then the queue nodes, then the cache nodes.
+    Each role starts only after the previous role has finished.
     """
     image, level_max = context.spec.image, context.spec.feature_level_max
     goals = {role: replace(stages[role], image=image, level_max=level_max) for role in ROLES}
@@ -83,7 +84,7 @@ async def upgrade(
 def upgrade_refusal(
     new: Release, level_max: int, statuses: Mapping[str, MemberStatus], status: Object
 ) -> str:
-    """Return why the cluster cannot change to the release `new`, or "" if it can."""
+    """Return why the cluster must not be upgraded or downgraded to `new`, or "" if it may be."""
     if new.failure:
         return f"is not a DSS node image ({new.failure})"
     if level_max > new.level:
@@ -143,10 +144,10 @@ async def _unfinished(context: ReconcileContext, role: str, stage: Stage) -> str
 
 
 def _rolls_to(context: ReconcileContext, role: str, image: str) -> bool:
-    """Return True if a node role's rollout is in progress, and some pod does not run `image` yet.
+    """Return True if the pods of `role` are still being restarted to run `image`.
 
-    An admission webhook may rewrite image names, so a different name alone does not prove that a
-    pod is outdated.
+    Some pod must have a different image name, and the StatefulSet must also be in a rollout. The
+    name alone proves nothing, because an admission webhook may rewrite image names.
     """
     pods = [pod for m, pod in pods_by_member(context.observed).items() if m.startswith(role)]
     differs = any(image_of(pod) != image for pod in pods)

@@ -1,8 +1,8 @@
 """Admission policies that block deletion of the CRDs, which would delete every cluster.
 
-The manifests include one such policy. `kubectl delete -k manifests` deletes that policy too, so it
-only protects against the first attempt. The operator therefore creates a second policy, which is in
-no manifest and survives uninstallation.
+The manifests include one such policy, but it blocks only the first `kubectl delete -k manifests`,
+because that command also deletes the policy. The operator therefore creates a second policy, which
+is in no manifest and survives uninstallation.
 """
 
 from __future__ import annotations

@@ -26,7 +26,8 @@ class ClusterRef(msgspec.Struct, frozen=True, kw_only=True):
     """The identity and runtime state of the DSSCluster object being rendered.
 
     Attributes:
-        operator_namespace: the operator's namespace, whose operator pods may reach the nodes.
+        operator_namespace: the namespace in which the operator runs. The NetworkPolicies admit
+            the operator's pods from there.
         served: True if the cluster has ever been ready.
         test_mode: the `dss.io/test-mode` annotation, if the operator allows test modes.
         restarted_at: the `dss.io/restartedAt` annotation. Changing it restarts every pod.
@@ -44,7 +45,10 @@ class ClusterRef(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def cluster_id(self) -> str:
-        """The nodes' CLUSTER_ID. It omits the uid, so a recreated cluster can reuse its PVCs."""
+        """The CLUSTER_ID that the nodes are configured with: `<namespace>/<name>`.
+
+        It omits the DSSCluster's UID, so that a recreated cluster can use the data on the old PVCs.
+        """
         return f"{self.namespace}/{self.name}"
 
 

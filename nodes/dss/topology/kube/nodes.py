@@ -168,7 +168,7 @@ def node_environment(cluster: DSSCluster, ref: ClusterRef, role: str) -> list[Ob
 
 
 def memory_secret(cluster: DSSCluster, ref: ClusterRef) -> tuple[str, str] | None:
-    """Return the (Secret, key) that holds the URL of the cache's backing store.
+    """Return the name and key of the Secret that holds the URL of the cache's backing store.
 
     Return None if the spec gives the URL directly, in `spec.redis.externalUrl`.
     """

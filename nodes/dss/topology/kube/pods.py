@@ -217,7 +217,10 @@ def _pod_spec(cluster: DSSCluster, ref: ClusterRef, workload: Workload) -> Objec
 
 
 def _placement(cluster: DSSCluster) -> Object:
-    """Return the pod fields set in `spec.pod`. Omit empty ones, as the API server does."""
+    """Return the scheduling and image pull settings from `spec.pod`, as fields of a pod spec.
+
+    Empty fields are omitted, because the API server would drop them.
+    """
     pod = cluster.pod
     tolerations = [
         {key: value for key, value in msgspec.to_builtins(each).items() if value not in ("", None)}

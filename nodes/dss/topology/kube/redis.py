@@ -42,7 +42,7 @@ _PING: Final = f'REDISCLI_AUTH="$(cat {PASSWORD_PATH}/password)" redis-cli ping 
 
 
 def maxmemory_mib(redis: RedisSpec) -> int:
-    """Return the effective `maxmemory` in MiB, capped so that the volume cannot fill up."""
+    """Return Redis's `maxmemory` in MiB, capped so that its append-only file fits on the volume."""
     volume = redis.storage.size
     return min(
         redis.maxmemory_mib, int(volume[:-2]) * _MIB[volume[-2:]] // VOLUME_TO_MAXMEMORY_RATIO

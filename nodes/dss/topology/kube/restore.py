@@ -1,9 +1,9 @@
 """Render `spec.restoreFrom`: an init container restores each lock and queue node's volume.
 
-The pod template is the same during and after the restore, so no pod restarts when the restore ends.
-Instead, a ConfigMap records whether the cluster has ever been ready. The cluster first becomes
-ready only after every node has loaded the backup. From then on, the init container exits
-immediately, and a member with an empty volume gets its data from the other members.
+The restore is needed only until the cluster first becomes ready, because by then every node has
+loaded the backup. Removing the init container at that point would restart the pods, so it stays in
+the pod template. It reads a ConfigMap that records whether the cluster has ever been ready, and if
+so exits immediately. A member with an empty volume then gets its data from the other members.
 
 The nodes do not mount the backup's PVC, because most PVCs attach to one machine and would force all
 members onto it. A separate pod mounts the PVC and serves the backup over HTTP until the cluster is
