@@ -77,7 +77,10 @@ def decide(
 
 
 def effective_history(history: Sequence[Attempt], policy: Policy) -> list[Attempt]:
-    """Return the past actions that count for escalation. Dry runs count only in DryRun mode."""
+    """Return the past actions that the next remediation decision must take into account.
+
+    Simulated actions (dry runs) are included only if the policy is in DryRun mode.
+    """
     return [row for row in history if policy.mode == "DryRun" or row.outcome != DRY_RUN]
 
 
@@ -87,9 +90,10 @@ def is_open(row: Attempt) -> bool:
 
 
 def cooldown_until(history: Sequence[Attempt], policy: Policy) -> float:
-    """Return the Unix time until which no lock node may be told to back off or be restarted.
+    """Return the Unix time at which the cooldown after the last remediation restart ends.
 
-    Each restart in the history starts such a cooldown. The result is 0 if there was no restart.
+    During the cooldown, no lock node is restarted or told to stop campaigning. The result is 0 if
+    the history has no restart.
     """
     until, restarts = 0.0, 0
     before: list[Attempt] = []
@@ -107,7 +111,7 @@ def cooldown_until(history: Sequence[Attempt], policy: Policy) -> float:
 
 
 def _recovered_an_hour_ago(rows: Sequence[Attempt], now: float) -> bool:
-    """Return True if the Raft groups of all these actions regained a leader an hour ago or more."""
+    """Return True if all Raft groups in these history rows recovered at least an hour ago."""
     return not any(map(is_open, rows)) and now - max(r.recovered_at for r in rows) >= HOUR_S
 
 
@@ -130,19 +134,20 @@ def _recovered(diagnoses: Sequence[Diagnosis], history: Sequence[Attempt]) -> Ac
 
 
 def _disrupted_recently(rows: Sequence[Attempt], policy: Policy, now: float) -> bool:
-    """Return True if a member may still be down from a recent backoff or restart.
+    """Return True if a lock node was recently restarted or told to stop campaigning (backoff).
 
-    An action is recent for twice `policy.window_ms`, or until its Raft group regains a leader.
+    Such a node may still be unavailable. An action counts as recent for twice `policy.window_ms`,
+    but only while its Raft group has no leader.
     """
     since = now - 2 * policy.window_ms / 1000
     return any(row.action in DISRUPTIVE and is_open(row) and row.at > since for row in rows)
 
 
 def _in_flight(rows: Sequence[Attempt], policy: Policy, now: float) -> Action | None:
-    """Return a `none` action while an earlier backoff or restart has time left to take effect.
+    """Return a `none` action if an earlier remediation may still take effect, or else None.
 
-    A backoff or restart gets `policy.window_ms` to take effect. During that time, no Raft group is
-    acted on.
+    After a member is restarted or told to stop campaigning, no Raft group is acted on for
+    `policy.window_ms`. That wait ends early if the member's group regains a leader.
     """
     effect_s = policy.window_ms / 1000
     for row in rows:
@@ -161,10 +166,11 @@ def _while_busy(
     busy: str,
     now: float,
 ) -> Action:
-    """Choose the remediation action while no member may be disrupted, such as in a rollout.
+    """Choose the remediation action for a cluster that is busy, for example with a rollout.
 
-    The action is `none`, or `alert` if a Raft group has long had no leader. The alert is not
-    postponed, because the rollout or other activity may never finish.
+    No member may be disrupted then, so the action is normally `none`. It is `alert` if a Raft group
+    has had no leader for a long time. The alert cannot wait, because the cluster may stay busy
+    indefinitely.
     """
     for diagnosis in leaderless:
         long = diagnosis.leaderless_ms >= 2 * policy.window_ms
@@ -222,10 +228,10 @@ def _disruptive_action(kind: ActionKind, diagnosis: Diagnosis, policy: Policy) -
 def _alert(
     diagnosis: Diagnosis, policy: Policy, episode: Sequence[Attempt], reason: str, prefix: str
 ) -> Action:
-    """Return an alert for a leaderless Raft group, or a `none` action to avoid repeating one.
+    """Return an `alert` action for a leaderless Raft group, unless that would repeat an alert.
 
-    `episode` holds the actions taken since the group lost its leader. The result is `none` if the
-    last of them was an alert.
+    `episode` holds the actions taken since the group lost its leader. If the last of them was an
+    alert, return an action of kind `none`.
     """
     if episode and episode[-1].action == "alert":
         return _none("Alerted", f"{prefix}{diagnosis.message}; an alert has been raised")

@@ -96,13 +96,13 @@ class _Window(msgspec.Struct, frozen=True):
     def gap_ms(self) -> int:
         """The longest allowed gap between two status samples of a member.
 
-        The limit is two thirds of the observation window (the period that a diagnosis covers). That
-        leaves room for a slightly late poll, even if the caller polls as rarely as is allowed.
+        It is two thirds of `policy.window_ms`, the period that a diagnosis covers. This is longer
+        than the longest permitted polling interval, so a slightly late poll is tolerated.
         """
         return self.policy.window_ms * 2 // 3
 
     def unavailability(self, member: str) -> str:
-        """Return why the member's latest status poll is missing, failed or too old, or ""."""
+        """Return "" if the member's last status poll is recent and successful, else the problem."""
         run = self.runs.get(member, ())
         if not run:
             return "has not been polled yet"
@@ -263,7 +263,7 @@ class _GroupDiagnoser:
     def _has_group(self, member: str) -> bool:
         """Return True if every recent status sample of the member lists this Raft group.
 
-        A member that has only just started to list the group is still bootstrapping.
+        If only some of its samples list the group, the member is treated as still bootstrapping.
         """
         return sum(s.member == member for s in self.seen) == len(self.window.runs[member])
 

@@ -47,8 +47,9 @@ class Diagnosis(msgspec.Struct, frozen=True, kw_only=True):
     """The election state of one Raft group.
 
     * `Healthy`: a quorum follows a leader.
-    * `Electing`: there is no leader, but no stuck split vote has been established.
-    * `ElectionStuck`: all criteria for a split vote hold, and `candidate` may be acted on.
+    * `Electing`: there is no leader, but the samples do not prove a persistent split vote.
+    * `ElectionStuck`: there is a persistent split vote. The member `candidate` may be restarted or
+      told to stop campaigning.
     * `Uncertain`: information is missing, so no member is disrupted.
     """
 
@@ -107,10 +108,11 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Action(msgspec.Struct, frozen=True, kw_only=True):
-    """A remediation decision. For the kind `none`, `reason` says why nothing is done.
+    """A decision on what to do about a stuck Raft election.
 
-    Every other kind is recorded in the history, an Event and a metric. Only `backoff` and `restart`
-    are executed, and only if `dry_run` is False.
+    If `kind` is `none`, nothing is done, and `reason` says why. Any other action is recorded in the
+    history, as a Kubernetes Event and in a metric. Only `backoff` and `restart` affect a member,
+    and only if `dry_run` is False.
     """
 
     kind: ActionKind

@@ -31,7 +31,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def attempts(self) -> int:
-        """The total number of disruptive actions: backoffs and restarts."""
+        """How many times in total a member was restarted or told to stop campaigning (backoff)."""
         return self.backoffs + self.restarts
 
     def begin(self, action: Action, now: float) -> Record:
@@ -137,11 +137,11 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def _trimmed(rows: Sequence[Attempt], now: float) -> tuple[Attempt, ...]:
-    """Trim the history to `HISTORY_MAX` rows, dropping first those that `decide` does not need.
+    """Trim the remediation history to `HISTORY_MAX` rows, always keeping the newest row.
 
-    `decide` needs the last hour's actions (at most `ACTIONS_PER_HOUR_MAX`), and the actions for
-    Raft groups that have not regained a leader. It needs only the newest alert of each group. The
-    newest row is always kept.
+    The rows that `decide` still needs are dropped last. They are the last hour's actions (at most
+    `ACTIONS_PER_HOUR_MAX`), and the actions for Raft groups that are still leaderless. Of a group's
+    alerts, `decide` needs only the newest.
     """
     kept = list(rows)
     while len(kept) > HISTORY_MAX:

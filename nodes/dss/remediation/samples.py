@@ -87,9 +87,9 @@ def failed_sample(member: str, at_ms: int, reason: str) -> Sample:
 class SampleWindow:
     """Keeps each member's recent Raft status samples.
 
-    It keeps the samples of the last two observation windows (`window_ms` each), plus the newest
-    sample from before those windows. A diagnosis uses only the latest window. The earlier one shows
-    for how long a Raft group has had no leader.
+    It keeps the samples of the last 2 * `window_ms`, plus the newest sample before that period. A
+    split vote is diagnosed from the last `window_ms` alone. The older samples show how long a Raft
+    group has had no leader.
     """
 
     def __init__(self, window_ms: int) -> None:

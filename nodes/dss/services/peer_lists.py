@@ -1,8 +1,8 @@
 """Reloads the peer lists when their files change.
 
-The cache peer list defines the membership of the cache. The membership of lock and queue nodes is
-defined by the cluster metadata instead. Their lists are used only to detect removed nodes, so that
-clients are not directed to nodes that have been shut down permanently.
+The cache peer list defines which nodes are cache nodes. For lock and queue nodes, the cluster
+metadata defines membership instead. The lock and queue peer lists are reloaded only to detect
+removed nodes, so that clients are not directed to nodes that have been shut down permanently.
 """
 
 from __future__ import annotations
@@ -51,8 +51,8 @@ class PeerLists:
     def applied_to(self, known: NodeConfig, links: Transport) -> NodeConfig:
         """Return the node configuration `known`, updated with the current peer lists.
 
-        The cache peers are replaced. A lock or queue node is omitted if it has been removed from
-        its peer list and is not connected.
+        The cache peer list is replaced as a whole. The lock and queue peer lists only lose nodes: a
+        node is omitted if it is no longer in the reloaded lists and is not connected.
         """
         listed = {known.node_id, *(peer.id for peers in self._lists.values() for peer in peers)}
         gone = {p.id for p in self._config.peers if p.id not in listed and not links.peer(p.id)}

@@ -43,8 +43,8 @@ class DurableMark:
     """Reads and updates the small file that records how much of the WAL is durable.
 
     Attributes:
-        bound: the largest WAL position found when the file was opened; None if all of the file's
-            copies of the position were damaged.
+        bound: the position up to which the WAL was known to be durable when the file was opened, or
+            None if the file held no valid position.
     """
 
     def __init__(self, file: File, bound: Position | None, sequence: int) -> None:
@@ -55,10 +55,10 @@ class DurableMark:
 
     @classmethod
     def open(cls, files: Files, *, fresh: bool) -> DurableMark:
-        """Open and read the file with the WAL's durable position, creating it if it is missing.
+        """Open or create the file that records how much of the WAL is durable, and read it.
 
-        `fresh` means that the directory has no WAL segments. A blank file is initialized only in
-        that case. If segments exist, a blank file counts as damaged.
+        Pass `fresh=True` if the directory has no WAL segments yet; an empty file is then
+        initialized. Otherwise an empty or missing file counts as damaged, and `bound` is None.
         """
         missing = not files.exists(NAME)
         file = files.open(NAME, create=True)

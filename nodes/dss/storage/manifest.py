@@ -89,9 +89,9 @@ def digest(data: bytes) -> str:
 def groups_of(partitions: int) -> list[int]:
     """Return the ids of all Raft groups of a cluster, in the order in which they are backed up.
 
-    The metadata group, which holds the queue definitions, comes last. So if a partition's backup
-    has messages for a queue, the backup also has that queue's definition, unless the queue was
-    deleted while the backup ran.
+    The metadata group, which holds the queue definitions, comes last. The backup thus includes the
+    definition of every queue that it has messages for, even one created during the backup. The only
+    exception is a queue that was deleted during the backup.
     """
     return [*map(partition_group, range(partitions)), LOCK_GROUP, META_GROUP]
 

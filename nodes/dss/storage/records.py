@@ -67,12 +67,14 @@ def framed_bytes(payload: bytes) -> int:
 
 
 class Reader:
-    """Iterates over the records of a segment that has been read into memory.
+    """Iterates over the records of a WAL segment that has been read into memory.
 
     Attributes:
-        offset: the start of the next record. Once `next` returns None, the end of the valid ones.
-        seed: the CRC seed for a record at `offset`.
-        problem: why reading stopped; "" at a terminator or at the exact end of the data.
+        offset: the start of the next record. After `next` returns None, this is where the valid
+            records end.
+        seed: the initial CRC value for a record at `offset`.
+        problem: why reading stopped, or "" if it reached the end-of-records marker or the exact end
+            of the data.
     """
 
     def __init__(self, data: bytes) -> None:

@@ -166,9 +166,9 @@ def _read_last(replay: _Replay, number: int, bound: Position | None) -> Recovere
 def _make_durable(file: File, records: bytes, tail_bytes: int) -> None:
     """Rewrite and sync the last segment's records, and zero the `tail_bytes` after them.
 
-    Recovery may have read the records from the page cache, so they may not be on disk yet. After a
-    killed process, an fsync would be enough. After a failed fsync, however, the kernel marks the
-    unwritten pages as clean, and the next fsync skips them. Rewriting makes them dirty again.
+    Recovery may have read the records from the page cache, so they may not be on disk yet. An fsync
+    alone is not always enough: if an earlier fsync failed, the kernel has marked the unwritten
+    pages as clean, and would skip them. Rewriting the records makes those pages dirty again.
     """
     # Zero the tail, so that its stale bytes cannot pass as records after later writes.
     file.pwrite(records + bytes(max(tail_bytes, len(TERMINATOR))), 0)

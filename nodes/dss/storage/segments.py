@@ -91,8 +91,8 @@ def encode_preamble(
 ) -> tuple[bytes, int, int]:
     """Encode the start of a new WAL segment: a header, then each Raft group's metadata checkpoint.
 
-    Return the bytes, their length without the end-of-records marker, and the CRC seed for the next
-    record.
+    Return (data, length, seed). `data` ends with the end-of-records marker, which `length` does not
+    count. `seed` is the initial CRC value for the next record.
     """
     encode = msgspec.msgpack.encode
     header = Header(
@@ -207,10 +207,10 @@ class SparePool:
         return file
 
     def recycle(self, number: int, size: int) -> None:
-        """Keep the file of the obsolete segment `number` as a spare, or delete it.
+        """Keep the file of the obsolete WAL segment `number` for reuse, or delete it if not needed.
 
-        The directory is synced before this returns. Otherwise a crash could restore the segment's
-        name after the file has been overwritten.
+        A kept file is renamed, and the directory is synced before the file can be reused. Otherwise
+        a crash could undo the rename, and leave new data under the old segment's name.
         """
         name = segment_name(number)
         if size == self._segment_bytes and len(self._names) < self._spares_max:

@@ -197,7 +197,10 @@ class SnapshotStore:
         return SnapshotReceiver(self, meta, f"receive-{group}.tmp", checksum)
 
     def adopt(self, tmp: str, meta: SnapshotMeta) -> None:
-        """Rename the synced file `tmp` to its final name, unless an intact copy already exists."""
+        """Add the synced temporary file `tmp` to the store, as the snapshot that `meta` describes.
+
+        If the store already has an intact copy of that snapshot, delete `tmp` instead.
+        """
         name = _name(meta.group, meta.index)
         if self.files.exists(name) and self._is_intact(meta.group, meta.index):
             remove_if_exists(self.files, tmp)
@@ -259,9 +262,10 @@ class SnapshotStore:
             file.close()
 
     def _verified(self, group: int, index: int) -> _Layout:
-        """Verify every block with ordinary reads, and return the file's layout.
+        """Verify every block of a snapshot file, and return its header and block checksums.
 
-        An I/O error then raises an exception here, instead of a SIGBUS on a mapped page later.
+        This uses ordinary reads instead of mmap, so that an I/O error raises an exception instead
+        of killing the process with SIGBUS.
         """
         layout = self._layout(group, index)
         size = layout.meta.size

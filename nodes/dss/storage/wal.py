@@ -140,19 +140,19 @@ class Wal:
     ) -> None:
         """Buffer a WAL record stating that a durable snapshot covers the log up to `index`.
 
-        The covered entries can then be reclaimed. The entries after `index` are kept only if the
-        log's entry at `index` has `term`. That may not be so for a snapshot from the leader,
-        because the local log can be shorter than the snapshot or conflict with it.
+        The covered entries can then be reclaimed. If the local log has no entry at `index` with
+        this `term`, the later entries are discarded too. That can happen when the snapshot comes
+        from the leader.
         """
         self._check_usable()
         # The payload includes the log's last index, which is known only in `write`.
         self._pending.append((fmt.SNAPSHOT, b"", group, (index, term, log_ms, configuration)))
 
     def reset_group(self, group: int, left_at: int) -> None:
-        """Buffer a record that clears the group's membership, entries and snapshot.
+        """Buffer a WAL record that erases a Raft group's state, after this node has left the group.
 
-        The term and vote are kept. `left_at` is a committed index at which this node was no longer
-        a member.
+        The membership, entries and snapshot are cleared, but the term and vote are kept. `left_at`
+        is a committed log index at which this node was no longer a member.
         """
         self._buffer(fmt.RESET, (group, left_at), group, (left_at,))
 
@@ -192,10 +192,10 @@ class Wal:
             self._fail("write", error)
 
     def _add_synced_record(self, parts: list[bytes]) -> int:
-        """Add a record to `parts` that states how much of this segment is already synced.
+        """Append a SYNCED record to `parts`. It states how much of this segment is already durable.
 
-        Return the record's size. Add nothing and return 0 if the segment is full, or if the
-        segment's format version does not support SYNCED records.
+        Return the record's size. If the segment is full, or its format is too old for SYNCED
+        records, append nothing and return 0.
         """
         payload = synced_records.encode(self._key, self._durable_offset)
         size = framed_bytes(payload)

@@ -33,7 +33,9 @@ def render_backup_crd() -> dict[str, Any]:
 
 
 def backup_of_resource(obj: dict[str, Any]) -> BackupSpec:
-    """Parse the `spec` of a DSSBackup object, ignoring empty fields that a newer CRD added.
+    """Parse the `spec` of a DSSBackup object.
+
+    Unknown fields are ignored if they are empty, because a newer CRD may have added them.
 
     Raises:
         ConfigProblem: a field is unknown or invalid; the message names the field.

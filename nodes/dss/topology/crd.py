@@ -87,9 +87,8 @@ def definition(
 def cluster_of_resource(obj: dict[str, Any]) -> DSSCluster:
     """Parse a DSSCluster object into the model, using the CRD's defaults for omitted fields.
 
-    After the CRD is upgraded, the API server adds the new fields' defaults to every object. An
-    older operator does not know those fields. To keep it working, unknown fields are ignored if
-    they are empty.
+    Unknown fields are ignored if they are empty. This keeps an older operator working after a CRD
+    upgrade, when the API server adds the new fields, with their defaults, to every object.
 
     Raises:
         ConfigProblem: a field is unknown or invalid; the message names the field.
@@ -106,7 +105,10 @@ def cluster_of_resource(obj: dict[str, Any]) -> DSSCluster:
 
 
 def with_defaults(base: dict[str, Any], over: dict[str, Any]) -> dict[str, Any]:
-    """Recursively merge `over` into the defaults in `base`, dropping empty unknown fields."""
+    """Recursively merge the values in `over` into a copy of the defaults in `base`.
+
+    A field of `over` is skipped if it is None, or if it is both empty and unknown to `base`.
+    """
     result = copy.copy(base)
     for key, value in over.items():
         # An empty default is a map with user-chosen keys, in which no key counts as unknown.

@@ -61,8 +61,8 @@ def _immutable_once_ready(path: str, reason: str) -> Schema:
 def _grow_only(path: str) -> Schema:
     """Return a CEL rule that forbids lowering the volume size at `spec.<path>`.
 
-    The rule applies once the cluster has been ready for the first time. The user may still lower
-    the size to revert an expansion that was refused or has not finished.
+    The rule applies only after the cluster has become ready for the first time. As an exception,
+    the user may lower the size to revert a volume expansion that was refused or is unfinished.
     """
     refused = "oldSelf.status.conditions.exists(c, c.reason in ['ApplyRefused', 'Growing'])"
     smaller = f"quantity(self.spec.{path}).isLessThan(quantity(oldSelf.spec.{path}))"

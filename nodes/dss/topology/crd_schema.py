@@ -35,12 +35,12 @@ Rules = dict[str, list[Schema]]
 def schema_of(
     default: msgspec.Struct, rules: Rules, overrides: dict[str, Schema], *, exclude: frozenset[str]
 ) -> Schema:
-    """Return the schema of the struct's type, using the struct's values as the defaults.
+    """Return the OpenAPI schema of a struct type. The instance `default` supplies the defaults.
 
     Args:
-        rules: the CEL rules to attach. A path that matches no field raises KeyError.
-        overrides: ready-made schemas, by path, for fields that the model stores as plain dicts.
-        exclude: top-level fields of the model that the resource does not have.
+        rules: the CEL rules to attach, by field path. An unknown path raises KeyError.
+        overrides: ready-made schemas, by field path, for fields that are typed as plain dicts.
+        exclude: top-level fields of the struct to omit from the schema.
     """
     builder = _SchemaBuilder(dict(rules), overrides, exclude)
     kind = type_info(type(default))
@@ -137,7 +137,7 @@ def _expected(path: str, extra: dict[str, Any]) -> str:
 
 
 def _plain(kind: Type) -> Schema:
-    """Return the OpenAPI schema of a msgspec type, without the schemas of list or dict elements."""
+    """Return the OpenAPI schema of a msgspec type. For a list or dict, omit the element type."""
     if isinstance(kind, BoolType):
         return {"type": "boolean"}
     if isinstance(kind, IntType):

@@ -61,7 +61,10 @@ class ListReader:
         raise NotImplementedError
 
     def accept(self, fields: Fields) -> None:
-        """Collect an object whose fields are each valid, or record an error such as a duplicate."""
+        """Store one parsed object, or record an error, for example if it duplicates an earlier one.
+
+        Subclasses implement this. It is called only for objects whose fields are all valid.
+        """
         raise NotImplementedError
 
     def read(self, *, chars_max: int) -> bool:

@@ -1,10 +1,11 @@
 """Ensures that all serving cache nodes have the same CACHE_PEERS.
 
-Each node computes a key's home, the node that orders its writes, from that list. With different
-lists, two nodes could both act as the home of one key and serve stale values. A node therefore
-starts serving only when every cache node that it can reach has the same list, whether or not that
-node is on the list. A node that is already serving ignores a newcomer with a different list. A node
-whose own list changes empties and restarts its cache.
+Each node uses that list to compute a key's home: the node that orders the key's writes. With
+different lists, two nodes could both act as the home of one key and serve stale values.
+
+A node therefore starts serving only when every reachable cache node, even one that is not on its
+list, has the same list. A node that is already serving ignores a newcomer with a different list.
+When a node's own list changes, it empties and restarts its cache.
 """
 
 from __future__ import annotations
@@ -84,11 +85,10 @@ class PeerListAgreement:
     def can_start(self) -> bool:
         """Return True if this node may start serving now.
 
-        Values that were cached under a different CACHE_PEERS list must have expired first. A
-        connected node that announces the same list as this node thereby confirms that it has no
-        such values. An unreachable node cannot confirm this, so this node waits for the leases on
-        cached values to expire. It waits twice `lease_ms` if the unreachable node had a different
-        list, and `lease_ms` otherwise.
+        No node may still hold values that it cached under a different CACHE_PEERS list. If all
+        other nodes are connected and have this node's list, that is certain. If a node is
+        unreachable, this node instead waits for that node's cached values to expire. The wait is
+        `lease_ms`, or twice that if the unreachable node is known to have had a different list.
         """
         now = time.monotonic()
         if self.problem():
@@ -106,8 +106,8 @@ class PeerListAgreement:
     def must_stop_for(self, node_id: str) -> bool:
         """Return True if this node must stop serving because `node_id` has a conflicting peer list.
 
-        The older of two different lists wins. The conflict arises if this node started while the
-        other one was unreachable.
+        Two nodes can be serving with different lists if one started while the other was
+        unreachable. The node with the newer list then stops.
         """
         peer_list = self.conflicting_list(node_id)
         return (

@@ -94,13 +94,13 @@ class BackingStoreDriver:
         self._refresh_order = cycle(self._slots_of(node_id))
 
     async def stop(self) -> None:
-        """Stop trying to acquire this node's hash slots in the backing store."""
+        """Cancel the startup task that registers this node as its keys' owner in the store."""
         if self._acquire_task is not None:
             self._acquire_task.cancel()
             await asyncio.gather(self._acquire_task, return_exceptions=True)
 
     def retire(self) -> None:
-        """Stop emitting results, because the coherence state machine that awaits them is gone."""
+        """Discard all future results. Call this when the coherence state machine is replaced."""
         self._emit = lambda event: None
         if self._acquire_task is not None:
             self._acquire_task.cancel()
@@ -159,10 +159,10 @@ class BackingStoreDriver:
             return
 
     async def renew_slots(self) -> None:
-        """Rewrite any ownership records of this node's hash slots that the backing store has lost.
+        """Restore any lost records that name this node as the owner of its hash slots.
 
-        This precedes a graceful shutdown, because another node can take over only the slots that
-        are recorded as belonging to this node.
+        The records are in the backing store. Call this before a graceful shutdown, because another
+        node can take over only the slots that have such a record.
         """
         fences = [self._memory.fence(slot, "", 0) for slot in self._slots_of(self._node_id)]
         with suppress(TimeoutError):
@@ -170,12 +170,14 @@ class BackingStoreDriver:
                 await asyncio.gather(*fences, return_exceptions=True)
 
     async def refresh_next_slots(self) -> None:
-        """Check the ownership records of a few of this node's hash slots, and rewrite lost ones.
+        """Check a few of the records that name this node as a hash slot's owner; restore lost ones.
 
-        Each call continues where the previous one stopped. If this node crashes, another node can
-        take over only the slots that have such a record in the backing store. Reading a record also
-        marks it as recently used, so that Redis does not evict it. If the check of a slot fails, it
-        is retried in the next pass over the slots.
+        The records are in the backing store. If this node crashes, another node can take over only
+        the slots that have one. Reading a record also marks it as recently used, so that Redis does
+        not evict it.
+
+        Each call continues where the previous one stopped. A failed check is retried in the next
+        pass over the slots.
         """
         reads = [
             self._memory.read(slot, "") for slot in islice(self._refresh_order, SLOTS_PER_REFRESH)
@@ -216,10 +218,10 @@ class BackingStoreDriver:
         takeover.add_done_callback(done)
 
     async def owner(self) -> str:
-        """Return the id of the node that the backing store lists as the owner of this node's keys.
+        """Ask the backing store whether another process has taken over this node's keys.
 
-        Only the first of this node's hash slots is checked. Return "" if that slot has no owner, or
-        if this process owns it.
+        Return that process's node id, or "" if there is no such process. Only the first of this
+        node's hash slots is checked.
         """
         while True:
             try:
@@ -237,11 +239,10 @@ class BackingStoreDriver:
             self._emit(HeartbeatResult(effect.sent_ms, lost))
 
     def _probe_owner(self, effect: ProbeSlot) -> None:
-        """Check another node's heartbeat in the backing store, and emit a ProbeResult.
+        """Read another node's heartbeat from the backing store, and emit it as a ProbeResult.
 
-        The backing store keeps an owner and a sequence number for each hash slot. The sequence
-        number of the other node's first slot serves as its heartbeat. The result also reports
-        whether this process has taken over that slot.
+        The heartbeat is the sequence number in the ownership record of that node's first hash slot.
+        The ProbeResult also reports whether this process has taken over that slot.
         """
         home, boot = effect.home, effect.home_boot
         slots = self._slots_of(home)

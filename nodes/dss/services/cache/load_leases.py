@@ -98,9 +98,10 @@ def _encode_token(lease: int, generations: tags.Generations) -> str:
 
 
 def decode_token(token: str) -> tuple[int, tags.Generations]:
-    """Return the load lease number in a token, and the tag versions recorded when it was granted.
+    """Decode the token of a load lease, which is a client's right to load a missing value.
 
-    Raise Invalid if the token is malformed.
+    Return the lease number, and the versions that the value's cache tags had when the lease was
+    granted. Raise Invalid if the token is malformed.
     """
     number, _, encoded = token.partition(".")
     try:

@@ -43,14 +43,15 @@ class NearStreams:
         self._next_id = 1
 
     def attach(self, near: NearTracker) -> None:
-        """Switch to a new tracker, after the node's coherence state machine has been replaced.
+        """Replace the tracker of which client caches which key, after this node's cache restarts.
 
-        Call this only after all copies in clients' near caches have expired.
+        The new tracker does not know the values that clients cached earlier, so call this only
+        after all of those have expired.
         """
         self._near = near
 
     def register(self, notify: Notify) -> int:
-        """Register a stream and return its id."""
+        """Register a client connection and return its id. `notify` sends invalidations to it."""
         stream = self._next_id
         self._next_id += 1
         self._streams[stream] = notify
@@ -71,8 +72,9 @@ class NearStreams:
         Return the lease's length in ms, or 0 if it was not renewed.
 
         Args:
+            stream: the id of the client's connection.
             fresh: True if the client's near cache is empty.
-            gone: the keys that the client has dropped by itself.
+            gone: the keys that the client has removed from its near cache without an invalidation.
         """
         if not self._is_enabled():
             return 0
@@ -89,7 +91,7 @@ class NearStreams:
         return self._near.grant(stream, line, self._clock_ms())
 
     def dropped(self, stream: int, number: int) -> None:
-        """Record a client's acknowledgement of the invalidation `number`."""
+        """Record that a client has dropped a cached value, as invalidation `number` told it to."""
         self._near.dropped(stream, number)
         self._step_if_needed()
 

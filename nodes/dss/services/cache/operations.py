@@ -71,8 +71,9 @@ def put(
 ) -> asyncio.Future[CacheResult]:
     """Store a value with the cache tags in `item.tags`.
 
-    A client that holds a load lease (the right to load this missing value) passes `lease_token`.
-    The value then also gets the tags that the client named when it requested the lease.
+    If the client loaded the value under a load lease (the exclusive right to load a missing value),
+    pass that lease's `lease_token`. Any tags that the client gave when it requested the lease are
+    then added to `item.tags`.
 
     Raises:
         Invalid: `lease_token` is malformed.
@@ -155,9 +156,10 @@ def increment(
     keep_expiry: bool = False,
     create: bool = True,
 ) -> asyncio.Future[CacheResult]:
-    """Add `delta` to a counter atomically. The result holds the sum, even if `ttl_ms` is 0.
+    """Add `delta` to a counter atomically. The result holds the new value.
 
     Args:
+        ttl_ms: the counter's TTL. With 0, the counter is deleted right after the increment.
         keep_expiry: apply `ttl_ms` only if this call creates the counter.
         create: start a missing counter at 0. If False, a missing counter is a 404.
     """

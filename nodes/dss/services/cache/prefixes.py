@@ -1,7 +1,7 @@
 """Listing and deleting cache keys by prefix, one page at a time.
 
-Each key is deleted through its home node, like any other deletion. The keys are found in three
-phases:
+Each key is deleted through its home node, like any other deletion. A deletion by prefix finds the
+keys in three phases:
 
 1. Keys whose value a client is loading from its source. These come first, because such a client
    could otherwise store an outdated value after the scan in phase 2 has passed its key.

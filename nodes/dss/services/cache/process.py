@@ -184,11 +184,11 @@ class CacheProcess:
             self._refresh_task = self._loop.create_task(self._refresh_slots(), name="cache-tend")
 
     async def _refresh_slots(self) -> None:
-        """Periodically check that the backing store lists this node as the owner of its slots.
+        """Periodically restore lost records that name this node as the owner of its hash slots.
 
-        Each key belongs to a hash slot, and each slot has an ownership record, which the backing
-        store can lose. A lost record is rewritten only while this node holds its ownership lease.
-        The lease guarantees that no other node has taken over the slots.
+        Each key belongs to a hash slot. The backing store records each slot's owner, but can lose
+        that record, for example by eviction. This node restores records only while it holds its
+        ownership lease, which guarantees that no other node has taken over its slots.
         """
         while True:
             await asyncio.sleep(SLOT_REFRESH_INTERVAL_S)
@@ -199,10 +199,10 @@ class CacheProcess:
                 await self._store_driver.refresh_next_slots()
 
     async def _start_when_agreed(self) -> None:
-        """Start processing events as soon as all cache nodes agree on the peer list.
+        """Wait until all cache nodes have the same peer list, and then start serving.
 
-        Client requests wait while peers are starting. If the lists differ, requests fail with 503,
-        because only an administrator can fix that.
+        While other nodes are still starting, client requests wait. If a node has a different list,
+        client requests fail with 503 instead, because only an administrator can fix the mismatch.
         """
         while not self._agreement.can_start():
             problem = self._agreement.problem()
@@ -267,11 +267,11 @@ class CacheProcess:
         await self.memory.stop()
 
     async def _recover_from_failover(self) -> None:
-        """React to another process having taken over this node's keys in the backing store.
+        """Recover after another process has taken over this node's keys in the backing store.
 
-        If another node took the keys because this node was unresponsive, restart the coherence
-        state machine, which acquires the keys again. If a second process with this node's id took
-        the keys, only log an error.
+        Usually another node took over because this node was unresponsive. In that case, restart the
+        coherence state machine, which takes the keys back. If the other process has the same node
+        id as this one, only log an error.
         """
         reason = self.core.directory.withdrawal_reason
         owner = await self._store_driver.owner()
@@ -285,19 +285,20 @@ class CacheProcess:
         await self._restart()
 
     def set_nodes(self, nodes: Collection[str]) -> None:
-        """Change the list of cache nodes. It takes effect once all nodes on it have the same list.
+        """Change this node's list of cache nodes (CACHE_PEERS).
 
-        Until then, the nodes that still have the old list serve all keys. If this node is not in
-        `nodes`, it stops serving.
+        The new list takes effect once every node on it has been given the same list. Until then,
+        the nodes that still have the old list serve all keys. If this node is not in `nodes`, it
+        stops serving.
         """
         self._configured_nodes = frozenset(nodes)
         self._apply_configured_nodes()
 
     def _apply_configured_nodes(self) -> None:
-        """Switch to the configured peer list, unless a new node on it is not connected yet.
+        """Switch to the configured list of cache nodes.
 
-        Only a node that is already serving waits for the new nodes to connect. If it switched
-        earlier, the keys that the new list assigns to those nodes would be unavailable.
+        If this node is already serving, postpone the switch until every added node is connected.
+        Otherwise the keys that move to the added nodes would be unavailable.
         """
         nodes = self._configured_nodes
         new = nodes - self._target_nodes - {self.node_id}
@@ -373,8 +374,8 @@ class CacheProcess:
     def _new_request(self) -> tuple[int, asyncio.Future[CacheResult]]:
         """Register a client request, and return its id and the future for its result.
 
-        If the request is rejected, the id is 0 and the future is already complete. The caller must
-        not enqueue the request in that case.
+        If this node is not accepting requests, the id is 0 and the future already holds an error
+        result. The caller must not enqueue the request in that case.
         """
         future: asyncio.Future[CacheResult] = self._loop.create_future()
         if self._stopped or self._failure or self._rejecting:
@@ -488,8 +489,8 @@ class CacheProcess:
     def _fail(self, error: Exception) -> None:
         """Stop serving after an internal error in the coherence state machine.
 
-        Some events or their resulting messages have been lost, so its state can no longer be
-        trusted.
+        The error has lost some of the state machine's input or output, so its state can no longer
+        be trusted.
         """
         log.critical("coherence core: %s", error, exc_info=error)
         cause = f"{type(error).__name__}: {error}".split("\n")[0]

@@ -47,7 +47,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class CacheService(CacheProcess):
-    """A cache node's process, extended with reads, writes and status queries."""
+    """The read, write and status operations of a cache node. `CacheProcess` runs the node."""
 
     async def start(self) -> None:
         self._transport.on_call(LINE_CALL, self._on_line_call)
@@ -111,7 +111,8 @@ class CacheService(CacheProcess):
     ) -> asyncio.Future[CacheResult]:
         """Read `key`, or acquire its load lease: the exclusive right to load the missing value.
 
-        The result's `claim` is the lease number, or 0 if no lease was granted.
+        If a lease is granted, its number is in the result's `claim` field. Otherwise that field is
+        0.
 
         Args:
             load_ms: how long the lease lasts.
@@ -152,10 +153,10 @@ class CacheService(CacheProcess):
         Args:
             op: PUT, DELETE, INCR or TOUCH, from core/mesi/messages.py.
             keep_end: for INCR, apply `ttl_ms` only if this write creates the counter.
-            claim: the number of the client's load lease (its right to load this value). A PUT fails
-                with 412 `claim_ended` if that lease has ended. A DELETE releases the lease and
-                deletes nothing.
-            failed: the lease is released because its load produced no value to store.
+            claim: the number of the client's load lease (its right to load this value), or 0. With
+                a lease number, a PUT fails with 412 `claim_ended` if the lease has ended, and a
+                DELETE only releases the lease.
+            failed: for a DELETE that releases a lease, True if the client could not load a value.
         """
         if claim and op == DELETE:
             self._enqueue(ReleaseLoadLease(key, claim, failed))
@@ -233,7 +234,10 @@ class CacheService(CacheProcess):
         return KeyPage([ListedKey(key, content_types[key]) for key in keys], last)
 
     async def loading_keys(self, prefix: str, after: str) -> KeyPage:
-        """Return the next sorted page of the keys whose value a client is loading, on any node.
+        """Return the next sorted page of the keys that have a load lease on any node.
+
+        A key has a load lease while a client is loading its value from the source, such as a
+        database.
 
         Raises:
             Unavailable: a node did not respond.
@@ -281,8 +285,8 @@ class CacheService(CacheProcess):
     def _local_keys(self, prefix: str, after: str) -> dict[str, str]:
         """Return one page of this node's cached keys, with their content types.
 
-        If `after` starts with `_LOADING_CURSOR_PREFIX`, list the keys that clients are loading
-        instead. Each call scans all keys.
+        `after` is the pagination cursor. If it starts with `_LOADING_CURSOR_PREFIX`, the page
+        instead lists the keys whose values clients are loading. Each call scans all keys.
         """
         keys: Iterable[str] = self._agent.keys()
         if after.startswith(_LOADING_CURSOR_PREFIX):

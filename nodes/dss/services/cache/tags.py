@@ -62,7 +62,7 @@ def decode_generations(text: str) -> Generations:
 
 
 def tagged_content_type(content_type: str, generations: Generations) -> str:
-    """Return the content type to store: the client's, followed by the value's tags.
+    """Append a value's cache tags to its content type, which is where tags are stored.
 
     Each tag is stored with its generation (its current version number), so that a later
     invalidation can be detected.
@@ -72,7 +72,7 @@ def tagged_content_type(content_type: str, generations: Generations) -> str:
 
 @functools.lru_cache(maxsize=4_096)
 def _split_content_type(stored: str) -> tuple[str, Generations]:
-    """Split a stored content type into the client's content type and the tags' version numbers."""
+    """Split the output of `tagged_content_type` into the content type and the tags' versions."""
     content_type, _, encoded = stored.partition(TAGS)
     return content_type, decode_generations(encoded)
 
@@ -95,7 +95,7 @@ async def verify(service: CacheService, result: CacheResult) -> CacheResult:
 def verify_locally(service: CacheService, result: CacheResult) -> CacheResult | None:
     """Check a value for invalidated tags, as `verify` does, without contacting another node.
 
-    Return None if the current version of a tag is not cached on this node.
+    Return None if the check needs a tag whose current version is not cached on this node.
     """
     content_type, generations = _split_content_type(result.content_type)
     for tag, generation in generations.items():
@@ -108,7 +108,7 @@ def verify_locally(service: CacheService, result: CacheResult) -> CacheResult | 
 
 
 async def verify_many(service: CacheService, results: Sequence[CacheResult]) -> list[CacheResult]:
-    """Apply `verify` to several values. Each distinct tag is read at most once."""
+    """Check several values for invalidated tags, as `verify` does, reading each tag only once."""
     splits = [_split_content_type(result.content_type) for result in results]
     reads: dict[str, CacheResult | asyncio.Future[CacheResult]] = {}
     for tag in dict.fromkeys(tag for _, generations in splits for tag in generations):
@@ -163,8 +163,8 @@ async def delete_if_invalidated(service: CacheService, key: str) -> bool:
 async def current_generations(service: CacheService, tags: Iterable[str]) -> Generations:
     """Return each tag's current generation (version number), creating tags that do not exist.
 
-    A client that loads a value must get the generations before it reads the value from its source.
-    An invalidation during the load then applies to the loaded value too.
+    When a client loads a value from its source, call this before the load starts. If a tag is
+    invalidated during the load, the loaded value then counts as invalidated too.
 
     Raises:
         Conflict: `feature_level`; a cache node of an older release would ignore the tags.

@@ -74,8 +74,8 @@ class DisconnectCleanup:
     def on_undelivered_grant(self, command: Waiting, body: Any) -> None:
         """Schedule the release of a lock that was granted after its client's connection closed.
 
-        If the request has a sequence number (`seq`), the lock is kept, because the client's retry
-        will receive the grant.
+        If the acquire request has a sequence number (`seq`), do nothing. The client can retry with
+        the same number, and then receives the original grant.
         """
         if not command.seq:
             self._after_grace_period(lambda before_ms: self._release_grant(command, body))
@@ -128,16 +128,18 @@ class DisconnectCleanup:
 
 
 def releases_for(command: Waiting, body: Any) -> list[Release]:
-    """Return the release commands that undo a grant that never reached its client.
+    """Return the commands that release locks whose grant never reached the client.
 
-    `body` is the result of the acquire. Each release undoes a single acquire, so a re-entrant
-    acquire made in the meantime stays in effect. Two kinds of grant are never undone:
+    `body` is the result of the acquire request. Locks are re-entrant, and each command undoes only
+    one acquire. If the client has acquired the lock again since, it therefore keeps the lock.
+
+    Two kinds of grant are never undone:
 
     * A grant with `confirm_ms` is revoked automatically unless the client confirms it in time. The
       client may have done so over another connection.
-    * An upgrade to exclusive mode is kept, because the client may have reconnected, retried the
-      upgrade and relied on it. Unlike a second acquire, that retry does not raise the re-entrancy
-      count, so a single release would free the lock.
+    * An upgrade to exclusive mode is kept, because the client may have reconnected and retried it.
+      A retried upgrade does not raise the re-entrancy count, so one release would free a lock that
+      the client is using.
     """
     session, owner = command.session, command.owner
     if isinstance(command, AcquireMany):

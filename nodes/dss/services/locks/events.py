@@ -186,7 +186,7 @@ class LockEvents:
 
     @property
     def newest(self) -> int:
-        """The number of the latest event that this node has applied."""
+        """The sequence number of the latest lock event in this node's replica."""
         machine = lock_machine(self._consensus)
         return machine.journal.newest if machine is not None else 0
 
@@ -220,10 +220,11 @@ class LockEvents:
     async def follow(
         self, number: int, prefix: str, quiet_s: float
     ) -> AsyncGenerator[tuple[int, list[dict[str, Any]]], None]:
-        """Yield batches of events after event `number` as they occur, in the format of `since`.
+        """Yield batches of the lock events that follow event `number`, as they occur.
 
-        After `quiet_s` seconds without a matching event, yield an empty batch as a heartbeat. The
-        iteration ends when this node stops, or when a heartbeat is due and no leader is known.
+        Each batch has the format that `since` returns. After `quiet_s` seconds without an event
+        that matches `prefix`, yield an empty batch as a heartbeat. If this node knows no leader at
+        that time, end the iteration instead. It also ends when this node stops.
         """
         loop = asyncio.get_running_loop()
         quiet_until = loop.time() + quiet_s

@@ -213,7 +213,7 @@ def _resolve_cursor(machine: LockMachine, cursor: str) -> str:
     """Return the lock name after which the requested page starts.
 
     Raises:
-        Invalid: `cursor` is neither a page's `next` nor the name of an existing lock.
+        Invalid: `cursor` did not come from an earlier page, and is not an existing lock's name.
     """
     if not cursor or machine.level < CHECKED_CURSORS_LEVEL:
         return cursor

@@ -87,12 +87,18 @@ class LockService:
         self._reads = LockReads(consensus, transport, self._spawn, read_timeout_ms)
 
     async def start(self) -> None:
-        """Start serving forwarded reads and publishing events. `node.py` opens the Raft group."""
+        """Start serving reads that other nodes forward, and start publishing lock events.
+
+        This does not open the lock Raft group; `node.py` does.
+        """
         self._reads.start()
         self.events.start()
 
     async def stop(self) -> None:
-        """End event streams and background tasks. Pending writes end when consensus stops."""
+        """End event streams and background tasks.
+
+        Pending write requests are not affected. They fail later, when the node's Raft groups stop.
+        """
         self.disconnects.stopped = True
         self.events.stop()
         tasks = list(self._tasks)
@@ -103,12 +109,12 @@ class LockService:
                 await task
 
     async def end_waits(self) -> None:
-        """Withdraw the lock waits of this node's clients, so that they retry on another node.
+        """Cancel the waiting acquire requests of this node's clients, so that they retry elsewhere.
 
-        Call this during graceful shutdown, after leadership has been transferred. The withdrawal is
-        a Raft command, so each client gets a definite result: 503 `stopping`, or the lock if its
-        grant committed first. Without a quorum, the waiting requests fail with 504 when the node's
-        Raft groups stop.
+        Call this during graceful shutdown, after leadership has been transferred. The cancellation
+        is a Raft command, so each client gets a definite result: 503 `stopping`, or the lock if it
+        was granted first. Without a quorum, the requests instead fail with 504 when the node's Raft
+        groups stop.
         """
         loop = asyncio.get_running_loop()
         until = loop.time() + self._read_timeout_ms / 1_000
@@ -153,7 +159,7 @@ class LockService:
     # --- streams ------------------------------------------------------------------------
 
     def submit_stream(self, sink: LockSink, payload: bytes) -> None:
-        """Process one stream message, which is a msgpack array of `[request_id, op, args]`.
+        """Process one WebSocket message: a msgpack array of `[request_id, op, args]` requests.
 
         If every request is a valid write, the client's bytes are proposed without re-encoding.
 

@@ -63,10 +63,10 @@ def assigned_nodes(table: Iterable[Partition]) -> frozenset[str]:
 def with_active(
     config: NodeConfig, members: Iterable[Member], needed: Container[str], transport: Transport
 ) -> NodeConfig:
-    """Return `config` with its peer lists extended by the active nodes among `members`.
+    """Return `config` with the active nodes among `members` added to its peer lists.
 
-    A member is active if it is in `needed` or is connected to this node. Any other member that the
-    configuration does not list is assumed to have left the cluster permanently.
+    A member is active if its id is in `needed`, or if it is connected to this node. An inactive
+    member is not added, because it is assumed to have left the cluster permanently.
     """
     return with_discovered(
         config,

@@ -229,11 +229,11 @@ class QueueNodes:
         return Plan(len(after), _copies(machine.table), copies)
 
     async def _check_bootstrapped(self, machine: MetaMachine) -> None:
-        """Raise unless it is safe to reassign partitions for the first time.
+        """Before the cluster's first partition reassignment, raise an error if it would be unsafe.
 
-        After the first reassignment, nodes only join existing Raft groups and never bootstrap one.
-        Every partition must therefore have a leader already. All queue nodes that have partitions
-        must also run a release that is new enough to join instead of bootstrapping.
+        After that reassignment, nodes only join existing Raft groups and never bootstrap one. Every
+        partition must therefore have a leader already. Every queue node that has partitions must
+        also run a release that can join an existing group.
         """
         if machine.bootstrapped:
             return

@@ -146,9 +146,10 @@ class MetadataService:
         }
 
     def nodes(self) -> NodeConfig:
-        """Return this node's configuration, adding the metadata's active nodes to its peer lists.
+        """Return this node's configuration, with nodes from the metadata added to its peer lists.
 
-        `with_active` defines which nodes are active.
+        A node is added if it is assigned a partition, is a member of the metadata Raft group, or is
+        connected to this node.
         """
         machine = self._machine()
         if machine is None:
@@ -258,10 +259,10 @@ class MetadataService:
                     )
 
     def _announce(self, command: AnnounceAddress) -> None:
-        """Propose a node's address if the metadata does not have it yet.
+        """Propose storing a node's address in the cluster metadata, unless it is already there.
 
-        This does nothing while the cluster's feature level is too low to store addresses. The node
-        announces its address again after the level has risen.
+        Do nothing while some lock nodes run a release that cannot store addresses (the feature
+        level is too low). The address is announced again after the upgrade.
         """
         machine = self._machine()
         if machine is not None and machine.level >= AnnounceAddress.since_level:

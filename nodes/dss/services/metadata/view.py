@@ -112,9 +112,9 @@ class MetadataView:
         return [node.id for node in self._nodes.raft_peers]
 
     def nodes(self) -> NodeConfig:
-        """Return this node's configuration, adding the metadata's active nodes to its peer lists.
+        """Return this node's configuration, with nodes from the metadata added to its peer lists.
 
-        `with_active` defines which nodes are active.
+        Only nodes that are assigned a partition or are connected to this node are added.
         """
         return with_active(self._config, self.state.members, self._assigned, self._transport)
 
@@ -257,7 +257,7 @@ class MetadataView:
                 return
 
     async def _wait_until_replaced(self) -> None:
-        """Wait until this node's new disk has been accepted with `dss members replace`."""
+        """After this node lost its disk, wait until an administrator runs `dss members replace`."""
         me = (self._config.node_id, self.incarnation)
         # This needs an administrator's action, so polling once a second is enough.
         while me not in ((m.node_id, m.incarnation) for m in self.state.members):  # noqa: ASYNC110

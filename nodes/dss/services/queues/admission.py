@@ -3,9 +3,9 @@
 The check runs before a command is proposed and never in `apply`, because replicas differ in their
 memory and disk. Only sends are checked, so consumers can always drain a full node.
 
-A queue may grow while it is smaller than QUEUE_HEADROOM_RATIO times the node's remaining capacity.
-Sends to a large queue are therefore refused before the node is full, and smaller queues continue to
-work.
+A queue may grow while its size is below QUEUE_HEADROOM_RATIO times the node's free capacity. A
+large queue therefore stops accepting messages before the node is full, which leaves space for
+smaller queues.
 """
 
 from __future__ import annotations
@@ -81,10 +81,11 @@ class Admission:
         return None
 
     def limit_reason(self, queue: str, reason: str) -> str:
-        """Return a nack's or reject's `reason`, truncated if a node has no capacity for `queue`.
+        """Return the `reason` text of a nack or reject, truncated if `queue` is out of space.
 
-        The reason is stored with the dead letter, so it uses memory. A nack or reject is never
-        refused for lack of capacity, so truncation is the only way to limit that memory.
+        The queue is out of space if any node has no capacity left for it. The reason is stored with
+        the dead letter, so it uses memory. These requests are never refused for lack of capacity,
+        so truncation is the only way to limit that memory.
         """
         if len(reason) <= FREE_REASON_BYTES and reason.isascii():
             return reason
@@ -118,11 +119,11 @@ class Admission:
         )
 
     def _measure(self, queue: str) -> tuple[int, int]:
-        """Return the queue's memory, and the extra memory if all its messages were dead-lettered.
+        """Return (bytes of memory that the queue uses, bytes to reserve for dead-lettering).
 
-        The extra memory is for the headers that a message gains when it moves to a dead-letter
-        queue. Both figures are measured on this node's replicas, and also serve as estimates for
-        other nodes. They are cached until this node's usage is measured again.
+        The reserve covers the headers that the queue's messages would gain if they all moved to its
+        dead-letter queue. Both figures are measured on this node's replicas, and also serve as
+        estimates for other nodes. They are cached until this node's usage is measured again.
         """
         own = self._capacity.own()
         if own is not self._measured_with:
@@ -181,10 +182,11 @@ def _has_capacity(usage: Usage, size: int, needed: int) -> bool:
 
 
 def _is_tight(report: Report, added: int) -> bool:
-    """Return True if the node is so full that adding `added` bytes needs a per-queue check.
+    """Return True if the node may be too full to store `added` more bytes.
 
-    This cheap test is true if the free capacity would fall below twice the stored bytes. The factor
-    2 allows for the headers that messages gain when they move to a dead-letter queue.
+    This is a cheap first test: if it returns False, the per-queue capacity check is skipped. It
+    returns True if the free capacity would fall below twice the stored bytes. The factor 2 allows
+    for the headers that messages gain when they move to a dead-letter queue.
     """
     return report.free - added < 2 * report.disk.used
 
@@ -192,7 +194,7 @@ def _is_tight(report: Report, added: int) -> bool:
 def _is_duplicate(
     machine: QueueMachine | None, command: Send | SendBodies | SendWithOptions
 ) -> bool:
-    """Check whether the send contains only known dedup ids, and so needs no capacity."""
+    """Return True if every message in `command` is a duplicate, so that none will be stored."""
     return (
         machine is not None
         and isinstance(command, SendWithOptions)

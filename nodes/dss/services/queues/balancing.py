@@ -1,9 +1,9 @@
-"""Receive balancing: choosing which partition or node a receive tries first.
+"""Receive balancing: choosing which partition or node a receive request tries first.
 
-A receive normally tries this node's partitions in round-robin order. It tries another node first if
-that node has a higher-priority message or a much larger backlog. For fairness, it also occasionally
-starts at a random node. This node estimates the other nodes' backlogs from its own follower
-replicas, which are slightly stale.
+A receive request normally tries this node's partitions in round-robin order. It tries another node
+first if that node has a higher-priority message or a much larger backlog. For fairness, it also
+occasionally starts at a random node. This node estimates the other nodes' backlogs from its own
+follower replicas, which are slightly stale.
 """
 
 from __future__ import annotations
@@ -51,10 +51,10 @@ class ReceiveBalancer:
         return order
 
     def preferred_peer(self, queue: str) -> str | None:
-        """Return another node to receive from before the local partitions, or None.
+        """Return a peer to ask for messages before this node's own partitions are tried, or None.
 
-        A node is chosen if it has a message of higher priority, and occasionally at random so that
-        its messages do not starve.
+        A peer is chosen if it has a higher-priority message than this node. Occasionally a random
+        peer is chosen, so that no node's messages are starved.
         """
         prioritized = queue in self._partitions.prioritized
         random_peer = random() * RANDOM_PEER_EVERY < 1.0  # noqa: S311  # not used for security
@@ -72,11 +72,12 @@ class ReceiveBalancer:
         return None
 
     def fullest_peer(self, queue: str, wanted: int) -> str | None:
-        """Return the peer that can supply far more of the `wanted` messages than this node, if any.
+        """Return a peer that has far more messages available than this node, or None.
 
-        A receive request costs a log write however few messages it gets, so it should go where the
-        backlog is. Messages with keys are spread over all nodes. If a consumer always took the few
-        messages on its own node, the other nodes' backlogs would grow.
+        At most `wanted` of a peer's messages are counted. Each receive request costs a log write,
+        even if it gets few messages, so it should go to the node with the largest backlog. Also,
+        messages with keys are spread over all nodes. If a consumer always took the few messages on
+        its own node, the other nodes' backlogs would grow.
         """
         if wanted < BACKLOG_RATIO or queue in self._partitions.prioritized:
             return None

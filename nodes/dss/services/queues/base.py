@@ -22,7 +22,10 @@ AnyMessage = Message | MessageWithOptions
 
 
 def partition_key(message: AnyMessage) -> str | None:
-    """Return the text that selects the message's partition, or None if any partition will do."""
+    """Return the message's key or else its `dedup_id`, which is hashed to choose a partition.
+
+    Return None if the message has neither, and so may go to any partition.
+    """
     if isinstance(message, Message):
         return message.key
     return message.message.key if message.message.key is not None else message.dedup_id
@@ -42,7 +45,7 @@ DONE: Final = Outcome(200)
 
 
 class Bodies(Sequence[Message]):
-    """A sequence of body-only messages that creates `Message` objects only on access."""
+    """A batch of messages that have only a body. `Message` objects are created on access."""
 
     __slots__ = ("base64", "bodies")
 
@@ -67,7 +70,7 @@ class Bodies(Sequence[Message]):
 
 
 class SentRange(Sequence[Outcome]):
-    """The per-message results of a batch that went to a single partition, created lazily."""
+    """The outcomes of a batch of messages sent to one partition. Each is created on access."""
 
     __slots__ = ("partition", "sequences")
 

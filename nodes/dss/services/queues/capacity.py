@@ -184,7 +184,7 @@ class Capacity:
             await asyncio.sleep(REPORT_EVERY_S)
 
     async def _housekeep(self) -> None:
-        """Periodically free unused dict memory, and find the queue that uses the most memory.
+        """Periodically compact the partitions' dicts, and find the queue that uses the most memory.
 
         The task yields to the event loop between partitions.
         """

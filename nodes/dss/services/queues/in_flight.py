@@ -26,9 +26,10 @@ class _Send:
 
 
 class InFlightSends:
-    """The sends to one queue and partition that are proposed but not yet applied.
+    """Tracks the send commands for one queue and partition that are proposed but not yet applied.
 
-    Sends complete roughly in FIFO order, so finished ones are removed only from the front.
+    The commands complete roughly in FIFO order, so a completed one is removed only once all older
+    ones have been removed.
     """
 
     def __init__(self) -> None:

@@ -30,7 +30,7 @@ def expand_batches(leased: Iterable[Leased]) -> list[Leased]:
 
 
 class LeasedBuffer:
-    """The messages leased for several merged receive requests, to be divided among them.
+    """Holds messages that were leased in one call, to divide them among several receive requests.
 
     The buffer is truthy while it has messages left.
     """

@@ -108,9 +108,10 @@ class Management(QueueBase):
         return sum(await asyncio.gather(*map(drain, range(self.partitions.count))))
 
     async def _submit_bulk(self, partition: int, command: msgspec.Struct) -> BulkResult:
-        """Submit one purge, redrive or dead-letter drop, and raise RemoteError if it fails.
+        """Submit a purge, redrive or dead-letter drop to one partition, or raise RemoteError.
 
-        Other partitions' work is not rolled back, but the request is safe to retry.
+        A failure does not roll back the same operation in other partitions, but the client can
+        safely retry its whole request.
         """
         status, body = await self.partitions.submit(partition, command)
         if status >= 400:

@@ -5,11 +5,13 @@ own partitions step by step (core/ring/moves.py). A leader adds one replica at a
 receives at most two replicas at a time. Each step is computed from the current state, not from a
 stored plan, so a move resumes after any crash.
 
-A node deletes its replica only when both the partition's leader and the node's copy of the
-partition table say that the node was removed. That copy must include every change made before the
-node's process started. A node rejoins a Raft group only after its copy of the table assigns it the
-partition again. A late confirmation of an earlier removal therefore cannot make the node delete log
-entries that it acknowledged after rejoining.
+A node deletes its replica only when two sources confirm its removal: the partition's leader, and
+the node's copy of the partition table. That copy must include every change made before the node's
+process started.
+
+The leader's confirmation can arrive late, after the node has rejoined the Raft group and
+acknowledged new log entries. The node then keeps its replica: it rejoins only after its copy of the
+table assigns it the partition again, so the table no longer confirms the removal.
 """
 
 from __future__ import annotations
@@ -247,9 +249,9 @@ class Moves:
     def _is_joining(self, partition: int) -> bool:
         """Return True if this node is receiving a replica of `partition`, or has just agreed to.
 
-        A large partition arrives as a snapshot, and this node does not know the partition's Raft
-        membership until the whole snapshot has arrived. Until then, knowing the partition's leader
-        is taken as the sign that a transfer is in progress.
+        The Raft membership cannot show this, because it is unknown until the leader's whole
+        snapshot has arrived. A transfer is therefore assumed to be in progress if this node knows
+        the partition's leader but is not a voter yet.
         """
         if self._partitions.is_voter(partition):
             return False
@@ -259,10 +261,10 @@ class Moves:
         return asyncio.get_running_loop().time() - self._reserved_s[partition] < RESERVATION_S
 
     async def _expire_reservations(self) -> None:
-        """Stop counting the incoming replica transfers that their leader cancelled midway.
+        """Forget incoming replica transfers that the partition's leader has cancelled.
 
-        A node accepts at most JOINS_MAX transfers at a time, so cancelled ones would block new
-        ones.
+        A node accepts at most JOINS_MAX transfers at a time, so cancelled transfers would otherwise
+        block new ones.
         """
         for partition in list(self._reserved_s):
             waits = self._is_joining(partition) and not self._is_fresh(partition)
@@ -270,9 +272,10 @@ class Moves:
                 del self._reserved_s[partition]
 
     async def _joined(self) -> bytes:
-        """Respond to a leader's `queue.join` RPC once this node's new, empty replica is on disk.
+        """Wait until this node's new, empty replica is on disk, then respond to `queue.join`.
 
-        The leader may send log entries after it receives this response.
+        The partition's leader sends that RPC to ask this node to create the replica. The response
+        tells the leader that it may start to send log entries.
         """
         await self._consensus.durable()
         return b""
@@ -327,7 +330,7 @@ class Moves:
         self._reply_later(reply, partial(self._outside, partition, peer.node_id))
 
     async def _outside(self, partition: int, node: str) -> bytes:
-        """Confirm to `node` that it was removed from the partition's Raft group.
+        """As the partition's leader, tell `node` whether it has been removed from the Raft group.
 
         Return the encoded response: a committed log index at which `node` is not a member, or 0 if
         there is none. An uncommitted removal does not count, because it may never commit. A

@@ -1,8 +1,8 @@
 """The partition replicas of a queue node: bootstrap, routing, reconciliation and leader balancing.
 
-A node bootstraps a partition's Raft group only if the cluster's initial assignment of partitions
-lists the node with its current data directory. Once that assignment has changed, nodes only join
-existing groups (moves.py).
+A node bootstraps a partition's Raft group only if the cluster's initial assignment gives it that
+partition, and only if the node still has the data directory that it had then. After the first
+reassignment, nodes only join existing groups (moves.py).
 
 Creating, changing or deleting a queue updates every partition immediately. In case a partition
 misses that update, its leader also reconciles it with the queue definitions in the cluster
@@ -96,8 +96,8 @@ class Partitions:
         on_ready: called with (queue, partition) when a message becomes visible in a partition that
             this node leads. When the node becomes leader, it is called for each queue with visible
             messages.
-        on_orphaned: called with (queue, partition, messages) when a receive leases messages after
-            its caller has stopped waiting for the result.
+        on_orphaned: called with (queue, partition, messages) when a receive command leases messages
+            after this node has stopped waiting for the command's result.
         seeds: the backup that `dss restore` left in the data directory, if any.
     """
 
@@ -205,12 +205,11 @@ class Partitions:
         return None
 
     def _check_caught_up(self) -> tuple[list[int], int]:
-        """Return the partitions assigned to this node, and how many of them it is a voter in.
+        """Return (the partitions assigned to this node, how many of them have it as a voter).
 
-        This also sets `_caught_up` once the node is a voter in all of them. Until then, the node
-        reports that it is not ready: after a disk replacement, for example, its partitions are
-        still one replica short. The flag is never cleared, so the node stays ready while it joins
-        partitions that are assigned to it later.
+        Also set `_caught_up` once the node is a voter in all of them. Until then the node reports
+        that it is not ready, because those partitions are one replica short, for example after a
+        disk replacement. The flag is never cleared, so later assignments do not affect readiness.
         """
         assigned = [p for p, row in enumerate(self._view.table) if self._me in row.nodes]
         voting = sum(self.is_voter(partition) for partition in assigned)
@@ -242,12 +241,11 @@ class Partitions:
         return self._consensus.leader_of(partition_group(partition))
 
     def leaders(self) -> dict[str, None]:
-        """Return the other nodes that lead a partition, or that might.
+        """Return the other nodes that may be leading a partition.
 
-        This node knows a partition's leader only if it has a replica of that partition. If it lacks
-        any replica, all other queue nodes are returned. The assignments in the metadata cannot
-        narrow this down, because a partition that is being moved may still be led by an unassigned
-        node.
+        This node knows the leaders of only those partitions that it has a replica of. Unless it has
+        a replica of every partition, it therefore returns all other queue nodes. That includes
+        nodes with no assigned partition, which may still lead one that is being moved.
         """
         if len(self.machines) < len(self._view.table):
             return dict.fromkeys(self._view.queue_nodes)
@@ -286,9 +284,10 @@ class Partitions:
     async def release(
         self, partition: int, queue: str, deliveries: tuple[tuple[int, int], ...]
     ) -> Result:
-        """Make leased, unprocessed messages visible again, without counting an attempt.
+        """Make leased, unprocessed messages visible again, without counting a delivery attempt.
 
-        Below feature level 3 this falls back to a nack, which does count as an attempt.
+        If the partition is too old for this command (below feature level 3), nack the messages
+        instead. A nack does count as an attempt.
         """
         newer, older = Release(queue, deliveries), Nack(queue, deliveries)
         return await self.submit_with_fallback(partition, newer, older)
@@ -296,9 +295,9 @@ class Partitions:
     async def submit_with_fallback(
         self, partition: int, newer: msgspec.Struct, older: msgspec.Struct | None
     ) -> Result:
-        """Submit the command `newer`, or `older` if the partition does not support `newer` yet.
+        """Submit the command `newer`. If the partition rejects it as too new, submit `older`.
 
-        A partition supports a command once its feature level is high enough.
+        That happens while some of the partition's replicas run an older release.
         """
         result = await self.submit(partition, newer)
         if older is not None and is_too_new(*result):
@@ -306,7 +305,7 @@ class Partitions:
         return result
 
     def supports_batches(self, partition: int) -> bool:
-        """Return True if the partition's feature level allows `SendBodies` and `AckRanges`.
+        """Return True if all replicas support the batch commands `SendBodies` and `AckRanges`.
 
         The result is False if this node has no replica of the partition.
         """
@@ -444,13 +443,12 @@ class Partitions:
                 self._lead(partition)
 
     def _bootstrap(self) -> None:
-        """Create the Raft groups of the partitions that are assigned to this node but missing.
+        """Create a local replica of each partition that is assigned to this node and lacks one.
 
         In a new cluster, each Raft group is bootstrapped with its assigned nodes as voters. If the
-        groups are known to exist on other nodes already, this node creates empty replicas instead,
-        which the leaders then fill. A leader normally asks a node to create such a replica. This
-        node does not wait for that request, because a leader that already lists it as a member
-        never sends one.
+        groups already exist on other nodes, this node creates empty replicas instead, which the
+        leaders then fill. It does not wait for a leader to ask for such a replica, because a leader
+        never asks a node that is already a member.
         """
         if self._restoring is not None and not self._restoring.done():
             return
@@ -492,10 +490,10 @@ class Partitions:
         return found
 
     async def _restore(self, missing: dict[int, Configuration], origin: Origin | None) -> None:
-        """Bootstrap the `missing` partitions from the backup one by one, then delete the backup.
+        """Bootstrap the `missing` partitions from a backup, then delete this node's copy of it.
 
-        The backup is the one that `dss restore` copied into the data directory. `missing` is empty
-        on a node that was added to the cluster after the restore.
+        `dss restore` put that copy in the data directory. A node that joined the cluster after the
+        restore has no partitions to bootstrap, and only deletes the copy.
         """
         assert self._seeds is not None
         for partition, voters in missing.items():

@@ -94,9 +94,10 @@ class Peeker:
     async def dead(
         self, queue: str, limit: int, after: tuple[int, int]
     ) -> tuple[list[PeekedItem], tuple[int, int] | None]:
-        """Return up to `limit` dead letters after the cursor, and the next cursor or None.
+        """Return up to `limit` dead letters after the cursor `after`, and the next cursor or None.
 
-        Pages advance by partition and sequence number. Within a page, the oldest failure is first.
+        A cursor is (partition, sequence number), and pages follow that order. Each page is then
+        sorted by the time of dead-lettering, oldest first.
         """
         pages = await self._pages(PeekRequest(queue, limit, dead=True, after=after))
         items: list[PeekedItem] = []

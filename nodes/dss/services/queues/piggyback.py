@@ -22,7 +22,10 @@ class Piggyback:
         self._timer: asyncio.TimerHandle | None = None
 
     def wait(self) -> asyncio.Future[None]:
-        """Return a future that completes at the next proposal, or within LINGER_S."""
+        """Return a future that an ack can await in order to share another command's log write.
+
+        The future completes when this node next proposes a command, or after LINGER_S at most.
+        """
         loop = asyncio.get_running_loop()
         if self._timer is None:
             self._timer = loop.call_later(LINGER_S, self.flush)
@@ -30,10 +33,10 @@ class Piggyback:
         return self._waiting[-1]
 
     def flush(self) -> None:
-        """Wake all tasks that are waiting to propose an ack.
+        """Wake all tasks that are delaying an ack so that it can share a log write.
 
-        Call this just before proposing a command. The woken tasks then run before that command's
-        log write starts, so their acks are included in it.
+        Call this just before proposing a command. The woken tasks then propose their acks in time
+        to be written together with that command.
         """
         if self._timer is None:
             return

@@ -1,4 +1,4 @@
-"""Long polls: tracking the receives that wait for messages, and waking them across nodes.
+"""Long polls: tracking receive requests that wait for messages, and waking them across nodes.
 
 A long poll registers itself before it checks for messages, so that it cannot miss a message that
 arrives just after the check. The poll's node subscribes to the queue on the other nodes, by sending
@@ -43,9 +43,9 @@ class Interest(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Hint(msgspec.Struct, frozen=True, array_like=True):
-    """Tells a peer with waiting long polls that the sender has messages available in `queue`.
+    """Notifies a peer that this node has messages in `queue` for the peer's waiting long polls.
 
-    `count` is the number of visible messages that the sender's own long polls will not take.
+    `count` is the number of visible messages that are left after this node's own long polls.
     """
 
     queue: str
@@ -74,7 +74,7 @@ class Poll:
         """The node that woke this poll by reporting available messages. The poll tries it first."""
 
     def arm(self) -> None:
-        """Reset `woken` before checking for messages, so that no wake-up is missed."""
+        """Reset the `woken` future. Call this before checking for messages, to miss no wake-up."""
         if self.woken.done():
             self.woken = self.woken.get_loop().create_future()
 
@@ -198,9 +198,9 @@ class Polls:
             self._timer = loop.call_later(RECHECK_INTERVAL_S, self._recheck)
 
     def _wake(self, queue: str, count: int, hinted: str | None) -> int:
-        """Wake up to `count` polls in FIFO order, and return how many were woken.
+        """Wake up to `count` long polls of `queue` in FIFO order, and return how many were woken.
 
-        Polls of disconnected clients are woken so that they can end, but are not counted.
+        A poll whose client has disconnected is woken so that it can end, but is not counted.
         """
         woken = 0
         for poll in self._polls.get(queue, ()):

@@ -1,8 +1,8 @@
 """The receive path: leasing messages from local partitions and from other nodes.
 
-A receive first tries the partitions that this node leads, unless balancing.py prefers another node.
-It then tries the other leaders in round-robin order, with those that were recently empty last. If
-it finds nothing and may wait, it becomes a long poll (polls.py).
+A receive request first tries the partitions that this node leads, unless balancing.py prefers
+another node. It then tries the other leaders in round-robin order; those that recently had no
+messages come last. If the request finds nothing and may wait, it becomes a long poll (polls.py).
 
 Messages leased for a client that has cancelled or disconnected are released immediately, so they do
 not stay hidden until their visibility timeout.
@@ -67,10 +67,10 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class ReceiveRequest(msgspec.Struct, frozen=True, array_like=True):
-    """The parameters of a receive, and the body of the `queue.receive` RPC between nodes.
+    """The parameters of a receive request. Also the body of the `queue.receive` RPC between nodes.
 
-    The called node leases from the partitions that it leads. If `interested` is set, it also
-    notifies the caller when more messages become visible.
+    The node that serves the RPC leases messages from the partitions that it leads. If `interested`
+    is set, that node also notifies the calling node when more messages become visible.
     """
 
     queue: str
@@ -196,9 +196,8 @@ class Receiver:
     ) -> list[tuple[int, asyncio.Future[Result]]]:
         """Propose commands that lease up to `request.max` messages in total.
 
-        Only the partitions that this node leads are used. Each is asked for no more messages than
-        it has left after the other pending receive requests. This avoids log entries that lease
-        nothing.
+        Only the partitions that this node leads are used. No command asks for messages that other
+        pending receive requests will take. This avoids log entries that lease nothing.
         """
         wanted = request.max
         shares: list[tuple[int, int]] = []
@@ -242,10 +241,10 @@ class Receiver:
         return future
 
     def _available(self, partition: int, queue: str) -> int:
-        """Return how many messages a new receive can expect from the partition.
+        """Return how many messages a new receive request can expect from the partition.
 
-        This is the visible messages plus those in uncommitted sends, minus those that other
-        receives in progress have requested.
+        Count the visible messages and those that are proposed but not yet committed. Then subtract
+        the number that pending receive requests have asked for.
         """
         ready = self._partitions.machines[partition].ready(queue)
         in_flight = self._in_flight.get((partition, queue))
@@ -341,16 +340,16 @@ class Receiver:
                 return
 
     def became_ready(self, queue: str, partition: int) -> None:
-        """Wake long polls of `queue` if `partition` has messages available for them.
+        """Wake long polls of `queue` if `partition` has more messages than are already requested.
 
-        Messages that pending receive requests will take are not available. This node must lead
-        `partition`.
+        Messages are already requested if a pending receive command will lease them. This node must
+        lead `partition`.
         """
         if self._polls.has_waiters(queue) and (count := self._available(partition, queue)) > 0:
             self._polls.ready(queue, count)
 
     def _wake_remaining(self, queue: str) -> None:
-        """Wake long polls of `queue` if it has more messages than pending receive requests want.
+        """Wake long polls of `queue` for any messages that pending receive requests will not take.
 
         Only the partitions that this node leads are checked.
         """
@@ -363,9 +362,9 @@ class Receiver:
     async def _receive_remote(self, request: ReceiveRequest, hinted: str | None) -> list[Leased]:
         """Try the other partition leaders one at a time, until one returns messages.
 
-        `hinted` is a node that has just reported messages; it is tried first. A long poll skips a
-        node that recently had no messages and has been asked to report new ones. Querying that node
-        would only delay the delivery of messages that arrive on this node in the meantime.
+        `hinted` is a node that has just reported messages; it is tried first. A long poll skips
+        nodes that recently had no messages, provided that they will report new ones. Waiting for
+        their responses would only delay messages that arrive on this node in the meantime.
 
         Raises:
             Unavailable: this node leads no partition, and no other node responded.
@@ -441,9 +440,9 @@ class Receiver:
         return nodes
 
     def _all_will_hint(self, queue: str) -> bool:
-        """Return True if every peer recently had no messages of `queue`, and will report new ones.
+        """Return True if a long poll can skip asking the other nodes for messages of `queue`.
 
-        A long poll then does not need to query any of them.
+        It can if each of them recently had no messages, and will notify this node of new ones.
         """
         others = self._polls.others()
         return bool(others) and all(self._will_hint(queue, node) for node in others)
@@ -467,7 +466,7 @@ class Receiver:
         empty_s[node] = requested_s
 
     def _on_hint(self, queue: str, node: str) -> None:
-        """Forget that `node` had no messages of `queue`, because it has just reported some."""
+        """Stop treating `node` as empty for `queue`, because it has just reported new messages."""
         empty_s = self._empty_s.get(queue)
         if empty_s is not None:
             empty_s.pop(node, None)
@@ -518,8 +517,8 @@ def _decode_response(body: bytes) -> list[Leased]:
 def _merge_leased(partitions: list[int], results: list[Result]) -> list[Leased]:
     """Combine the messages that several partitions leased, skipping the results that are errors.
 
-    A receive command that failed with an unknown outcome may still be applied later. The messages
-    that it leases are then released (see `Receive.mark`).
+    A receive command that timed out may still lease messages later. This node then releases them,
+    so that they do not stay hidden (see `Receive.mark`).
     """
     leased: list[Leased] = []
     for partition, result in zip(partitions, results, strict=True):

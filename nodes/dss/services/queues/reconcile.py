@@ -14,9 +14,9 @@ def reconcile_commands(
 ) -> Iterator[Configure | Drop]:
     """Yield the commands that make a partition's queues match the definitions in `queues`.
 
-    `version` is the version of the cluster metadata that `queues` comes from. A queue that is
-    missing from `queues` is dropped only if `version` is at least the queue's own version, because
-    older metadata may simply predate the queue.
+    `queues` comes from the cluster metadata at `version`. If the partition has a queue that is not
+    in `queues`, that queue is dropped. The exception is a queue whose definition is newer than
+    `version`: it may have been created after the metadata was read.
     """
     here = machine.queues()
     for name, entry in queues.items():

@@ -47,9 +47,8 @@ class Registry:
         that has a quorum. The other partitions are updated later.
 
         Args:
-            named: the settings that the caller set explicitly. An existing queue keeps its
-                `ordered` and `paused` values unless they are listed here. All other settings are
-                always replaced.
+            named: the names of the settings that the caller set explicitly. This matters only for
+                `ordered` and `paused`: if they are not named, an existing queue keeps their values.
         """
         preserved = [field for field in PRESERVED_SETTINGS if field not in named]
         replaced = [field for field in QueueSettings.__struct_fields__ if field not in preserved]
@@ -63,10 +62,11 @@ class Registry:
     async def change(
         self, name: str, settings: QueueSettings, named: tuple[str, ...]
     ) -> tuple[QueueEntry, bool]:
-        """Update only the `named` settings, creating the queue if needed. Return (entry, created).
+        """Update only the `named` settings, creating the queue if needed.
 
-        Below feature level 3 this is a non-atomic read-modify-write, which can overwrite a
-        concurrent change to other settings.
+        Return (the queue's definition, created). Until all lock nodes support feature level 3, the
+        update is a non-atomic read-modify-write, which can overwrite a concurrent change to other
+        settings.
         """
         try:
             return await self._set(ChangeQueue(name, settings, named))
@@ -109,7 +109,11 @@ class Registry:
         await self._delete(DeleteQueue(name))
 
     async def expire(self, entry: QueueEntry) -> None:
-        """Delete an unused queue. Raises RemoteError 409 if it changed after `entry` was read."""
+        """Delete a queue that has been idle for its `expires_ms`.
+
+        Raises:
+            RemoteError: 409, if the queue's definition changed after `entry` was read.
+        """
         await self._delete(ExpireQueue(entry.name, entry.version))
 
     async def _delete(self, command: DeleteQueue | ExpireQueue) -> None:

@@ -70,9 +70,10 @@ class SendWindow:
         self._wake()
 
     async def _wait(self, size: int) -> None:
-        """Wait in FIFO order until `size` bytes fit.
+        """Wait in FIFO order until a request of `size` bytes fits in the limit on bytes in flight.
 
-        The task keeps its position until it resumes, so that a later send cannot overtake it.
+        A woken task stays at the head of the wait queue until it actually runs, so that a later
+        request cannot overtake it.
         """
         budget = request_budget(self._capacity.resources.memory_limit)
         limit = max(budget // WAITING_DIVISOR, self._capacity.own().memory.free // 4)

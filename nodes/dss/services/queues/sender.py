@@ -151,9 +151,9 @@ class Sender:
         attempted: Iterable[tuple[Group, AnySend, Result]],
         outcomes: list[Outcome],
     ) -> list[Group]:
-        """Store each partition's send result in `outcomes`, and return what should be retried.
+        """Store each message's result in `outcomes`, and return the messages to retry.
 
-        Each returned item is (partition, positions of the messages in the batch).
+        The messages to retry are grouped as (partition, indexes into `messages`).
         """
         retry: list[Group] = []
         for (partition, positions), command, (status, body) in attempted:
@@ -213,7 +213,10 @@ class Sender:
         return submit()
 
     def _sticky_partition(self, count: int) -> int:
-        """Return the partition for `count` messages that have neither a key nor a `dedup_id`."""
+        """Choose one partition for `count` messages that have neither a key nor a `dedup_id`.
+
+        Successive calls stick to the same partition for a while, so that messages are batched.
+        """
         led = self._partitions.led
         if (led and self._sticky not in led) or (self._sticky_left <= 0 and not self._is_drained()):
             self._rotate_sticky()
@@ -233,10 +236,10 @@ class Sender:
         self._sticky_left = STICKY_MESSAGES
 
     def _is_drained(self) -> bool:
-        """Return True if the partition that currently gets messages without a key is nearly empty.
+        """Return True if the partition that now gets the messages without a key is nearly empty.
 
-        Its consumers are keeping up, so there is no load to spread. Switching to another partition
-        would only add that Raft group's writes and heartbeats.
+        In that case its consumers are keeping up, so there is no need to switch to another
+        partition. Using a second partition would only cause more Raft writes and heartbeats.
         """
         if self._sticky not in self._partitions.led:
             return False

@@ -129,7 +129,10 @@ class QueueService(Settlements, Management):
     async def change(
         self, name: str, settings: QueueSettings, named: tuple[str, ...]
     ) -> tuple[QueueEntry, bool]:
-        """Update the `named` settings, creating the queue if needed. Return (entry, created)."""
+        """Update only the `named` settings, creating the queue if needed.
+
+        Return (the queue's definition, created).
+        """
         entry, created = await self._registry.change(name, settings, named)
         self._maintenance.used(entry)
         return entry, created

@@ -45,9 +45,9 @@ class Settlements(QueueBase):
         """Acknowledge messages, which deletes them.
 
         Args:
-            immediate: False if the consumer does not wait for the response, so the ack may be
-                piggybacked on the next log write. Ordered queues never delay an ack, because it
-                unblocks the next message of the key.
+            immediate: False if the consumer does not wait for the response. The ack may then be
+                delayed briefly, to share the next log write. An ordered queue never delays an ack,
+                because the next message with the same key cannot be delivered before it.
         """
         submit = self.partitions.submit
         piggyback = not immediate and not (await self._registry.get(queue)).settings.ordered
@@ -131,7 +131,10 @@ class Settlements(QueueBase):
         piggyback: bool = False,
         parsed: tuple[int, Deliveries] | None = None,
     ) -> list[Outcome]:
-        """Call `settle` for each partition's share of `receipts`, and return their outcomes."""
+        """Call `settle` once per partition in `receipts`, and return one outcome per receipt.
+
+        `settle` submits the command, such as an ack or a nack.
+        """
         await self._touch(queue)
         outcomes, shares = self._split_by_partition(receipts, parsed or parse_receipts(receipts))
         if piggyback and all(partition in self.partitions.led for partition in shares):

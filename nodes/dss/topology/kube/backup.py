@@ -71,7 +71,8 @@ class Backup(msgspec.Struct, frozen=True, kw_only=True):
 def backup_job(backup: Backup, cluster: DSSCluster) -> Object:
     """Return the Job for a one-off backup.
 
-    The Job's name includes the DSSBackup's generation, so it cannot be created twice.
+    The Job's name includes the DSSBackup's `metadata.generation`, so reconciling the same spec
+    again cannot create a second Job.
     """
     job = _job(backup, cluster)
     head = _base_object(backup, "Job", f"{backup.name}-backup-{backup.generation}")
