@@ -83,7 +83,7 @@ def check_seconds(option: str, seconds: float) -> int:
 
 
 def check_priority(priority: int) -> int:
-    """Validate a priority and return it as an int, because other number types cannot be encoded."""
+    """Validate a priority, and convert it to a plain int so that it can be encoded in a request."""
     if not 0 <= _number("priority", priority) <= PRIORITY_MAX:
         raise Invalid(f"priority is 0 to {PRIORITY_MAX}, not {priority}")
     return _integer("priority", priority)
@@ -99,7 +99,7 @@ def check_permits(permits: int, limit: int) -> tuple[int, int]:
 
 
 def check_owner(owner: str) -> str:
-    """Validate a lock owner's name of up to 128 characters. If empty, the SDK generates one."""
+    """Validate the `owner` option: at most 128 characters, or "" to let the SDK choose a name."""
     if not isinstance(owner, str):
         raise Invalid(f"owner is a str, not {type(owner).__name__}: {owner!r:.60}")
     if len(owner) > LABEL_CHARS_MAX:

@@ -98,13 +98,13 @@ class Client:
         Args:
             name: the lock's name, up to 256 bytes of UTF-8.
             ttl: seconds until the lock is released if this process dies. The client renews the lock
-                while it runs. Locks with the same TTL share one session.
+                in the background. Locks with the same TTL share one session.
             wait: seconds to wait for a busy lock. 0 tries once, and None waits without limit.
             shared: hold the lock together with other shared holders.
-            priority: 0 to 9. In the wait queue, each priority level counts as having arrived one
-                second earlier.
-            confirm: seconds within which the client must confirm that it received the lock, or the
-                nodes revoke it. The client sends the confirmation itself.
+            priority: 0 to 9. A request with priority N is queued as if it had arrived N seconds
+                earlier.
+            confirm: if set, the nodes revoke the lock unless the client confirms the grant within
+                this many seconds. The client confirms automatically.
             session: hold the lock with this session instead of the shared one for `ttl`.
             owner: a name for the holder within its session. The lock is reentrant for one owner,
                 and deadlocks between owners are detected. By default the client chooses the owner.
@@ -220,11 +220,11 @@ def connect(
         token: the bearer token. The default is DSS_TOKEN.
         name: the name under which this client appears in lock listings and error messages.
         headers: HTTP headers for every request, such as the Host that an ingress requires.
-        cache_wait: the timeout of a cache call in seconds, not counting the wait for another
-            caller's load. By default, the first call to an unavailable node retries for 5 s, and
-            later calls fail at once until the node is back.
-        cache_on_error: "miss" treats a failed read as a miss. Failed writes still raise, because
-            the old value may still be cached.
+        cache_wait: the timeout of a cache call in seconds, not counting time spent waiting for
+            another caller to load a missing value. By default, the first call to an unavailable
+            node retries for 5 s, and later calls fail at once until the node is back.
+        cache_on_error: "raise", or "miss" to treat a failed cache read as a miss. Failed writes
+            still raise, because the old value may still be cached.
         near_cache: the size of an in-process cache for values that were read, such as "16 MB". Its
             values are never older than the last acknowledged write.
 

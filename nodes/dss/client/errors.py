@@ -124,7 +124,7 @@ RETRYABLE: Final = (NoQuorum, Unavailable, Overloaded)
 
 
 def unreachable(role: str, reasons: Mapping[str, str], *, reached_before: bool) -> Unavailable:
-    """Return the error for a request that no node of `role` accepted.
+    """Return the error to raise when no node of `role` (lock, queue or cache) can be reached.
 
     Args:
         reasons: why each URL failed.
@@ -174,8 +174,8 @@ def error_of(status: int, body: Any) -> DssError:
     """Return the exception for a response with an error status.
 
     Args:
-        body: a problem document, or the stream's `{code, message, …}`. Any other body is quoted in
-            the message.
+        body: an HTTP problem document (RFC 9457), or `{code, message, …}` from the WebSocket. Any
+            other body is quoted in the exception's message.
     """
     members = body if isinstance(body, dict) else {"detail": f"HTTP {status}: {str(body)[:200]}"}
     message = str(members.get("detail") or members.get("message") or f"HTTP {status}")

@@ -23,7 +23,9 @@ another thread may have held the parent's mutex at the moment of the fork.
 
 
 def in_child(method: Callable[[], None]) -> None:
-    """Register `method` to be called in the child after each fork, while its object is alive.
+    """Register a bound method to be called in the child process after each fork.
+
+    The registration ends when the method's object is garbage-collected.
 
     The parent's event loops do not run in the child, so `method` must not wait for anything.
     """
@@ -32,7 +34,7 @@ def in_child(method: Callable[[], None]) -> None:
 
 
 def detect_fork() -> None:
-    """Call the registered methods if this process was forked since they were last called.
+    """If this process is a newly forked child, call the methods registered with `in_child`.
 
     uWSGI forks in C and does not run Python's fork hooks, so the blocking client calls this before
     each use.

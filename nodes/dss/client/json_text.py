@@ -23,7 +23,7 @@ class _Unencodable(Exception):
 
 
 def json_text(value: Any, subject: str = "body") -> bytes:
-    """Encode a value as JSON. Dates, UUIDs and Decimals become strings, and dataclasses objects.
+    """Encode a value as JSON. Dates, UUIDs and Decimals become strings; dataclasses become objects.
 
     Args:
         subject: what error messages call the value.
@@ -44,7 +44,7 @@ def json_text(value: Any, subject: str = "body") -> bytes:
 
 
 def _is_plain(value: Any) -> bool:
-    """Return True if the value certainly encodes without loss. This is the fast, common case."""
+    """Return True if the value has only basic JSON types, so it needs no slower check."""
     kind = type(value)
     if kind in _SAFE:
         return True

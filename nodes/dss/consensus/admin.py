@@ -77,7 +77,7 @@ class RaftAdmin:
 
         Raises:
             NotFound: this node has no such group.
-            Conflict: `boot_mismatch` if the node has restarted; `not_candidate` if it is the
+            Conflict: `boot_mismatch` if the node has restarted; `not_candidate` if the node is the
                 leader, follows a live leader, or is not a voter.
         """
         host = self._member_of(group)

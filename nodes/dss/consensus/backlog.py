@@ -1,4 +1,4 @@
-"""Holds submitted batches for up to one election timeout while no leader is reachable."""
+"""Holds batches of Raft commands for up to one election timeout while no leader is reachable."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class Batch(msgspec.Struct):
 
 
 class Backlog:
-    """The batches of all groups that are waiting for a leader, bounded in items and bytes.
+    """The command batches that wait for their Raft group's leader, bounded in items and bytes.
 
     Args:
         hold_ms: how long a batch may wait before it fails with 503 `no_quorum`.
@@ -74,7 +74,7 @@ class Backlog:
         return batches
 
     def expire(self, group: int) -> None:
-        """Fail the batches of `group` whose deadline has passed with 503 `no_quorum`."""
+        """Respond with 503 `no_quorum` to `group`'s commands that waited too long for a leader."""
         now_ms = self._host.now_ms()
         batches = self._batches.pop(group, [])
         keep = [batch for batch in batches if batch.deadline_ms > now_ms]

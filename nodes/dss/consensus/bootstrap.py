@@ -85,7 +85,7 @@ def serve_bootstrap_status(host: Host, links: Links, seeding: Seeding | None) ->
 
 
 class Bootstrap:
-    """Opens the Raft groups of a lock node, or creates them by bootstrapping or joining.
+    """Opens a lock node's Raft groups. Creates missing ones by bootstrapping or joining a cluster.
 
     Args:
         machines: a state machine factory for each group id.
@@ -140,7 +140,7 @@ class Bootstrap:
         await asyncio.gather(*tasks, return_exceptions=True)
 
     def readiness(self) -> str | None:
-        """Return None if this node is an up-to-date member, or else the reason why it is not."""
+        """Return why this node is not ready, or None if it is a caught-up member of its groups."""
         if self.bootstrapped.is_set():
             return self._non_member_reason() or self._lagging_reason()
         if self._config.node_id == self._coordinator:
@@ -327,7 +327,8 @@ class Bootstrap:
     async def _restore_blocker(self, statuses: dict[str, BootstrapStatus]) -> str:
         """Return why the nodes cannot bootstrap yet, or "" if they can.
 
-        Either all nodes must be ready to restore the same backup, or none may have a backup.
+        If any node has a backup to restore, every node must have the same backup and no Raft
+        groups.
         """
         if self._backup:
             queue_nodes = [node.id for node in self._config.queue_nodes]

@@ -9,7 +9,7 @@ from dss.base.errors import Indeterminate
 
 
 class CallSink:
-    """Assigns request ids, and resolves one future per request with its (status, body)."""
+    """Gives each Raft request an id, and a future that receives its `(status, body)` response."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop

@@ -2,9 +2,9 @@
 
 A batch of commands for a remote leader is sent as the client's original bytes in a one-way message
 (a cast), and the responses come back in casts too. The leader also reports which requests are
-blocked in the state machine, such as acquires of a held lock. This node responds to a blocked
-request itself when it applies the log entry that unblocks the request, even if that leader has
-failed (see engine/waits.py).
+blocked in the state machine, such as acquires of a held lock. The forwarding node responds to a
+blocked request when it applies the log entry that unblocks the request. A blocked request therefore
+survives the failure of the leader (see engine/waits.py).
 
 While no leader is known, or messages to the leader are being lost (see link_monitor.py), a batch is
 held for one election timeout and then fails with 503 `no_quorum`. Nodes that disagree about the
@@ -74,7 +74,7 @@ class _Outgoing(msgspec.Struct):
 
 
 class Forwarder:
-    """Routes batches to the leader, and holds them for up to `hold_ms` while there is none."""
+    """Routes command batches to the Raft leader. With no leader, they wait up to `hold_ms`."""
 
     def __init__(self, host: Host, links: Links, *, hold_ms: int) -> None:
         self._host = host
@@ -106,7 +106,10 @@ class Forwarder:
         sink: Sink,
         hops: int = 0,
     ) -> None:
-        """Propose the batch if this node is the leader. Otherwise forward it, or hold it."""
+        """Propose the commands if this node leads `group`, or else forward them to the leader.
+
+        If no leader is reachable, the commands wait for one.
+        """
         host = self._host
         if self._closed:
             self._refuse_all(Batch(group, list(rids), items, commands, sink, hops))
@@ -148,7 +151,7 @@ class Forwarder:
                 self._release(group)
 
     def _awaits_response(self, leader: str) -> bool:
-        """Return True if a request awaits a response from `leader`, or is queued for it."""
+        """Return True if any request for `leader` is still unsent or has no response yet."""
         return any(
             out.waiting and out.leader == leader for out in reversed(self._outgoing.values())
         ) or any(self._host.leader_of(group) == leader for group in self._backlog.groups())
@@ -236,7 +239,11 @@ class Forwarder:
             self._route(batch)
 
     def refused(self, group: int, proposal: Proposal, code: str, leader: str | None) -> None:
-        """Handle a proposal that the local engine refused: route it again, hold it, or fail it."""
+        """Handle a proposal that this node's Raft engine refused.
+
+        If the engine is overloaded, the proposal fails. During a leadership transfer, it waits for
+        the new leader. Otherwise it is routed to the current leader.
+        """
         position = 0
         for count, sink in proposal.sinks:
             rids = proposal.rids[position : position + count]
@@ -267,14 +274,14 @@ class Forwarder:
         batch.respond(503, {"code": "unavailable", "message": message})
 
     def groups_in_flight(self) -> list[int]:
-        """Return the groups with batches that are held or are awaiting the leader's response."""
+        """Return the groups whose commands are waiting for a leader, or for its response."""
         return [
             *self._backlog.groups(),
             *(out.group for out in self._outgoing.values() if out.waiting),
         ]
 
     def close(self) -> None:
-        """Fail all held and forwarded batches and refuse new ones, because the node is stopping."""
+        """Fail the pending command batches and refuse new ones, because the node is stopping."""
         self._closed = True
         self._link_monitor.close()
         if self._sweep_timer is not None:
@@ -290,8 +297,8 @@ class Forwarder:
     def _fail_indeterminate(self, forward_id: int, reason: str) -> None:
         """Fail the outstanding requests of a forwarded batch with 504 `indeterminate`.
 
-        Skip the requests that the leader has reported as waiting in the state machine, such as
-        acquires of a held lock. This node learns their outcome from the Raft log.
+        A request that the leader has reported as blocked, such as a wait for a busy lock, does not
+        fail. This node will learn its outcome from the Raft log.
         """
         out = self._outgoing[forward_id]
         waiting, out.waiting = out.waiting, {}
@@ -302,10 +309,11 @@ class Forwarder:
             del self._outgoing[forward_id]
 
     def _expire_blocked(self, forward_id: int) -> None:
-        """Forget a forwarded batch whose deadline has passed, and fail its blocked requests.
+        """At a forwarded batch's deadline, fail its requests that are still blocked with 504.
 
         This is a safety net. Blocked requests, such as lock waits, normally time out earlier
-        through a Raft log entry. They remain only if this node has stopped applying entries.
+        through a Raft log entry. A request is still blocked at the deadline only if this node has
+        stopped applying entries.
         """
         out = self._outgoing.pop(forward_id, None)
         if out is None:

@@ -89,7 +89,10 @@ class NearCache:
     def request(
         self, op: str, args: dict[str, Any], on_late_response: LateResponseHandler | None = None
     ) -> Awaitable[Response]:
-        """Send a request, and turn a `get` into a `near_get` if its value can be cached locally."""
+        """Send a cache request. If possible, send a `get` as a `near_get`.
+
+        A `near_get` also asks the node for permission to keep the value in the near cache.
+        """
         future = self._near_get(args["key"]) if op == "get" else None
         return future or self._channel.stream.request(op, args, on_late_response)
 
@@ -178,7 +181,8 @@ class NearCache:
     async def close(self) -> None:
         """Empty the near cache and notify the node.
 
-        Otherwise a write to a locally cached key would wait until this client's lease expires.
+        Otherwise the node would delay writes to the cached keys, waiting for this client to confirm
+        their invalidation, until the near cache's lease expires.
         """
         if self._timer is not None:
             self._timer.cancel()

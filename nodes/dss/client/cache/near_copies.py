@@ -79,7 +79,10 @@ class Renewal(NamedTuple):
 
 
 class NearCopies:
-    """The values in the near cache, and the lease from the node under which they may be read.
+    """Stores the near cache's values. They may be read only while the client has a valid lease.
+
+    The lease is the cache node's promise to notify this client before a write to a cached key
+    completes.
 
     Any thread may call `find`. The other methods must run on the client's event loop.
 
@@ -128,9 +131,9 @@ class NearCopies:
     def find(self, key: str) -> Copy | None:
         """Return the key's locally cached value, or None on a miss.
 
-        It is also a miss if the value's TTL or the near cache's lease has expired. The clock is
-        read before the lookup, so that the value was valid at that time even if another thread
-        invalidates it during this call.
+        It is also a miss if the value's TTL or the near cache's lease has expired. Another thread
+        may invalidate the value during this call. The clock is read before the lookup, so a
+        returned value was still valid at the time of that reading.
         """
         now_s = self._clock()
         if now_s >= self._lease_expires_s:
@@ -142,7 +145,7 @@ class NearCopies:
         return copy
 
     def refresh_deadline(self) -> bool:
-        """Return True if the near cache's lease is valid, and then set `until_s` to its expiry.
+        """If the near cache's lease is valid, set `until_s` to its expiry and return True.
 
         Until that time, `Cache.get` reads locally cached values without calling this method again.
         """
@@ -161,7 +164,7 @@ class NearCopies:
     def renewal(self) -> Renewal:
         """Create a request to renew the near cache's lease.
 
-        The caller must send it at once, because the renewed lease is counted from this call.
+        The client measures the new lease from the time of this call, so send the request at once.
         """
         if not self.lease_is_valid:
             self.clear()
@@ -249,7 +252,7 @@ class NearCopies:
             self._mark_evicted(oldest)
 
     def drop(self, key: str | None) -> None:
-        """Drop a key's local copy, and keep its in-flight read from being cached.
+        """Remove a key from the near cache. A read already in flight will not cache it again.
 
         With `key=None`, do so for all keys.
         """
@@ -281,13 +284,16 @@ class NearCopies:
         return gone
 
     def _mark_evicted(self, key: str) -> None:
-        """Queue an evicted key for the next lease renewal, so that the node stops tracking it."""
+        """Remember to report an evicted key to the cache node, with the next lease renewal.
+
+        The node then stops sending this client invalidations for the key.
+        """
         if not self._fresh:
             self._evicted[key] = None
 
 
 def _shared(data: bytes, content_type: str) -> Any:
-    """Return the decoded value if it is immutable, so that readers can share it; else MUTABLE."""
+    """Decode a value that is immutable, which all readers can share. Otherwise return MUTABLE."""
     if content_type.startswith("application/json") and data[:1] in (b"{", b"["):
         return MUTABLE
     try:

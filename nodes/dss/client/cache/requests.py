@@ -57,7 +57,7 @@ NO_LIMITS: Final = CacheLimits()
 
 
 class CacheRequests:
-    """Sends cache requests through the near cache, the timeout and the circuit breaker."""
+    """Sends cache requests with a timeout and a circuit breaker. Reads try the near cache first."""
 
     def __init__(
         self, channel: Channel, limits: CacheLimits = NO_LIMITS, near: NearCache | None = None

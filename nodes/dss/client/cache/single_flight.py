@@ -62,11 +62,12 @@ function started has a copy of the context, and so also sees that the load has e
 
 
 class Variant(NamedTuple):
-    """Identifies a cached function result that depends on arguments which are not in its key.
+    """A digest of those arguments of a `@cached` function that are not part of its cache key.
 
-    It is passed as the `type` of `get_or_load`. A digest of those arguments is stored with the
-    value, and a value with another digest counts as a miss. All variants use the same key, so
-    deleting the key invalidates whichever one is stored.
+    Calls that differ only in those arguments share a key, but must not get each other's results.
+    The digest is therefore stored with the value, and a value with another digest counts as a miss.
+    Deleting the key invalidates whichever result is stored. A Variant is passed as the `type` of
+    `get_or_load`.
     """
 
     type: Any
@@ -143,8 +144,8 @@ class LoadOptions(NamedTuple):
     def loading(self) -> Iterator[None]:
         """Record that the code inside the `with` block is loading this key.
 
-        A nested `get_or_load` call for the same key then skips the wait for this load, which would
-        be a deadlock.
+        If that code calls `get_or_load` for the same key, the inner call does not wait for the
+        outer load. Waiting would deadlock.
         """
         keys = {self.key}
         token = _running.set((*filter(None, _running.get()), keys))
@@ -156,7 +157,7 @@ class LoadOptions(NamedTuple):
                 _running.reset(token)
 
     def is_stale(self, entry: Entry) -> bool:
-        """Return True if the value needs a reload: at most `stale_ms` of its TTL is left."""
+        """Return True if the value is due for a reload, because it expires within `stale_ms`."""
         return entry.ttl is not None and 1_000 * entry.ttl <= self.stale_ms
 
 
@@ -168,11 +169,11 @@ def checked_tags(tags: Iterable[str]) -> list[str]:
 
 
 class Loads:
-    """Coordinates one client's loads of missing values: one caller per key contacts the node.
+    """Coordinates one client's cache misses, so that only one caller per key contacts the node.
 
-    A caller that gets a load lease (the exclusive right to load a key) from `find` must end it with
-    `fill` or `give_up`. If the lease is the empty string, the caller loads the value without
-    storing it.
+    On a miss, `find` returns a load lease: the exclusive right to load the key. The caller must end
+    the lease with `fill` or `give_up`. If `find` returns "" instead of a lease, the caller loads
+    the value but does not store it.
     """
 
     def __init__(self, requests: CacheRequests) -> None:
@@ -270,7 +271,8 @@ class Loads:
     def _end(self, key: str, claim: str, outcome: _Outcome) -> None:
         """Wake this client's callers that are waiting for the load of `key` to end.
 
-        Do nothing if the load lease, `claim`, has expired, because they were woken at that time.
+        `claim` identifies the load. If the load has already timed out, do nothing: the timeout woke
+        the callers.
         """
         late = self._leases.pop((key, claim), None)
         if late is not None:
@@ -346,7 +348,7 @@ class Loads:
     async def _store(
         self, options: LoadOptions, claim: str, data: bytes, content_type: str
     ) -> bool:
-        """Write a loaded value to the cache under its load lease, `claim`.
+        """Store a loaded value. `claim` is the load lease: the exclusive right to load this key.
 
         Returns True if the lease has ended: the value was stored, or another write of the key came
         first. After False, the caller must release the lease.
@@ -392,9 +394,9 @@ class Loads:
 
 
 def _outcome_of(error: BaseException | None) -> _Outcome:
-    """Classify a load that stored nothing as FAILED or ABANDONED.
+    """Return FAILED or ABANDONED for a cache load function that ended without a value to store.
 
-    A load that ended by cancellation, Ctrl-C or SystemExit is ABANDONED, because these do not
-    suggest that the next load would fail.
+    ABANDONED means that the function was interrupted by cancellation, Ctrl-C or SystemExit, so
+    another caller's attempt may well succeed.
     """
     return _Outcome.FAILED if isinstance(error, Exception | None) else _Outcome.ABANDONED

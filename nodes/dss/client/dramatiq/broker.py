@@ -61,8 +61,8 @@ class DssBroker(Broker):
         middleware: the list of middleware, as for every Dramatiq broker.
         lease: seconds until the messages of a crashed or stalled worker are redelivered; default:
             15.
-        unknown_retries: how often a message for an unknown actor is offered to other workers before
-            it becomes a dead letter. 100 lasts about half an hour.
+        unknown_retries: how many times a message for an unknown actor is requeued for other workers
+            before it becomes a dead letter. 100 retries take about half an hour.
     """
 
     def __init__(
@@ -100,7 +100,8 @@ class DssBroker(Broker):
     def emit_after(self, signal: str, *args: Any, **kwargs: Any) -> None:
         """Run the middleware's `after_*` hooks, and record which message they are running for.
 
-        If a hook sends a retry or a callback, `enqueue` then knows which message caused it.
+        A hook may enqueue a retry or a callback. If that fails, `enqueue` must know the original
+        message, to keep it from being acknowledged.
         """
         outer = getattr(self._thread, "finishing", None)
         if signal in ("process_message", "skip_message") and args and isinstance(args[0], Received):
@@ -141,7 +142,7 @@ class DssBroker(Broker):
         return set(self.queues)
 
     def enqueue(self, message: Message[Any], *, delay: int | None = None) -> Message[Any]:
-        """Send the message. `delay` is in milliseconds, up to a year; a negative one means now.
+        """Send the message. `delay` is in milliseconds, up to a year. A negative delay counts as 0.
 
         In a Dramatiq worker thread, this keeps retrying while no node responds, instead of raising.
 
@@ -165,7 +166,10 @@ class DssBroker(Broker):
         return message
 
     def _retry(self, failed: Received, retry: Message[Any], delay_s: float) -> None:
-        """Send `retry` as a new message. If the queue is full, redeliver `failed` instead."""
+        """Enqueue `retry`, Dramatiq's new message for retrying the message `failed`.
+
+        If the queue is full, mark `failed` for redelivery instead.
+        """
         cause = "" if failed._exception is None else f"; {reason_of(failed._exception)}"
         # Set beforehand, because Dramatiq's time limit can interrupt this thread anywhere.
         failed.redelivery = Redelivery(
@@ -189,7 +193,7 @@ class DssBroker(Broker):
             failed.redelivery, failed.retried = None, True
 
     def _follow_up(self, finishing: Received, message: Message[Any], delay_s: float) -> None:
-        """Send the next pipeline step or a callback of the processed message `finishing`.
+        """Send a pipeline step or callback that follows `finishing`, the message just processed.
 
         If the send fails, `finishing` is redelivered or dead-lettered instead of acknowledged.
         """
@@ -201,10 +205,10 @@ class DssBroker(Broker):
             raise
 
     def _not_sent(self, finishing: Received, subject: str, error: BaseException) -> None:
-        """Handle a failure to send a processed message's retry, next pipeline step or callback.
+        """Keep the message `finishing` from being acked, because sending its follow-up failed.
 
-        `finishing` is the processed message. Mark it for redelivery if the error is temporary, and
-        as a dead letter otherwise.
+        A follow-up is a retry, the next pipeline step or a callback. If the error is temporary,
+        `finishing` will be redelivered. Otherwise it will become a dead letter.
         """
         reason = f"{subject} could not be sent ({reason_of(error):.400})"
         if isinstance(error, ConnectionClosed) or not isinstance(error, Exception):

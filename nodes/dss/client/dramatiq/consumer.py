@@ -59,7 +59,7 @@ class Received(MessageProxy):
 
 
 class Subscription(NamedTuple):
-    """The broker's state for consuming one queue. It survives when Dramatiq restarts a consumer."""
+    """The state for consuming one queue. The broker reuses it if Dramatiq restarts the consumer."""
 
     leases: Leases
     detector: poison.PoisonDetector
@@ -83,10 +83,10 @@ class InFlight:
 
     @property
     def alone(self) -> Delivery | None:
-        """The message that is suspected of crashing a worker and must run alone now, or None.
+        """The suspected poison message that must now run with no other message, or None.
 
-        Dramatiq is given no other message while the suspect runs, or while the suspect waits for
-        the messages in progress to finish.
+        This message first waits for the messages in progress to finish, and then runs. Dramatiq is
+        given no other message during either step.
         """
         return self._alone if clock_s() < self._alone_until_s else None
 
@@ -189,8 +189,8 @@ class DssConsumer(Consumer):
         """Receive up to `count` messages, and return `(messages, alone, crashed)`.
 
         `alone` is True if `messages` holds a single message that may have crashed a worker, and so
-        must run by itself. `crashed` is True if any redelivered messages in the list may have come
-        back because a worker crashed, rather than because of a nack.
+        must run by itself. `crashed` is True if the list contains redelivered messages, and a
+        worker may have crashed recently.
         """
         batch = await self._leases.receive(count, self._timeout_s)
         if all(one.tries == 1 for one in batch):
@@ -217,8 +217,8 @@ class DssConsumer(Consumer):
         """If the message's `eta` option is in the future, requeue it with a delay and return True.
 
         Other Dramatiq brokers set `eta` on delayed messages. Dramatiq's worker would keep such a
-        message in memory until its `eta`, where it counts against the prefetch limit. The worker
-        would then enqueue the message again, and never acknowledge it if that enqueue failed.
+        message in memory until its `eta`, using up a prefetch slot. The worker would then enqueue
+        the message again. If that failed, the message would never be acknowledged.
         """
         eta = message.options.get("eta")
         delay_ms = eta - current_millis() if isinstance(eta, int | float) else 0
@@ -237,7 +237,8 @@ class DssConsumer(Consumer):
     def _defer_unknown(self, message: Received) -> bool:
         """If this worker lacks the message's actor, requeue it for other workers and return True.
 
-        Returns False once the message has been requeued `unknown_retries` times.
+        Returns False and does nothing if the actor is known, or if the message has already been
+        requeued `unknown_retries` times.
         """
         if message.actor_name in self._broker.actors:
             return False
@@ -255,7 +256,9 @@ class DssConsumer(Consumer):
         return False
 
     def ack(self, message: MessageProxy) -> None:
-        """Acknowledge the message, or nack it if it was marked for redelivery.
+        """Acknowledge the message. If its `redelivery` attribute is set, nack it instead.
+
+        The attribute is set when, for example, the message's retry could not be enqueued.
 
         A message that was not received from a DSS queue is ignored.
         """

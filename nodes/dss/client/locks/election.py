@@ -112,7 +112,7 @@ class _LastSeen:
         self._newest = 0
 
     def update(self, now: Leader | None) -> bool:
-        """Record the result of a poll, and return True if it is a change to report."""
+        """Record the leader that a poll found. Return True on the first poll or a leader change."""
         if self._is_known and (now == self.leader or (now and now.token < self._newest)):
             return False
         self._is_known = True

@@ -1,4 +1,4 @@
-"""Follows the events of one lock over server-sent events, and resumes on any node.
+"""Streams a lock's changes as server-sent events. If the stream breaks, any node can resume it.
 
 Source: WHATWG HTML § Server-sent events.
 """
@@ -34,10 +34,11 @@ GAP: Final[dict[str, Any]] = {"event": "gap"}
 
 
 class LockEvents:
-    """The events of one lock, received while `follow` is open.
+    """Receives one lock's events, such as grants and releases, inside `async with follow()`.
 
     Attributes:
-        connected: True while a node is sending events. Otherwise the reader must poll.
+        connected: True while the event stream is open. Otherwise the caller must poll the lock's
+            state.
     """
 
     def __init__(self, http: aiohttp.ClientSession, nodes: Nodes, name: str) -> None:

@@ -25,9 +25,9 @@ from dss.client.locks.wait import LockRequest
 class LockHandle(AsyncOnly):
     """A lock that `async with` acquires on entry and releases on exit.
 
-    Any number of tasks may share one handle, such as a module-level one, and they exclude each
-    other. After a DeadlockError, entering the same handle again keeps its position in the wait
-    queue.
+    Tasks may share one handle, such as a module-level one. Each task still acquires the lock
+    separately. If you retry with the same handle after a DeadlockError, the request keeps its
+    earlier position in the wait queue.
 
     Example:
         async with client.lock("orders/42", wait=5) as held:
@@ -151,9 +151,9 @@ class LockHandle(AsyncOnly):
     async def release_as(self, doer: object) -> None:
         """Release the lock for `doer`, the task or thread that is leaving a `with` block.
 
-        This releases the latest acquisition that `doer` made through this handle. If it made none,
-        a different task must have entered the block, so the handle's oldest acquisition is released
-        instead. For the SDK's own use.
+        This releases the latest acquisition that `doer` made through this handle. One task may also
+        enter a block that another task leaves. So if `doer` made no acquisition, this releases the
+        handle's oldest one. For the SDK's own use.
         """
         self._locks.affinity.check()
         if not self._holds:
@@ -178,8 +178,9 @@ class LockHandle(AsyncOnly):
     async def _release(self, index: int, *, early: bool) -> None:
         """Release the acquisition `_holds[index]`.
 
-        `early` means that the acquisition's `with` block has not ended yet. A placeholder then
-        stays in `_holds`, so that leaving the block does not release another task's acquisition.
+        `early` is True if `release()` was called inside the `with` block. The entry then stays in
+        `_holds`, marked as released. Otherwise the end of the block would find no entry of its own,
+        and would release another task's acquisition.
         """
         caller, held = self._holds[index]
         if early:

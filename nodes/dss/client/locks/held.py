@@ -120,9 +120,9 @@ class Held:
             self.lose(RELEASED)
 
     def lost_before(self, refusal: Conflict) -> LockLost:
-        """Return the LockLost error for a lock that turned out to be lost when it was released.
+        """Return the LockLost error to raise when a release finds that the lock was already lost.
 
-        `refusal` is the node's error for the release, and the result has the same error code.
+        The error takes its code from `refusal`, the node's response to the release.
         """
         if self._reason == RELEASED:
             self._reason = (

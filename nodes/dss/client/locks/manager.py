@@ -244,7 +244,7 @@ class _Release:
         self.refusal: Conflict | None = None
 
     def attempt(self) -> Coroutine[Any, Any, None]:
-        """Retry the unconfirmed releases for up to RELEASE_S, and raise if one remains."""
+        """Send the releases that no node has confirmed yet. Retry for RELEASE_S, and then raise."""
         return self._one(*self._open) if len(self._open) == 1 else self._all()
 
     async def _all(self) -> None:

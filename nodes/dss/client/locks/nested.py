@@ -4,11 +4,11 @@ The task's second (inner) acquire uses a different owner name than its first (ou
 owners.py. The lock nodes therefore see two unrelated owners. They do not know that the task cannot
 release the lock while its inner acquire waits, so they miss the deadlocks that this causes.
 
-The client detects these deadlocks instead. The inner owner's name ends in the outer acquire's
-fencing token. The lock's list of holders and waiters therefore shows which holders are also
-waiting, even in other processes. The client polls that list while the inner acquire waits. The wait
-queue is served strictly in order, so there is a deadlock if the first waiter is blocked by holders
-that are themselves waiting.
+The client detects these deadlocks instead. It appends the outer acquire's fencing token to the
+inner acquire's owner name. In the lock's list of holders and waiters, any client can then match a
+waiter to the holder that is the same task. The client polls that list while the inner acquire
+waits. The wait queue is served strictly in order, so there is a deadlock if the first waiter is
+blocked by holders that are themselves waiting.
 """
 
 from __future__ import annotations
@@ -49,8 +49,8 @@ async def acquire_nested(
     """Acquire a read lock or semaphore again while the caller already holds it as `outer`.
 
     Args:
-        fail_early: raise DeadlockError as soon as a deadlock is found, rather than when the
-            request's wait times out.
+        fail_early: raise DeadlockError as soon as a deadlock is found, rather than after waiting
+            for the request's full timeout.
     """
     owner = f"{owner}@{outer.token}"
     found: _Deadlock | None = None

@@ -44,8 +44,8 @@ class Owners:
     def pick(self, caller: object, request: LockRequest, previous: str) -> str:
         """Return the owner name for a lock request. The nodes tell lock holders apart by this name.
 
-        Each caller normally uses one name. It gets a new one if it already holds or awaits the
-        lock.
+        A caller normally uses the same name for all its requests. If the caller already holds or
+        awaits this lock, the request gets a new name, so that the lock is not reentrant.
 
         Args:
             caller: the task or thread that enters a `with` block, or None for `acquire`.
@@ -53,7 +53,8 @@ class Owners:
                 deadlock. Reusing it keeps that request's position in the wait queue.
 
         Raises:
-            DeadlockError: the caller would wait for itself, and `fails_early` is true.
+            DeadlockError: the caller would wait for a lock that it holds. See `fails_early` for
+                when this is checked.
         """
         owner = previous if caller is None else self._of(caller)
         keys = [(owner, name) for name in request.names]
@@ -65,9 +66,9 @@ class Owners:
         return owner
 
     def outer_hold(self, caller: object, request: LockRequest) -> Held | None:
-        """Return the requested read lock or semaphore if the caller already holds it, else None.
+        """If the caller already holds the requested read lock or semaphore, return its `Held`.
 
-        Also returns None if the request is exclusive or does not wait.
+        Otherwise return None. The result is always None for an exclusive request, or with `wait=0`.
         """
         if caller is None or request.mode == "exclusive" or not request.wait_s:
             return None
@@ -88,25 +89,24 @@ class Owners:
     def leaves(self, held: Held) -> None:
         """Record that a lock is being released.
 
-        If its holder now requests the lock again, that request is not reported as a deadlock.
+        From now on, the holder can request the lock again without getting a DeadlockError.
         """
         for name in held.tokens:
             if (held.owner, name) in self._taken:
                 self._taken[held.owner, name] = None
 
     def detach(self, owner: str) -> None:
-        """Give the task or thread that uses `owner` a new owner name for its future requests.
+        """Retire the name `owner`: its task or thread gets a new one for later lock requests.
 
-        This is needed while a release under the old name is still being retried. The nodes'
-        deadlock detection would otherwise count the lock being released as one that the task or
-        thread holds.
+        Call this when a lock release is being retried in the background. The nodes may still list
+        that lock under the old name, so reusing the name could make them report a false deadlock.
         """
         for caller, its in list(self._of_caller.items()):
             if its == owner:
                 del self._of_caller[caller]
 
     def free(self, owner: str, names: Iterable[str]) -> None:
-        """Record that the owner certainly neither holds nor awaits these locks."""
+        """Record that `owner` no longer holds or waits for the locks in `names`."""
         for name in names:
             self._taken.pop((owner, name), None)
 
@@ -127,8 +127,9 @@ class Owners:
 def fails_early(caller: object, request: LockRequest) -> bool:
     """Return True if requesting a lock that `caller` holds should raise DeadlockError at once.
 
-    That applies to tasks, and to threads that wait without a timeout. A thread with a timeout keeps
-    waiting, because another thread may exit the `with` block that holds the lock.
+    It is True for asyncio tasks, and for threads that wait without a timeout. A thread with a
+    timeout waits instead, because a `with` block that it entered may be exited in another thread,
+    which releases the lock.
     """
     return isinstance(caller, asyncio.Task) or (caller is not None and math.isinf(request.wait_s))
 

@@ -2,9 +2,9 @@
 
 Locks with the same TTL share a session, so that one keepalive covers them and the nodes can detect
 deadlocks between tasks. Only a limited number of requests may wait for locks in one session
-(wait_slots.py). A request over that limit normally moves to another session. But if the request's
-owner (usually the calling task or thread) already holds or awaits a lock in the first session, the
-request stays in that session, so that deadlocks are still detected.
+(wait_slots.py). Further requests use another session. The exception is a task or thread that
+already holds or awaits a lock in a session. Its requests stay in that session, so that the nodes
+can still detect its deadlocks.
 """
 
 from __future__ import annotations
@@ -85,8 +85,7 @@ class SessionPool:
     def disconnected(self) -> None:
         """Send each session's keepalive early, because the WebSocket has broken.
 
-        On a new connection, a node reports a session's lost locks only after it has received that
-        session's keepalive there.
+        A keepalive subscribes the new connection to notifications about the session's lost locks.
         """
         for session in self._live.values():
             session.hurry()
@@ -161,8 +160,9 @@ class SessionPool:
         """Return a session with this TTL for the client's locks to share. Open one if necessary.
 
         Args:
-            with_slot: require a session that is below its limit of waiting requests. This is
-                ignored if the client as a whole has reached its limit.
+            with_slot: require a session that has room for another request to wait for a lock.
+                Ignored if the client-wide limit on waiting requests is reached, because no session
+                has room then.
         """
         while True:
             any_will_do = not with_slot or self._client_slots.is_full
@@ -193,11 +193,11 @@ class SessionPool:
             self._retired.discard(session)
 
     def _retire(self, session: Session) -> None:
-        """Stop using a session that may hold a lock which the client does not know about.
+        """Take no new locks in a session, because a failed request may have acquired a lock in it.
 
-        The session ends once its known locks are released, which also frees the unknown one. This
-        does nothing for a session from `client.session()`: the application gets the lock request's
-        error, and decides whether to end that session.
+        The session is ended once its other locks are released, which frees that lock too. A session
+        from `client.session()` is left alone: the application gets the request's error, and decides
+        whether to end the session.
         """
         if session in self._shared.get(session.ttl_ms, ()):
             self._forget(session)
@@ -217,8 +217,9 @@ class SessionPool:
     def _remove_use(self, session: Session, owner: str) -> None:
         """Decrement the number of locks that `owner` holds or awaits in the session.
 
-        Then end the sessions that have no locks left and are no longer needed: those closed to new
-        locks by `_retire`, and those opened only because another session had too many waiters.
+        This may end two kinds of session once they have no locks: a session that `_retire` took out
+        of use, and an extra session that was opened because the first had too many waiting
+        requests.
         """
         owners = self._uses[session]
         owners[owner] -= 1

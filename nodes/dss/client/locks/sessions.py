@@ -111,7 +111,9 @@ class Session:
     ) -> Any:
         """Execute a command exactly once, and return the response's body. For the SDK's own use.
 
-        The command gets a sequence number, by which the nodes deduplicate its retries.
+        The command gets a sequence number, by which the nodes deduplicate its retries. After any
+        error listed below, that number stays in use: call `do` again with the same `args`, or call
+        `skip`.
 
         Args:
             until_s: the time on `clock_s()` until which to retry. Time spent waiting for a sequence
@@ -121,9 +123,7 @@ class Session:
 
         Raises:
             Indeterminate: the outcome is still unknown 5 s after `until_s`.
-            NoQuorum, Unavailable, Overloaded: the last attempt had no effect. After any of these
-            errors the sequence number stays in use: call `do` again with the same `args`, or
-            `skip`.
+            NoQuorum, Unavailable, Overloaded: the last attempt had no effect.
         """
         window = self._window
         if "seq" not in args:
@@ -156,7 +156,10 @@ class Session:
         args["session"], args["ack"] = self.id, self._window.floor
 
     def skip(self, args: dict[str, Any]) -> None:
-        """Give up on a command, so that the nodes reject its sequence number if it arrives late."""
+        """Stop retrying a command, and mark its sequence number as finished.
+
+        Once a later command has reported that to the nodes, they reject a late copy of this one.
+        """
         if "seq" in args:
             self._window.done(args["seq"])
 
@@ -172,7 +175,10 @@ class Session:
             holder.lose(reason)
 
     def hurry(self) -> None:
-        """Send the next keepalive early, so that a new connection gets lost-lock notifications."""
+        """Send the next keepalive early, after the WebSocket has broken.
+
+        A node reports this session's lost locks only on a connection that has carried a keepalive.
+        """
         self._keepalive_due.set()
 
     async def end(self) -> None:
@@ -221,7 +227,7 @@ class Session:
                 await asyncio.sleep(RECONNECT_JITTER_S * random.random())  # noqa: S311
 
     async def _verify_holds(self) -> None:
-        """Ask the nodes whether the session's locks are still held, and mark those that are not.
+        """Ask the nodes whether the session's locks are still held, and mark the others as lost.
 
         A node pushes lost-lock notifications only over the WebSocket, and only after the session's
         first keepalive on that connection. So the locks are checked after each reconnect, and

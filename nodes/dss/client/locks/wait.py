@@ -73,9 +73,10 @@ class LockWait:
         args: the arguments of `op`, with `owner` but without `wait_ms`.
         names: the lock names. The first is enough to cancel the wait.
         until_s: the deadline, on `clock_s()`.
-        on_surplus_grant: called with the body of a grant that no caller will receive.
-        movable: True if the request may use another session. It then raises NoSlot if this
-            session is at its limit of waiting requests.
+        on_surplus_grant: called with the node's response if the lock is granted after the caller
+            has given up.
+        movable: True if the caller can switch to another session. The wait then raises NoSlot if
+            this session already has too many waiting requests.
     """
 
     __slots__ = (
@@ -164,7 +165,7 @@ class LockWait:
     ) -> DssError:
         """Return `error` if the node definitely refused the lock request, and raise it otherwise.
 
-        Before raising, save a request that may still take effect, so that `undo` can cancel it.
+        If the request may still take effect, its arguments are saved so that `undo` can cancel it.
         """
         if isinstance(error, DssError) and not isinstance(error, (Indeterminate, *RETRYABLE)):
             return error
@@ -198,8 +199,8 @@ class LockWait:
     async def _next_completed(self) -> set[asyncio.Task[Any]]:
         """Wait for in-flight lock requests to complete, and return those that did.
 
-        If the waiting request is about to time out at the node, send a new request to replace it,
-        and return an empty set.
+        A node limits how long one request may wait for a lock. Shortly before that limit, send a
+        replacement request and return an empty set.
         """
         # Two open requests mean that no node is responding, and a third would not help.
         renew_at_s = self._renew_at_s if len(self._open) == 1 else math.inf
@@ -218,9 +219,9 @@ class LockWait:
     def _renumber(self) -> None:
         """Resend the waiting lock request under a new sequence number.
 
-        The new request replaces the old one, so the node responds to the old one. This matters
-        because a session may use only a limited range of numbers past its oldest unfinished
-        command. Finishing the old request frees numbers for new commands.
+        A session may use only a limited range of numbers after its oldest unfinished command, so a
+        long wait would block new commands. The new request takes the old one's position in the wait
+        queue, and the node completes the old one.
         """
         if self._abandoned or self._granted is not None:
             return
@@ -283,7 +284,10 @@ class LockWait:
         return body
 
     async def _wait_again_after(self, refusal: DssError) -> None:
-        """Resume the lock wait if the node ended it before the caller's deadline, or else raise."""
+        """Request the lock again if the last request timed out or was cancelled at the node.
+
+        Raise if the caller's deadline has passed, or if `refusal` is any other error.
+        """
         left_s = self._until_s - clock_s()
         if refusal.code == "cancelled" and left_s <= LATE_S:
             raise LockTimeout("lock_timeout", f'lock "{self._names[0]}": not granted in time')
@@ -336,9 +340,9 @@ class LockWait:
 
 
 def _may_be_queued(args: dict[str, Any]) -> bool:
-    """Return True if a failed lock request may still be in the lock's wait queue.
+    """Return True if a lock request may be in the lock's wait queue even though it got an error.
 
-    That happens, for example, when the node that held the request shuts down.
+    That happens, for example, when the node that the client is connected to shuts down.
     """
     return "wait_ms" in args and "seq" in args
 

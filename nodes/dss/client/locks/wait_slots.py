@@ -79,7 +79,7 @@ class SessionSlots:
 
     @property
     def has_capacity(self) -> bool:
-        """True if a new lock request may wait in this session, rather than move to another one."""
+        """True if both this session and the client have room for another waiting lock request."""
         return self._taken < MOVABLE_WAITS and not self._client_slots.is_full
 
     @property
@@ -87,7 +87,7 @@ class SessionSlots:
         return self._taken < MOVABLE_WAITS // 2
 
     def take(self, size: int, *, movable: bool = False) -> bool:
-        """Reserve `size` slots, which let a lock request wait at a node, and return True.
+        """Try to reserve `size` slots. A lock request needs slots to join a lock's wait queue.
 
         Return False if no slot is free, or if other requests are already queued for slots.
         """
@@ -113,11 +113,10 @@ class SessionSlots:
             future.set_result(None)
 
     async def wait_for_slots(self, size: int, within_s: float) -> bool:
-        """Queue for `size` wait slots, which a lock request needs in order to wait at a node.
+        """Wait to reserve `size` slots. A lock request needs slots to join a lock's wait queue.
 
-        Returns True once the slots are reserved. Returns False if that takes longer than one
-        polling interval, or than `within_s`. The caller should then try to acquire the lock without
-        waiting.
+        Returns True once the slots are reserved. Returns False after a short time, at most
+        `within_s`, so that the caller can poll the lock with a request that does not wait.
         """
         entry = asyncio.get_running_loop().create_future(), size
         self._queue.append(entry)

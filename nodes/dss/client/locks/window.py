@@ -43,7 +43,7 @@ _QueuedCommand = tuple["asyncio.Future[int]", Callable[[], None] | None]
 
 
 class Window:
-    """Assigns the sequence numbers of one session.
+    """Assigns the sequence numbers by which the nodes deduplicate a lock session's commands.
 
     Attributes:
         floor: the client has the results of all commands up to this number.
@@ -67,20 +67,21 @@ class Window:
         self._closed = False
 
     def take(self, is_release: bool, renumber: Callable[[], None] | None) -> int:
-        """Return the next sequence number, or 0 if the caller must queue with `wait_for_number`.
+        """Return the next sequence number, or 0 if the session has too many unfinished commands.
+
+        After 0, the caller must get its number from `wait_for_number`.
 
         Args:
             is_release: True if the command frees a lock.
             renumber: for a command that waits for a lock, a callback that resends it under a new
-                number from `follow`. It is called at most once, if the old number keeps the window
-                from advancing.
+                number. It is called at most once, if the unfinished command holds up later ones.
         """
         if self.newest - self.floor >= COMMANDS_MAX or self._releases or self._others:
             return 0
         return self.follow(renumber)
 
     def follow(self, renumber: Callable[[], None] | None) -> int:
-        """Return the next sequence number, without checking the limit on outstanding commands."""
+        """Return the next sequence number, even if the session has too many unfinished commands."""
         self.newest += 1
         if renumber is not None:
             self._waits[self.newest] = renumber
@@ -114,7 +115,7 @@ class Window:
         return future.result()
 
     def done(self, seq: int) -> None:
-        """Mark a sequence number as completed or abandoned, and advance the window if possible."""
+        """Record that command `seq` has completed or was abandoned, which may admit queued ones."""
         if seq <= self.floor:
             return
         self._waits.pop(seq, None)
@@ -133,7 +134,8 @@ class Window:
     def close(self) -> None:
         """Unblock the commands that wait for a sequence number, because the session has ended.
 
-        The commands are sent, and the nodes reject them.
+        Each command gets a number and is sent. It then fails with the node's error for the ended
+        session.
         """
         self._closed = True
         self._serve()
@@ -141,8 +143,9 @@ class Window:
     def _serve(self) -> None:
         """Assign sequence numbers to queued commands, as far as the sliding window allows.
 
-        The window cannot advance past a command that still waits for a lock. So if the window is
-        full, first resend the oldest such commands under new numbers.
+        The window is the range of numbers that the nodes accept. It starts at the oldest unfinished
+        command, so a long wait for a lock keeps it from advancing. If the window is full, the
+        oldest waits are first resent under new numbers.
         """
         while self._releases or self._others:
             used = 0 if self._closed else self.newest - self.floor

@@ -63,8 +63,9 @@ async def in_order(
 ) -> list[Result]:
     """Send the batches one after another, and return a result for each of `items`.
 
-    Each batch goes in the request field named `field`. If the node rejects a batch, the items of
-    later batches fail without being sent.
+    `batches` holds the request arguments for `items`, in the same order. Each batch is sent in the
+    request field named `field`. If the node rejects a batch, the items of later batches fail
+    without being sent.
 
     Raises:
         OlderNode: the node's DSS version does not support the request. No item took effect.
@@ -121,7 +122,7 @@ async def one_batch(
 
 
 def _all_done(items: Sequence[Any], body: dict[str, Any]) -> list[Result]:
-    """Return a result for each item, from a response that only says that all succeeded."""
+    """Return a successful result for each item of a batch that succeeded as a whole."""
     if "first" not in body:
         return list(map(Result, items))
     return list(map(Result, items, repeat(None), sent_ids(body, len(items))))
@@ -183,7 +184,7 @@ def _is_retryable(op: str, error: DssError | None, args: Any) -> bool:
 
 
 def _adjust_retried(op: str, found: dict[str, Any]) -> dict[str, Any]:
-    """Correct a retried item's result, given that the first attempt may have been executed.
+    """Turn a retried item's error into a success if its first attempt may have caused the error.
 
     For example, `stale_receipt` on a retried ack counts as success.
     """

@@ -51,12 +51,12 @@ class Consumer:
     """Iterates over the messages of a queue. `queue.consume()` returns one.
 
     A message is acknowledged when the loop requests the next one. If an exception or `break` leaves
-    the loop, the current message is nacked, and the prefetched ones are released without using up
-    an attempt. A message that you settle yourself (`ack`, `nack`, `reject`) is left alone. A
+    the loop, the current message is nacked, and the prefetched ones are requeued without using up a
+    delivery attempt. The consumer leaves a message alone if you ack, nack or reject it yourself. A
     consumer serves one loop at a time.
 
-    Put `async with` around the loop to wait for these acks, nacks and releases when it ends, and to
-    record the exception's text as the reason of the failed attempt.
+    If you put `async with` around the loop, leaving the block waits for these acks, nacks and
+    requeues. The nack then also records the exception's text as its reason.
 
     Example:
         async with client.queue("mails").consume(idle=0) as mails:
@@ -180,7 +180,7 @@ class _ConsumerState:
         return state
 
     async def next(self) -> Message | None:
-        """Acknowledge the current message and return the next, or None after `idle` seconds."""
+        """Ack the current message and return the next, or None if the `idle` timeout expires."""
         if self._ending is not None:
             return None
         if self._loop is None:
@@ -223,7 +223,7 @@ class _ConsumerState:
     def _start_ack(self) -> None:
         """Schedule one request that acknowledges all processed messages, and do not wait for it.
 
-        The request also covers any messages that are processed before the event loop starts it.
+        Messages that are processed before the request is sent are added to it.
         """
 
         async def acknowledge() -> None:
@@ -247,14 +247,15 @@ class _ConsumerState:
     async def _flush_acks(self) -> None:
         """Yield to the event loop so that it sends the pending acks.
 
-        The application may block the loop while it processes the next message.
+        Otherwise the acks would be delayed if the application blocks the event loop while it
+        processes the next message.
         """
         for _ in range(2):
             await asyncio.sleep(0)
         self._yielded_s = clock_s()
 
     async def _receive(self) -> None:
-        """Receive the next batch, in the same WebSocket message as any pending acks."""
+        """Fetch more messages. Pending acks are sent together with the receive request."""
         if not self._alone_from:
             await self._prepare()
         if self._done:
@@ -298,7 +299,7 @@ class _ConsumerState:
             self._waiting.appendleft(message)
 
     def interrupt(self) -> None:
-        """Mark the current message as unprocessed, because the `async for` has ended."""
+        """Mark the current message to be nacked, because the `async for` exited early."""
         self._unprocessed, self._current = self._current or self._unprocessed, None
         self._consuming_task = None
 
@@ -333,7 +334,7 @@ class _ConsumerState:
         await self._leases.end()
 
     def abandon(self) -> None:
-        """Schedule `end`, because the `async for` was left. Any thread may call this."""
+        """Schedule a call of `end()` after the `async for` loop has exited. Safe in any thread."""
         if self._loop is None or self._ending is not None or self._loop.is_closed():
             return
         if self._loop is asyncio._get_running_loop():

@@ -53,7 +53,7 @@ _log = logging.getLogger("dss.client")
 
 
 def lease_seconds(lease: float | None) -> float:
-    """Return the lease length for a `lease` option, or raise Invalid."""
+    """Validate the `lease` option and return it in seconds. None selects the default, LEASE_S."""
     if lease is None:
         return LEASE_S
     if not 1_000 * LEASE_S_MIN <= check_seconds("lease", lease) <= VISIBILITY_MS_MAX:
@@ -124,11 +124,14 @@ class Leases:
         self._timer = asyncio.get_running_loop().call_later(interval_s, self._on_timer)
 
     async def end(self, running: Collection[str] = ()) -> None:
-        """Shut down: retry unconfirmed acks, nacks and rejects once, and requeue other messages.
+        """Shut down, and requeue the messages that the consumer has not finished.
+
+        An ack, nack or reject that no node has confirmed yet is sent once more.
 
         Args:
-            running: receipts of messages whose work could not be stopped. Their leases are extended
-                until they are acked, nacked or rejected, or the client is closed.
+            running: receipts of messages that are still being processed. These messages are not
+                requeued. They stay leased until they are acked, nacked or rejected, or the client
+                is closed.
         """
         self._ended = True
         if not running:
@@ -147,7 +150,7 @@ class Leases:
         )
 
     async def receive(self, max: int, wait: float | None) -> list[Message]:
-        """Receive messages and track their leases. With `wait=None`, retry through any outage."""
+        """Receive messages and keep them leased. If `wait` is None, retry while nodes are down."""
         call = partial(self.queue.receive, max, wait=wait, visibility=self.seconds)
         stalls = self._stalls
         messages = await (retry_during_outage(self.queue, call) if wait is None else call())
@@ -159,11 +162,13 @@ class Leases:
         return messages
 
     def is_certainly_leased(self, message: Message, now_s: float) -> bool:
-        """Return True if the message's lease is valid according to local state alone."""
+        """Return True if the message's lease cannot have expired by `now_s`. Send no request."""
         return now_s < self._until_s.get(message.receipt, 0.0)
 
     async def is_leased(self, message: Message) -> bool:
-        """Return True if this process still holds the message's lease. Check before processing it.
+        """Return True if the message's lease is still valid. If in doubt, try to extend it first.
+
+        Call this before processing the message.
 
         Raises:
             DssError: the queue was deleted, or its nodes refuse this client.
@@ -205,7 +210,7 @@ class Leases:
         """Keep the message leased for `delay_s`, or until `end` is called, and then requeue it.
 
         Returns False and does nothing if too many messages are already waiting to be requeued, or
-        if the nodes run an older release that counts a requeue as a delivery attempt.
+        if the nodes run an older DSS version that counts a requeue as a delivery attempt.
         """
         if message.token is None or len(self._postponed) >= POSTPONED_MAX:
             return False
@@ -274,9 +279,8 @@ class Leases:
     def _drop_stale(self, messages: Sequence[Message]) -> None:
         """Stop tracking messages whose receipts the node no longer accepts.
 
-        Log a warning for those whose leases may have expired. If a receipt was refused before its
-        lease could expire, the program has acked or nacked the message itself, which needs no
-        warning.
+        Log a warning only if a message's lease may have expired. Otherwise the receipt is stale
+        because the application has already acked or nacked the message.
         """
         now_s = clock_s()
         lost = [each for each in messages if self._until_s.get(each.receipt, now_s + 1) <= now_s]

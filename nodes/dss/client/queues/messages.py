@@ -58,7 +58,7 @@ class Message(_Content, frozen=True, kw_only=True):
 
 
 class PeekedMessage(_Content, frozen=True, kw_only=True):
-    """A message that `peek` returned without receiving it.
+    """A message that `Queue.peek` returned. Peeking does not lease or remove the message.
 
     Example:
         for message in await client.queue("mails").peek():
@@ -193,7 +193,7 @@ def _decoded(found: dict[str, Any]) -> dict[str, Any]:
 
 
 def _json_body(text: bytes) -> tuple[Any, bytes | None]:
-    """Decode a JSON body into `(body, None)`, or return `(None, text)` if Python cannot."""
+    """Return `(decoded body, None)`, or `(None, text)` if `text` cannot be decoded as JSON."""
     try:
         return msgspec.json.decode(text), None
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):

@@ -86,7 +86,7 @@ def listed(messages: Iterable[NewMessage | Any]) -> list[NewMessage | Any]:
 
 
 def arguments_of(items: Sequence[NewMessage | Any]) -> list[dict[str, Any]]:
-    """Return the request arguments of each body or NewMessage. An error names the item's index."""
+    """Convert each item to request arguments. If one is invalid, the error gives its index."""
     found = []
     for at, one in enumerate(items):
         try:
@@ -113,10 +113,10 @@ def in_batches(messages: Sequence[dict[str, Any]]) -> Iterator[Sequence[dict[str
 
 
 def compact_bodies(items: Sequence[Any]) -> tuple[str, Sequence[bytes]] | None:
-    """Return `(request field, bodies)` for a batch send that consists only of message bodies.
+    """Encode messages without options compactly, as `(name of the request field, bodies)`.
 
-    Returns None unless the items are valid bodies without options, are all bytes or all JSON, and
-    fit in one request.
+    The items must be either all bytes or all JSON values, and must fit in one request. Otherwise
+    this returns None.
     """
     if not 0 < len(items) <= BATCH_ITEMS_MAX:
         return None

@@ -63,9 +63,10 @@ class PoisonDetector:
     async def crashed_recently(self, *, fresh: bool = False) -> bool:
         """Return True if a consumer of the queue may have crashed recently.
 
+        The evidence of a crash is a change in the queue's count of expired message leases.
+
         Args:
-            fresh: fetch the queue's count of expired leases again, even if a recent check of that
-                count showed no crash.
+            fresh: fetch that count again, even if a recent check showed no change.
         """
         now_s = clock_s()
         if now_s >= self._suspicious_until_s and (fresh or now_s >= self._sampled_s + SAMPLE_S):

@@ -201,8 +201,8 @@ class Queue:
     async def release(self, *messages: Message | str, check: bool = True) -> list[Result]:
         """Requeue unprocessed messages for immediate redelivery, without using up an attempt.
 
-        While any node runs an older DSS version that lacks this operation, a release does use up an
-        attempt.
+        If a node runs an older DSS version that lacks this operation, the messages are nacked
+        instead, which does use up a delivery attempt.
         """
         try:
             return await self._settle("release", messages, check)
@@ -238,7 +238,9 @@ class Queue:
         return checked(results, check)
 
     def consume(self, prefetch: int = 32, *, idle: float | None = None) -> Consumer:
-        """Return a consumer for `async for`. It keeps each message leased, then acknowledges it.
+        """Return a consumer for `async for`, which acks each message after the loop body has run.
+
+        The consumer extends each message's lease until then.
 
         Args:
             prefetch: how many messages to receive at once. Use 1 for long jobs, so that no message
@@ -294,7 +296,7 @@ class Queue:
         await self._call("queue.change", {"settings": {"paused": paused}})
 
     async def stats(self) -> dict[str, Any]:
-        """Return the numbers of `ready`, `leased`, `delayed` and `dead` messages, and counters."""
+        """Return statistics, such as the `ready`, `leased`, `delayed` and `dead` message counts."""
         return dict(await self._call("queue.stats", {}))
 
     async def peek(self, limit: int = 10, *, newest: bool = False) -> list[PeekedMessage]:
@@ -303,7 +305,7 @@ class Queue:
         return [peeked_of(one) for one in body["items"]]
 
     async def purge(self) -> int:
-        """Delete the waiting messages and return their number. Leased and dead ones remain."""
+        """Delete all messages except leased ones and dead letters. Return how many were deleted."""
         return int((await self._call("purge", {}))["count"])
 
     async def delete(self) -> bool:

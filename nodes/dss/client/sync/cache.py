@@ -178,7 +178,7 @@ class Cache(Wrapper[caches.Cache]):
         return self._loop.run(self._inner.delete_prefix(prefix))
 
     def clear(self) -> int:
-        """Delete every key in the cluster's cache, and return their number."""
+        """Delete every key in the cluster's cache, and return how many were deleted."""
         return self._loop.run(self._inner.clear())
 
 

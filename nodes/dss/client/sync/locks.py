@@ -150,11 +150,12 @@ class Held:
 
 
 class _Caller:
-    """The identity that holds locks in `with` blocks: one thread within one contextvars context.
+    """Identifies who holds a lock in a `with` block: a thread plus its contextvars context.
 
-    Thread pools such as FastAPI's and `asyncio.to_thread` give each call its own context, and a
-    lock acquired in one call may be released in another call and thread. If the thread alone were
-    the identity, a reused thread would seem to still hold that lock, and report false deadlocks.
+    The thread alone is not enough. In a thread pool, such as FastAPI's or `asyncio.to_thread`'s,
+    one call may acquire a lock that a later call releases. An unrelated call that reuses the thread
+    in between would seem to hold that lock, and could get a false DeadlockError. These pools give
+    each call its own context, which tells the calls apart.
     """
 
     def __init__(self) -> None:
@@ -177,8 +178,8 @@ class _Holding(Wrapper[T], BlockingOnly):
 
     A KeyboardInterrupt between acquiring the lock and entering the caller's `with` block would leak
     the lock. Python runs signal handlers when it enters a function, but not when it returns from
-    one. So after `LoopThread.run` has returned the lock, this class only returns, and must not call
-    any function.
+    one. So once `LoopThread.run` has returned the lock, the methods of this class must return it
+    without calling any other function.
     """
 
     @property

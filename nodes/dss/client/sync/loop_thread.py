@@ -3,9 +3,9 @@
 Each blocking call runs as an asyncio task in that thread, while the calling thread waits for it. A
 forked child starts its own I/O thread. Three rules hold:
 
-* An exception that interrupts the wait (Ctrl-C, a time limit that raises from a signal handler)
-  cancels the task. If the task has succeeded already, its result is undone.
-* `close` ends every call.
+* If an exception such as KeyboardInterrupt interrupts the waiting thread, the task is cancelled. If
+  the task has already succeeded, its effect is undone: an acquired lock is released, for example.
+* `close` makes every pending call return or raise.
 * A call from the I/O thread itself raises, because it would wait for itself.
 """
 
@@ -261,7 +261,8 @@ class LoopThread:
         first.
 
         Args:
-            undo: called in the I/O thread with a result that an interrupted caller did not receive.
+            undo: reverts `work`, for example by releasing a lock. It is called in the I/O thread
+                with the result if `work` succeeded but the caller was interrupted.
 
         Raises:
             Closed: the client is closed, or is closed while the call waits.

@@ -68,7 +68,10 @@ class Queue(Wrapper[queues.Queue]):
         return self._loop.run(receive, undo=lambda messages: queue.release(*messages))
 
     def consume(self, prefetch: int = 32, *, idle: float | None = None) -> Consumer:
-        """Return an iterable consumer. It keeps each message leased, then acknowledges it."""
+        """Return a consumer for a `for` loop, which acks each message after the loop body has run.
+
+        The consumer extends each message's lease until then.
+        """
         return Consumer(self._loop, self._inner.consume(prefetch, idle=idle))
 
     def ack(self, *messages: Message | str, check: bool = True) -> list[Result]:
@@ -115,7 +118,7 @@ class Queue(Wrapper[queues.Queue]):
         self._loop.run(self._inner.resume())
 
     def stats(self) -> dict[str, Any]:
-        """Return the numbers of `ready`, `leased`, `delayed` and `dead` messages, and counters."""
+        """Return statistics, such as the `ready`, `leased`, `delayed` and `dead` message counts."""
         return self._loop.run(self._inner.stats())
 
     def peek(self, limit: int = 10, *, newest: bool = False) -> list[PeekedMessage]:
@@ -123,7 +126,7 @@ class Queue(Wrapper[queues.Queue]):
         return self._loop.run(self._inner.peek(limit, newest=newest))
 
     def purge(self) -> int:
-        """Delete the waiting messages and return their number. Leased and dead ones remain."""
+        """Delete all messages except leased ones and dead letters. Return how many were deleted."""
         return self._loop.run(self._inner.purge())
 
     def delete(self) -> bool:

@@ -25,5 +25,6 @@ class Transport(Protocol):
         Raises:
             Unavailable: the request was not executed, because no node could be reached.
             Indeterminate: the request was sent and the response was lost.
-            DssError: the request cannot be sent, or the transport has raised the node's error.
+            DssError: the request cannot be sent. A transport may also raise a node's error response
+                instead of returning it.
         """

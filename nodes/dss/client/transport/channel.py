@@ -29,8 +29,8 @@ class Channel:
     """Sends requests to the nodes of one role (lock, queue or cache), and retries them.
 
     Attributes:
-        interceptor: a wrapper around the WebSocket `stream`, such as the send batcher, that gets
-            each request's first attempt. Retries and the HTTP fallback bypass it.
+        interceptor: the transport for each request's first attempt: the WebSocket `stream`, or a
+            wrapper around it such as `SendBatcher`. Retries and the HTTP fallback bypass it.
     """
 
     def __init__(self, role: str, stream: Stream, http: Transport, affinity: Affinity) -> None:
@@ -113,7 +113,7 @@ class Channel:
         return self._http_until_s > 0.0
 
     def _start_fallback(self, transport: Transport, error: DssError) -> bool:
-        """Switch to HTTP and return True if the attempt failed because WebSockets are refused."""
+        """If `error` means that the server refuses WebSockets, switch to HTTP and return True."""
         refused = self.stream.no_websockets and isinstance(error, Unavailable)
         if transport is self._http or not refused:
             return False

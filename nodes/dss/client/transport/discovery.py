@@ -27,7 +27,7 @@ REQUEST_TIMEOUT: Final = aiohttp.ClientTimeout(total=2.0)
 
 
 def endpoints_of(given: str | Sequence[str] | None) -> list[str]:
-    """Return base URLs from the argument, or else DSS_ENDPOINTS, or else the local ports."""
+    """Return the base URLs in `given`. The default is DSS_ENDPOINTS, or else a local cluster's."""
     if given is None:
         given = os.environ.get("DSS_ENDPOINTS", "")
     parts = given.split(",") if isinstance(given, str) else given

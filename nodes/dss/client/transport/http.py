@@ -146,8 +146,8 @@ class HttpTransport:
 def _is_negative_result(reply: Reply, method: str, path: str) -> bool:
     """Return True if a node reports a missing key or queue, or a failed precondition.
 
-    Callers may treat these as normal results, such as a cache miss. A 404 for an unknown URL path
-    is a real error, so it returns False.
+    Callers may treat these as normal results, such as a cache miss. This function returns False for
+    a 404 about an unknown URL path, which is a real error.
     """
     document = _document(reply) if reply.status in (404, 412) else None
     if document is None or document["code"] == "unknown_route":

@@ -90,7 +90,7 @@ def _value(args: dict[str, Any]) -> Parts:
 
 
 def _items(args: dict[str, Any]) -> Parts:
-    """Encode a `set_many`. An item's content type is left out if it is the node's default."""
+    """Encode a cache `set_many` request as JSON, omitting content types that the node can infer."""
     return _json({"items": [_item(one) for one in args["items"]]})
 
 

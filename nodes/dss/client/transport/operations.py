@@ -57,7 +57,7 @@ class Operation(NamedTuple):
 
 
 def _messages(args: dict[str, Any]) -> Sequence[dict[str, Any]]:
-    """Return the messages of a batch send, or the request itself as the only message."""
+    """Return the messages in a send request. For a single message, that is `(args,)`."""
     return args.get("messages", (args,))  # type: ignore[no-any-return]
 
 
@@ -92,8 +92,8 @@ def _accept_stale_receipts(body: Any) -> Any:
     """Count stale receipts as successes in the response to a retried ack, nack, release or reject.
 
     A receipt is stale on a retry for one of two reasons. Either the first attempt succeeded, or the
-    message's lease had expired. In the second case the message is redelivered whatever the client
-    does.
+    message's lease had expired. In the second case the message will be redelivered anyway, so an
+    error would not help the caller.
     """
     for result in body.get("results", ()):
         if result.get("code") == "stale_receipt":

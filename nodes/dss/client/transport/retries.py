@@ -78,7 +78,7 @@ class Retries:
         return {**self._args, "wait_ms": max(0, self._args["wait_ms"] - elapsed_ms)}
 
     def adjusted(self, response: Response) -> Response:
-        """Correct a retry's response if an earlier attempt may have been executed.
+        """Turn a retry's error into a success if an earlier attempt may have caused the error.
 
         For example, a 404 for a retried queue deletion becomes a success.
         """

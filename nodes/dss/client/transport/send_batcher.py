@@ -29,7 +29,7 @@ _Send = tuple[dict[str, Any], "asyncio.Future[Response]"]
 
 
 class SendBatcher:
-    """Intercepts the requests to queue nodes, and batches the sends of one event loop iteration.
+    """Combines the queue messages that are sent in one event loop iteration into batch requests.
 
     Requests keep their order. If a node rejects a batch, its messages are sent again one by one.
     """
@@ -45,7 +45,7 @@ class SendBatcher:
     def request(
         self, op: str, args: dict[str, Any], on_late_response: LateResponseHandler | None = None
     ) -> Awaitable[Response]:
-        """Add a queue send that has no options to the current batch. Forward any other request."""
+        """If the request sends one message without options, batch it. Otherwise send it now."""
         field = "body_bytes" if "body_bytes" in args else "body_json"
         loop = self._stream.loop
         if loop is None or len(args) > 2 or field not in args or len(args[field]) > BYTES_MAX:
@@ -67,7 +67,7 @@ class SendBatcher:
         return future
 
     def flush(self) -> None:
-        """Send the current batch, or its messages one by one if there are too few."""
+        """Send the collected messages as one batch, or one by one if they are too few to batch."""
         if not self._sends:
             return
         sends = [send for send in self._sends if not send[1].done()]

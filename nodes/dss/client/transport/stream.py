@@ -72,9 +72,9 @@ class Stream:
         role: the kind of node that serves `path` (lock, queue or cache), for error messages.
         on_push: called with `(kind, body)` for each push message from the node.
         on_broken: called when a connection ends. No push messages arrive until the next one.
-        message_requests: send a WebSocket message as soon as it has this many requests, so that
-            the node can start on them. If set, a caller that makes one request at a time also has
-            each sent immediately. With 0, all requests of an event loop iteration share a message.
+        message_requests: how many queued requests trigger sending a WebSocket message early. If
+            nonzero, requests that are made one at a time are also sent without delay. With 0, all
+            requests of an event loop iteration share one message.
         brief: request the compact encoding of responses.
         reached_before: returns True if the cluster has ever responded, for error messages.
     """
@@ -215,11 +215,11 @@ class Stream:
         return future
 
     def mark(self) -> Mark:
-        """Return (messages received so far, current connection), for `drop_if_silent`."""
+        """Return a snapshot with which `drop_if_silent` can tell if a message arrived later."""
         return self._messages_received, self._end
 
     def drop_if_silent(self, since: Mark) -> None:
-        """Abort the connection if no message has arrived since the snapshot `since` from `mark()`.
+        """Abort the connection if nothing has arrived since the `mark()` call that gave `since`.
 
         A caller that expects a response uses this to detect a frozen or vanished node. The requests
         in flight fail with Indeterminate.
@@ -248,7 +248,7 @@ class Stream:
             self._fail_waiting(Unavailable("the stream ended"))
 
     async def _serve(self) -> None:
-        """Connect and reconnect, until a connection ends with no request left to send."""
+        """Connect, and reconnect after each disconnect for as long as requests are queued."""
         while True:
             try:
                 opened = await self._connect()

@@ -48,7 +48,7 @@ class Attempt:
         self._abandoned = False
 
     def tracked(self, function: Callable[..., Any]) -> Callable[..., Any]:
-        """Wrap `function`, so that the thread that runs it counts as working for this attempt."""
+        """Wrap `function` so that this task attempt records which thread is running it."""
 
         def call(*args: Any) -> Any:
             ident, daemon = threading.get_ident(), threading.current_thread().daemon
@@ -72,7 +72,7 @@ class Attempt:
 
     @property
     def has_threads(self) -> bool:
-        """True if a thread is still working on this attempt."""
+        """True if a thread is still running a function that this task attempt called."""
         return bool(self._threads)
 
     @property
@@ -82,7 +82,7 @@ class Attempt:
             return not all(daemon for _, daemon in self._threads.values())
 
     def kill_subprocesses(self) -> None:
-        """Kill the processes that the running threads have started during this attempt."""
+        """Kill the subprocesses that this task attempt started from its still-running threads."""
         with self._mutex:
             threads = [native_id for native_id, _ in self._threads.values()]
         for thread in threads:

@@ -36,7 +36,7 @@ def check_unknown_retries(retries: int) -> int:
 
 
 async def defer(leases: Leases, message: Message, reason: str, retries: int) -> bool:
-    """Requeue a message that this worker cannot run, after a backoff, for other workers to try.
+    """Schedule a message that this worker cannot run to be requeued, so that others can try it.
 
     Returns False and does nothing if the message has been requeued `retries` times already.
     """

@@ -3,8 +3,8 @@
 Each child is a complete worker with its own connections and leases, so no task passes between
 processes. The pipe between the parent and a child carries only these messages:
 
-* To the child: STOP starts a graceful shutdown. If the pipe closes, because of a second stop or the
-  parent's death, the child stops at once.
+* To the child: STOP starts a graceful shutdown. The child stops at once if the pipe closes, which
+  happens when the parent dies or is told to stop a second time.
 * To the parent: STOP when a task has called `worker.stop()`, or the error that ended the child's
   run, as JSON.
 
@@ -58,7 +58,7 @@ class Parent:
         self._stop_now: Callable[[], object] = lambda: None
 
     def stop_child(self) -> None:
-        """Make this child process start no further task. Safe in any thread or signal handler.
+        """Start this child process's graceful shutdown. Safe in any thread or signal handler.
 
         A second call does not force the shutdown, because one Ctrl-C arrives twice: from the
         terminal and from the parent.
@@ -173,7 +173,7 @@ class Processes:
         self._stops += 1
 
     def receipts(self) -> list[str]:
-        """Return the receipts of the messages that live children hold. Safe in any thread."""
+        """Return the receipts of the messages that running child processes hold. Thread-safe."""
         return [one for child in list(self._children) if child.alive for one in child.table.read()]
 
     def run(self) -> None:

@@ -62,7 +62,8 @@ class Run:
 
     Args:
         grace: seconds that running tasks get to finish after a stop.
-        unknown_retries: how often a message that this worker cannot run is offered to others.
+        unknown_retries: how many times to requeue a message that this worker cannot run, so that
+            other workers can try it.
     """
 
     def __init__(
@@ -206,10 +207,11 @@ class Run:
             await asyncio.wait(self._jobs, timeout=CLEANUP_S)
 
     async def _wait_for_executors(self, force_stop: asyncio.Event) -> None:
-        """Wait for cancelled tasks that still run in `asyncio.to_thread`, keeping their leases.
+        """Wait for the threads that cancelled tasks started with `asyncio.to_thread`.
 
-        The process cannot exit before these threads end. Returning earlier would only let the
-        caller close the client, and the messages would be redelivered while the tasks still run.
+        The tasks' messages stay leased meanwhile, so that they are not redelivered while the
+        threads run. The wait does not delay the process's exit, because Python waits for these
+        threads anyway.
         """
         attempts = [one for one in self._running.values() if one.blocks_exit]
         if not attempts or force_stop.is_set():
@@ -237,10 +239,10 @@ class Run:
             )  # fmt: skip
 
     def _cancel(self, *, settling: bool) -> None:
-        """Cancel some of the asyncio tasks that process messages.
+        """Cancel the asyncio tasks that process messages and are in the phase given by `settling`.
 
-        If `settling` is True, cancel the tasks that only wait for a node to confirm their ack, nack
-        or reject. If it is False, cancel all the other tasks.
+        If `settling` is True, cancel the tasks that are waiting for a node to confirm an ack, nack
+        or reject. If it is False, cancel the tasks that have not reached that phase.
         """
         for job, message in self._jobs.items():
             if self._leases.is_settling(message) == settling:
@@ -311,7 +313,7 @@ class Run:
             await self._settle(self._queue.ack, message)
 
     def _fail_after_threads(self, attempt: Attempt, task: AnyTask) -> None:
-        """Report a cancelled attempt as failed once its threads have ended.
+        """Report a cancelled task as failed, once no thread is running its code any more.
 
         That may be after the worker's main loop has returned.
         """
@@ -356,7 +358,7 @@ class Run:
         await self._settle(self._queue.reject, message, reason=reason)
 
     async def _settle(self, settle: Callable[..., Any], message: Message, **more: Any) -> None:
-        """Ack, nack or reject the message, and retry if a stray cancellation interrupts that.
+        """Ack, nack or reject the message. Retry if cancelled, unless the grace period is over.
 
         User code may cancel its own asyncio task, and the cancellation may arrive after the task
         function has returned. Without the retry, the message would stay leased until the worker
@@ -389,6 +391,9 @@ class Run:
 
 
 def _may_be_ctrl_c(error: BaseException) -> bool:
-    """Return True if `error` may come from a real Ctrl-C, which must end the program."""
+    """Return True if `error` is a KeyboardInterrupt that Python's SIGINT handler may have raised.
+
+    Such an error must end the program, unlike one that a task raised itself.
+    """
     handler = signal.getsignal(signal.SIGINT)
     return isinstance(error, KeyboardInterrupt) and handler is signal.default_int_handler

@@ -55,12 +55,15 @@ class ReceiptTable:
         self._memory[offset : offset + SLOT_BYTES] = receipt.encode().ljust(SLOT_BYTES)
 
     def read(self) -> list[str]:
-        """Return the receipts. One that the child is writing at this moment may be garbled."""
+        """Return the receipts. A receipt may be garbled if the child process is writing it now."""
         return self._memory[: self._memory.find(b"\0", 0)].decode().split()
 
 
 class SharedLeases(Leases):
-    """A child process's message leases. Their receipts are shared so the parent can extend them."""
+    """A child process's message leases, which the parent process can also extend.
+
+    The child publishes the messages' receipts in shared memory.
+    """
 
     def __init__(self, queue: Queue, seconds: float, table: ReceiptTable) -> None:
         super().__init__(queue, seconds)

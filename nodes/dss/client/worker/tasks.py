@@ -25,7 +25,7 @@ BACKOFF_S_MAX: Final = 600.0
 
 
 class RetryPolicy(NamedTuple):
-    """A task's options: how often and when it is retried, and how long an attempt may take."""
+    """A task's options: its number of retries, their backoff, and the timeout of each attempt."""
 
     retries: int
     pause: float
@@ -103,8 +103,8 @@ class TaskBase(Generic[P, R]):
         def` function.
 
         Raises:
-            TypeError: the result is a generator, or it is a coroutine and the worker is the
-                blocking one, which cannot await it.
+            TypeError: the result is a generator. The blocking worker also raises this for a
+                coroutine, which it cannot await.
         """
         while self._may_await and inspect.isawaitable(result):
             result = await result

@@ -34,7 +34,7 @@ class BlockingInThreads(partial[Coroutine[Any, Any, str]]):
         send: Callable[..., Coroutine[Any, Any, str]],
         worker_loop: Callable[[], WorkerLoop | None],
     ) -> BlockingInThreads:
-        """Wrap `send`. `worker_loop` returns the loop of the task's worker, if that is running."""
+        """Wrap `send`. `worker_loop` returns the running worker's event loop, or None."""
         wrapper = cls(send)
         update_wrapper(wrapper, send)
         wrapper._worker_loop = worker_loop
@@ -48,9 +48,10 @@ class BlockingInThreads(partial[Coroutine[Any, Any, str]]):
         return _SentId(asyncio.run_coroutine_threadsafe(sending, loop).result())
 
     def _loop_for_thread(self) -> asyncio.AbstractEventLoop | None:
-        """Return the worker's event loop if `Task.send` should run there while this thread blocks.
+        """Return the worker's event loop if `Task.send` was called from a thread that cannot await.
 
-        Returns None if `Task.send` should return a coroutine for its caller to await instead.
+        `Task.send` then runs on that loop while the thread blocks. Returns None if the thread has
+        its own event loop, or no worker is running. `Task.send` then returns a coroutine as usual.
         """
         if asyncio._get_running_loop() is not None:
             return None

@@ -19,7 +19,7 @@ from dss.client.worker.thread_sends import BlockingInThreads, WorkerLoop
 
 
 class Task(TaskBase[P, R]):
-    """A function that is registered with a worker. `send` enqueues a call; calling it runs it here.
+    """A function registered with a worker. Call it to run it locally, or use `send` to enqueue it.
 
     Example:
         worker = Worker(client)
@@ -75,8 +75,9 @@ class Worker(WorkerBase[Client]):
         concurrency: the most tasks that run at once.
         grace: seconds that running tasks get to finish after SIGTERM.
         lease: seconds until the tasks of a crashed or stalled worker are redelivered; default: 15.
-        unknown_retries: how often a message with an unknown task or argument is offered to other
-            workers before it becomes a dead letter. The default lasts about half an hour.
+        unknown_retries: how many times a message with an unknown task or argument is requeued for
+            other workers before it becomes a dead letter. The default of 100 retries takes about
+            half an hour.
 
     Example:
         worker = Worker(client, concurrency=16)
@@ -101,8 +102,9 @@ class Worker(WorkerBase[Client]):
         """Return a decorator that registers a function as the task `name`.
 
         Args:
-            name: the task's name in messages. It stays valid if the function is moved or renamed.
-            retries: how often a failed task is retried before it becomes a dead letter.
+            name: identifies the task in queued messages, so the function itself can be moved or
+                renamed.
+            retries: how many times a failed task is retried before it becomes a dead letter.
             pause: the backoff before the first retry, in seconds. It doubles with each retry, and
                 jitter shortens it by up to half.
             pause_max: the longest backoff, in seconds.
@@ -123,8 +125,9 @@ class Worker(WorkerBase[Client]):
     async def run(self, *, signals: bool = True) -> None:
         """Process tasks until SIGTERM, Ctrl-C or `stop`, then shut down gracefully.
 
-        Tasks that still run after `grace` seconds, or after a second signal, are cancelled, which
-        counts as a failed attempt. They are redelivered once they have ended.
+        Running tasks get `grace` seconds to finish, or until a second signal. Then they are
+        cancelled, which counts as a failed attempt. A cancelled task's message is redelivered only
+        after the task has stopped running.
 
         Args:
             signals: pass False if other code in this process, such as a web server, handles
