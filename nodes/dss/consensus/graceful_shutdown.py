@@ -1,7 +1,7 @@
 """Graceful shutdown of a node's Raft groups: transfer leadership, then drain in-flight requests.
 
-A node announces its shutdown to its peers, so that they do not transfer leadership to it. When all
-nodes stop at once, none of them waits for a successor.
+A node announces its shutdown to its peers, so that they do not transfer leadership to it. If all
+nodes stop at once, no leader waits to transfer its leadership.
 """
 
 from __future__ import annotations
@@ -72,9 +72,10 @@ class GracefulShutdown:
                 if self._host.is_leader(gid) and self._successors(gid)]  # fmt: skip
 
     def _start_transfers(self, led: dict[int, int]) -> bool:
-        """Start a leader transfer for each group, once per term. Return True if any was started.
+        """Start a leadership transfer in each group that this node leads, at most once per term.
 
-        `led` records, by group id, the term in which a transfer was last started.
+        Return True if any transfer was started. `led` maps each group id to the term of its latest
+        transfer, and is updated here.
         """
         engine = self._host.engine
         new = [
@@ -118,7 +119,10 @@ class GracefulShutdown:
         )
 
     def _may_commit(self, gid: int) -> bool:
-        """Return True if a quorum is connected, counting the nodes that are shutting down."""
+        """Return True if the group can still commit, because a quorum of its voters is connected.
+
+        Voters that are shutting down count too.
+        """
         if gid not in self._host.engine.groups:
             return False
         membership = self._host.engine.groups[gid].raft.membership

@@ -112,7 +112,7 @@ class GroupViews:
         return self.engine.groups[group].raft.membership.configuration
 
     def others(self, group: int, listed: Iterable[str]) -> list[str]:
-        """Return the ids in `listed` plus the known members of `group`, excluding this node."""
+        """Return the node ids in `listed` and the members of `group`, without this node's id."""
         local = self.engine.groups.get(group)
         known = dict.fromkeys([*listed, *(local.members if local is not None else ())])
         return [node_id for node_id in known if node_id != self.node_id]
@@ -157,10 +157,10 @@ class GroupViews:
         return True
 
     def adopt_wait(self, group: int, command_id: CommandId, sink: Sink, request_id: int) -> None:
-        """Track a request that was forwarded to the leader and blocked, such as a waiting acquire.
+        """Track a request that this node forwarded to the leader, and that now has to wait.
 
-        This node sends the response itself, when it applies the log entry that unblocks the
-        request.
+        An example is an acquire of a held lock. This node, not the leader, sends the final response
+        when it applies the log entry that ends the wait.
         """
         self.engine.groups[group].waits.adopt(command_id, sink, request_id)
 
@@ -183,9 +183,9 @@ class GroupViews:
         ]
 
     def caught_up(self, group: int) -> bool:
-        """Return True if this node has applied everything that was committed when it started.
+        """Return True if this node has applied the entries that were committed before it started.
 
-        The node compares its applied index with the first commit index that a leader sent to it.
+        The target is the first commit index that this node received from a leader of `group`.
         """
         local = self.engine.groups[group]
         return local.applied_index >= (local.first_leader_commit or 0)

@@ -67,8 +67,9 @@ class Host(GroupViews):
         stop_node: called with a reason when the node must stop, after a storage error or a violated
             invariant. Continuing could lose acknowledged writes.
         split_vote: forces split votes, in TEST_MODE only.
-        linger_on_call: if True, `call` delays the next group commit once, by LINGER_ITERATIONS loop
-            iterations, so that related proposals share its fsync.
+        linger_on_call: if True, a proposal made through `call` delays the next WAL write by
+            LINGER_ITERATIONS event loop iterations, so that related proposals share one fsync. Each
+            write is delayed at most once.
     """
 
     def __init__(
@@ -273,7 +274,7 @@ class Host(GroupViews):
             self._fail(f"a defect of DSS, please report it: {type(error).__name__}: {error}", error)
 
     def _fail(self, reason: str, defect: BaseException | None = None) -> None:
-        """Stop permanently. Nothing is written, sent or acknowledged afterwards."""
+        """Stop this node after a fatal error. It writes, sends and acknowledges nothing more."""
         if self._stopped:
             return
         self._stopped = True
@@ -288,7 +289,7 @@ class Host(GroupViews):
         self._calls.close(f"{self.node_id} is stopping: the write may or may not take effect")
 
     def _arm(self) -> None:
-        """Set the timer for the Raft engine's next deadline, unless it is set to fire by then."""
+        """Make sure that the timer fires no later than the Raft engine's next deadline."""
         at_ms = self.engine.next_tick_ms()
         if self._timer is not None:
             if self._timer_at_ms <= at_ms:

@@ -1,4 +1,7 @@
-"""Periodically raises the feature level of the groups that this node leads."""
+"""Periodically raises the feature level of the Raft groups that this node leads.
+
+A group's feature level decides which commands and behaviours of newer releases it may use.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,10 @@ POLL_INTERVAL_S: Final = 0.5
 
 
 class LevelUpgrader:
-    """Raises the feature level of each group that this node leads, once all members support it."""
+    """Enables a newer release's features in a Raft group once all its members support them.
+
+    It does so by raising the group's feature level, and only in groups that this node leads.
+    """
 
     def __init__(self, host: Host) -> None:
         self._host = host

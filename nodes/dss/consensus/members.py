@@ -4,8 +4,8 @@ The node that receives a request coordinates the change, one Raft group after an
 group's leader to make the change, through the peer call `raft.members`.
 
 A new member does not have to be in the other nodes' RAFT_PEERS setting, because it connects to them
-itself. Once the new member belongs to the metadata Raft group, that group records the member's
-address (services/metadata/service.py).
+itself. After it has joined the metadata Raft group, its address is recorded in the cluster metadata
+(services/metadata/service.py).
 """
 
 from __future__ import annotations
@@ -98,7 +98,8 @@ class RaftMembers:
         Raises:
             Invalid: the node is not a lock node.
             Unavailable: the node cannot be reached.
-            Conflict: `other_incarnation`, `change_under_way`, `not_empty` or `feature_level`.
+            Conflict: the change is refused. The error code is `other_incarnation`,
+                `change_under_way`, `not_empty` or `feature_level`.
         """
         self._refuse_other_roles(node_id)
         return await self._in_all_groups(_Step(ADD, GROUPS[0], node_id))
@@ -157,7 +158,7 @@ class RaftMembers:
             await asyncio.sleep(RETRY_INTERVAL_S)
 
     async def _attempt(self, step: _Step) -> dict[str, Any]:
-        """Send `step` to the known leader, or try each lock node if no leader is known."""
+        """Run `step` on its Raft group's leader. If the leader is unknown, try each lock node."""
         host = self._host
         if host.is_leader(step.group):
             return await self._execute(step)

@@ -1,10 +1,12 @@
 """Bootstraps Raft groups from a backup instead of an empty state. Implements `ports.Seeds`.
 
-The seed is the copy of the backup that `dss restore` leaves in the data directory. Every initial
-member converts its seed into the same snapshot, at index 1 and term 1. As in any other cluster, the
-initial members are identified by the random ids of their data directories. A node with a new data
-directory is therefore never an initial member. It starts empty and gets its state from the leader,
-even if it has a seed.
+A *seed* is the copy of the backup that `dss restore` leaves in a node's data directory. Each
+initial member of the restored cluster converts its seed into an identical snapshot, at index 1 and
+term 1.
+
+Initial members are identified by the random ids of their data directories. A node whose data
+directory is replaced later is therefore not an initial member. It ignores any seed, starts empty
+and gets its state from the leader.
 """
 
 from __future__ import annotations
@@ -61,13 +63,14 @@ def origin_at(manifest: Manifest, now_us: int) -> Origin | None:
     """Return the backup's name and the starting value for fencing tokens in a restored cluster.
 
     `now_us` is the current Unix time in microseconds. Return None if the clock looks wrong:
-    `now_us` must exceed the backup's creation time and its largest counter, and must not exceed
-    TOKEN_FLOOR_MAX (the year 2112).
+    `now_us` must exceed the backup's creation time and every counter in the backup (such as the
+    last fencing token), and must not exceed TOKEN_FLOOR_MAX (the year 2112).
 
-    The restored cluster's fencing tokens start above `now_us`. No Raft group averages a million
-    tokens per second, so `now_us` exceeds the tokens of every earlier cluster, even a restored one.
-    Starting from the backup's last token plus a constant would be unsafe: two restores of the same
-    backup would issue the same tokens.
+    The restored cluster's fencing tokens start above `now_us`. Time in microseconds grows faster
+    than any token counter, because no Raft group averages a million tokens per second. So `now_us`
+    exceeds the tokens of every earlier cluster, even a restored one. Starting from the backup's
+    last token plus a constant would be unsafe: two restores of the same backup would issue the same
+    tokens.
     """
     least = max(manifest.counter_max, int(manifest.created.timestamp() * 1_000_000))
     return Origin(manifest.name, now_us) if least < now_us <= TOKEN_FLOOR_MAX else None
@@ -98,8 +101,8 @@ def recover_interrupted_restore(
 def _log_bootstrap(wal: Wal, first: SnapshotMeta, logged: GroupState | None) -> GroupState:
     """Write the WAL records that create a group from its first snapshot, and return its state.
 
-    The member list is written last, so a crash cannot leave this node as a voter without the
-    snapshot.
+    The member list is written last. Otherwise a crash could leave this node recorded as a voter in
+    a group whose snapshot it does not have.
     """
     if logged is None:
         wal.create_group(first.group, Configuration(()))
@@ -153,7 +156,7 @@ class Seeding:
     def _prepare(
         self, group: int, machine: Machine, configuration: Configuration, origin: Origin
     ) -> tuple[SnapshotMeta, Callable[[], None]]:
-        """Convert the group's state from the backup into its first snapshot, and save that.
+        """Build the Raft group's first snapshot from the backup, and save the snapshot to disk.
 
         Return the snapshot's metadata and a function that loads the snapshot into `machine`. This
         method runs in a thread. At most two copies of the state are in memory at a time, so a

@@ -56,11 +56,18 @@ class SplitVote:
         """
 
     def timeouts(self) -> AlignedTimeouts:
-        """Return the random source for one Raft core, which uses it only for election timeouts."""
+        """Return a fake random generator that makes a Raft group's elections follow the wall clock.
+
+        Raft uses its random generator only to choose election timeouts.
+        """
         return AlignedTimeouts(self)
 
     def bootstrap_delay_s(self) -> float:
-        """Return the seconds to delay the bootstrap, so that all nodes first campaign together."""
+        """Return the seconds to wait before bootstrapping the Raft groups.
+
+        The wait ends at a fixed point of the election period on the wall clock, so that all nodes
+        start their first election at the same time.
+        """
         phase_ms = self.wall_ms() % self.period_ms
         return (BOOTSTRAP_PHASE * self.period_ms - phase_ms) % self.period_ms / 1_000
 
@@ -75,8 +82,9 @@ class AlignedTimeouts:
     def randrange(self, start: int, stop: int, /) -> int:
         """Return an election timeout that ends when the wall clock is at a multiple of `period_ms`.
 
-        `start` and `stop` are ignored. The first timeout lasts at least 1.5 periods, so that a
-        restarted node does not campaign in the next election.
+        `start` and `stop` are ignored. The first timeout lasts at least 1.5 periods. A restarted
+        node therefore sits out one election and can vote for another node, which ends the split
+        vote.
         """
         period_ms, now_ms = self._split_vote.period_ms, self._split_vote.wall_ms()
         earliest_ms = now_ms + (period_ms // 4 if self._started else 3 * period_ms // 2)

@@ -18,7 +18,9 @@ That tests whether the disk has become fast again.
 
 
 class SyncPolicy:
-    """Runs fdatasync on the event loop, or in a thread if most syncs are slow or some stall.
+    """Chooses where fdatasync runs: normally on the event loop, but in a thread on a slow disk.
+
+    The disk counts as slow if most syncs are slow, or if some take very long.
 
     A few moderately slow syncs deliberately do not cause a switch to a thread. On a busy machine,
     about one sync in twenty takes several milliseconds only because the process waits for a CPU. A

@@ -57,10 +57,11 @@ class Machine(Protocol):
 
     @property
     def level(self) -> int:
-        """The version of the machine's behaviour, its feature level (see base/levels.py).
+        """The feature level, which decides which behaviours of newer releases are enabled.
 
-        It starts at BASE_LEVEL. Replicas may run different releases, so any change in behaviour
-        must depend on the feature level and on nothing else.
+        It starts at BASE_LEVEL (base/levels.py). Replicas may run different releases, and must
+        still compute the same state. A release must therefore enable new behaviour based on this
+        number alone.
         """
         ...
 
@@ -156,7 +157,7 @@ class PreparedMachine(Protocol):
 
 
 def effort_of(machine: Machine) -> int:
-    """Return the number of items that the machine has processed (`effort`), or 0 if not counted.
+    """Return the state machine's `effort`, its count of items processed, or 0 if it has none.
 
     One small command can touch many items, such as queue messages. The Raft engine uses this count
     to decide when to yield to the event loop. The count is not replicated state.
@@ -272,7 +273,7 @@ _Levels = dict[tuple[str, str], tuple[Any, int]]
 
 @cache
 def _levels_of(kind: type[msgspec.Struct]) -> tuple[int, _Levels]:
-    """Return the feature levels that a command type and its individual fields require.
+    """Return the minimum feature level for a command type, and the minimum levels for its fields.
 
     The result is cached because evaluating annotations is slow, and a node builds a codec for each
     queue partition that it opens or restores.

@@ -145,10 +145,10 @@ class LockAcquires(LockDeduplication):
         command: Acquire | AcquireMany | Upgrade,
         position: int,
     ) -> Result:
-        """Transfer an existing wait to a newer request from the same owner.
+        """Let a new request take over `waiter`, an earlier waiting request of the same lock owner.
 
-        The wait keeps its queue position, and takes the new request's deadline, sequence number and
-        idempotency key.
+        The waiter keeps its position in the wait queue. It gets the new request's deadline,
+        sequence number and idempotency key.
         """
         if waiter.seq != command.seq or waiter.key != self._key:
             # A retry of the older request must get `superseded`, so store that as its result.

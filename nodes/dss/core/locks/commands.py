@@ -209,10 +209,10 @@ class Confirm(_Command, frozen=True):
 class Cancel(_Command, frozen=True):
     """Cancel a waiting request for the lock `name`, identified by its `session` and `owner`.
 
-    A node sets `before_ms` when it cancels on behalf of a disconnected client. `before_ms` is the
-    time of the disconnect, on the leader's clock as recorded in the Raft log. If the client has
-    retried its acquire since then, the cancel is ignored, so a client that reconnected keeps its
-    queue position. If `before_ms` is 0, the cancel is unconditional.
+    When a client disconnects, its node sends this command with `before_ms` set to the time of the
+    disconnect (on the leader's clock). If the client has retried its acquire since then, the
+    command is ignored, so a client that reconnected keeps its queue position. If `before_ms` is 0,
+    the request is always cancelled.
     """
 
     session: SessionId
@@ -261,18 +261,21 @@ class ExpireWaits(_Command, frozen=True):
 
 
 class ExpireGrants(_Command, frozen=True):
-    """Revoke the locks granted with these fencing tokens, unless `Confirm` arrived in time."""
+    """Revoke locks whose clients did not confirm in time that they received them (see `Confirm`).
+
+    `tokens` lists the fencing tokens of those grants.
+    """
 
     tokens: list[int]
 
 
 class Withdraw(_Command, frozen=True):
-    """Withdraw the waiting lock requests of the clients of a node that is shutting down.
+    """Fail the waiting lock requests that arrived through a node that is now shutting down.
 
     Each request gets 503 `stopping`, and its position in the wait queue is reserved for the
-    client's retry. `places` identifies each request by (log index, position in the log entry), not
-    by owner and lock name. A wait that the client has already resumed through another node is
-    therefore unaffected.
+    client's retry. `places` identifies each request by (log index, position in the log entry). A
+    retry that the client has already sent through another node is in a different log entry, so it
+    keeps waiting.
     """
 
     places: list[tuple[int, int]]
@@ -379,9 +382,10 @@ KEYED_CODEC: Final = CommandCodec(_WRITES | {"break": Break})
 
 
 class LogCodec(CommandCodec):
-    """The codec for log entries, which accounts for the command inside a `Keyed` wrapper.
+    """The codec for the lock commands in the Raft log.
 
-    A `Keyed` command is allowed only once the cluster's feature level supports the wrapped command.
+    A `Keyed` command wraps another command to give it an idempotency key. This codec allows it only
+    if the cluster's feature level also supports the wrapped command.
     """
 
     def level_of(self, command: msgspec.Struct) -> int:

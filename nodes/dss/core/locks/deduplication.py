@@ -98,7 +98,7 @@ class LockDeduplication(LockWaitQueues):
         return result
 
     def _rejoin(self, session: Session, command: SequencedCommand, position: int) -> Result:
-        """Attach a retried command to the wait that its first attempt started."""
+        """Handle a retry of a command that is still waiting for a lock: the retry waits with it."""
         owner = command.owner or command.session
         name = command.locks[0] if isinstance(command, AcquireMany) else command.name
         waiter = session.waits.get(owner, {}).get(name)
@@ -109,9 +109,9 @@ class LockDeduplication(LockWaitQueues):
     def _join(self, waiter: Waiter, position: int) -> Result:
         """Attach a retried request to the existing `waiter`, so that all attempts get its result.
 
-        Earlier attempts stay attached because the client may still be waiting on one of them: a
-        stalled node can forward an old attempt after the client's latest retry has arrived. Below
-        feature level 2, the earlier attempts fail with `superseded` instead.
+        The last attempt to arrive may not be the one that the client is waiting on, because a
+        stalled node can forward an old attempt late. Below feature level 2, only the last attempt
+        to arrive gets the result, and the others fail with `superseded`.
         """
         if self.level < 2:
             return self._supersede(waiter, position)
@@ -122,7 +122,10 @@ class LockDeduplication(LockWaitQueues):
         return self._attach_request(waiter, position)
 
     def _supersede(self, waiter: Waiter, position: int) -> Result:
-        """Attach the current request to `waiter`, and fail earlier attempts with `superseded`."""
+        """Make the current request the only one that will receive the result of `waiter`.
+
+        The requests that were waiting for that result fail with the error `superseded`.
+        """
         self._wake_requests(waiter, rejections.superseded(waiter.names))
         waiter.duplicates = None
         return self._attach_request(waiter, position)

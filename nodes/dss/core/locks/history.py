@@ -26,11 +26,12 @@ BROKEN: Final = "broken"
 
 
 class Hold(msgspec.Struct, array_like=True, eq=False, gc=False):
-    """One owner's possession of one lock. Once released, the object becomes a history record.
+    """The record of one grant of a lock to one holder. After release, it is kept as history.
 
     Snapshots encode the fields by position, so a new field must go last and have a default. The
-    fields that identify the grant never change, because buffered lock events refer to this object.
-    Upgrading a shared lock to exclusive therefore creates a new `Hold`.
+    fields that identify the grant never change, because past events in the lock event buffer
+    (journal.py) read them from this object. Upgrading a shared lock to exclusive therefore creates
+    a new `Hold`.
     """
 
     name: str

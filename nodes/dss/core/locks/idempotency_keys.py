@@ -70,7 +70,8 @@ class IdempotencyKeys:
     def add(self, key: str, digest: bytes, now_ms: int, result: tuple[int, Any]) -> None:
         """Add an idempotency key with a provisional result.
 
-        The result's size is assumed to be RESULT_BYTES until `set_result` stores the final one.
+        Until `set_result` stores the final result, the result counts as RESULT_BYTES toward the
+        memory limit.
         """
         size = _size(key, digest, RESULT_BYTES)
         self._entries[key] = KeyEntry(digest, now_ms + IDEMPOTENCY_KEEP_MS, result, size)

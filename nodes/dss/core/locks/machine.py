@@ -124,7 +124,7 @@ class LockMachine(LockRevocations):
         return results
 
     def take_wakes(self) -> list[Wake]:
-        """Return and clear the results of earlier acquires whose wait for a lock has now ended."""
+        """Return and clear the final results of the lock requests that have stopped waiting."""
         wakes = self._wakes
         if not wakes:
             return []  # not `wakes`: the machine keeps appending to that list
@@ -150,8 +150,8 @@ class LockMachine(LockRevocations):
     def set_level(self, index: int, log_ms: int, level: int) -> None:
         """Raise the feature level, which enables the behaviour of newer releases.
 
-        Wait queue positions that were reserved for retries at feature level 1 have no expiry time,
-        so they get one now.
+        Also give an expiry time to each wait queue position that is reserved for a client's retry
+        and has none. Such reservations did not expire at feature level 1.
         """
         self._index = index
         self._now_ms = log_ms
@@ -351,10 +351,10 @@ class LockMachine(LockRevocations):
     # --- expiry -------------------------------------------------------------------------
 
     def next_due_ms(self) -> int | None:
-        """Return when the leader should next call `due` for expiries, or None if none is pending.
+        """Return when the leader should next check for expiries, or None if there are no deadlines.
 
-        The time is on the leader's clock as recorded in the Raft log. It may be too early, for
-        example after a session was renewed, but is never too late.
+        The time is on the leader's clock as recorded in the Raft log. It is never later than the
+        next expiry, but may be earlier, for example after a session was renewed.
         """
         heap = self._due
         while heap and self._deadline_of(heap[0][2]) is None:
@@ -364,8 +364,8 @@ class LockMachine(LockRevocations):
     def due(self, log_ms: int) -> list[Any]:
         """Return the expiry commands that the leader should propose at `log_ms`.
 
-        There is at most one each of ExpireSessions, ExpireWaits and ExpireGrants. In case a
-        proposal is lost, everything that it would expire becomes due again after EXPIRY_RETRY_MS.
+        The list has at most one ExpireSessions, one ExpireWaits and one ExpireGrants command. A
+        proposal can be lost, so an item that still exists after EXPIRY_RETRY_MS is proposed again.
         """
         heap = self._due
         sessions: list[tuple[str, int]] = []

@@ -16,7 +16,8 @@ from dss.core.machine import Result
 def size_of(result: Result) -> int:
     """Return the estimated size of a stored result, in bytes.
 
-    For a pending result (status 0), the body is the number of bytes reserved for the final result.
+    A result is a (status, body) pair. A request that is still waiting for a lock has a placeholder
+    with status 0, whose body is the number of bytes reserved for the final result.
     """
     status, body = result
     if status == 200 and "locks" not in body and "broken" not in body:

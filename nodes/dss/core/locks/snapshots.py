@@ -2,10 +2,11 @@
 
 A snapshot consists of msgpack arrays, with fields identified by position. There are three versions:
 
-* Version 1 predates semaphores, multi-lock requests, history and deduplication. It is only read.
-* Version 2 is written while the cluster is at the lowest feature level (BASE_LEVEL), because
-  releases that predate feature levels must be able to read it.
-* Version 3 appends the feature level, and the fields that later feature levels added.
+* Version 1 predates semaphores, multi-lock requests, history and deduplication. It can still be
+  read, but is no longer written.
+* Version 2 is the format that older releases can read. It is written until the cluster enables
+  newer features by raising its feature level above BASE_LEVEL.
+* Version 3 is written after that. It adds the feature level and the fields of the newer features.
 """
 
 from __future__ import annotations
@@ -86,7 +87,7 @@ class _WaiterRow(msgspec.Struct, array_like=True, frozen=True):
 
 
 class _State(msgspec.Struct, array_like=True, frozen=True):
-    """The layout of snapshot version 3. Version 2 ends before `level`.
+    """The fields of a lock snapshot in format version 3. Format version 2 lacks `level`.
 
     A new field must go last and have a default.
     """

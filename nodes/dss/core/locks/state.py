@@ -37,9 +37,9 @@ class Lock(msgspec.Struct, eq=False, gc=False):
 class Session(msgspec.Struct, eq=False, gc=False):
     """A client session, with the locks that it holds and waits for.
 
-    `holds` maps a fencing token to the held lock that it was issued for. `waits[owner][lock name]`
-    is the waiting request of one owner (a lock holder within the session). A request for several
-    locks appears once under each name.
+    `holds` maps each fencing token to the record of its grant. A session can have several *owners*,
+    such as tasks, which hold locks independently. `waits[owner][lock name]` is an owner's waiting
+    request. A request for several locks appears once under each name.
     """
 
     id: str
@@ -212,7 +212,10 @@ class LockState:
     def _drop_reservation(
         self, session: Session, owner: str, names: tuple[str, ...]
     ) -> Reservation | None:
-        """Remove and return the owner's reserved wait queue position for `names`, if any."""
+        """Remove and return the queue position reserved for a retry by `owner`, if there is one.
+
+        `names` lists the locks that the original request waited for.
+        """
         reservation = (
             session.reservations.pop((owner, names), None) if session.reservations else None
         )

@@ -235,7 +235,7 @@ def explain(state: LockState, name: str, log_ms: int) -> dict[str, Any]:
 
 
 def _blocked_by(state: LockState, lock: Lock, waiter: Waiter) -> list[str]:
-    """Return the display names of the owners that block `waiter`.
+    """Return the display names of the lock holders or other waiters that block `waiter`.
 
     The first waiter in the queue is blocked by the lock's holders. Any other waiter is blocked by
     the one directly ahead of it.

@@ -47,9 +47,9 @@ class Blockers:
     """The outgoing edges of one waiting request in the wait-for graph.
 
     Attributes:
-        nodes: the waiting requests and lock owners that must all proceed first.
+        nodes: what blocks this request: other waiting requests, and (session, owner) pairs.
         holders: for a semaphore request, the current holders.
-        missing: the number of permits that those holders must release.
+        missing: how many permits those holders must release before this request can be granted.
     """
 
     __slots__ = ("holders", "missing", "nodes")
@@ -98,7 +98,10 @@ def _can_share(one: Waiter, other: Waiter) -> bool:
 
 
 class Deadlock:
-    """One deadlock: the nodes on all cycles of the wait-for graph through one waiting request."""
+    """One deadlock: lock requests that wait for each other, and the owners that made them.
+
+    It includes every cycle of the wait-for graph that passes through one given request.
+    """
 
     def __init__(self, edges: dict[Node, list[Node]], members: dict[Node, None]) -> None:
         self._edges = edges
@@ -172,9 +175,9 @@ def find_deadlock(state: LockState, waiter: Waiter, budget: int) -> tuple[Deadlo
 
 
 def precheck_cost(session: Session) -> int:
-    """Return the cost of one `is_waited_for` call, as a number of wait-for graph edges.
+    """Return the cost of one `is_waited_for` call, for the work limit of deadlock detection.
 
-    The cost counts toward the limit on the edges that deadlock detection may visit.
+    That limit is a number of edges visited in the wait-for graph, so the result is in edges too.
     """
     return 1 + len(session.holds) // HOLDS_PER_EDGE
 
@@ -186,9 +189,10 @@ def count_holder_edges(state: LockState, waiter: Waiter) -> int:
 
 
 def is_waited_for(state: LockState, waiter: Waiter) -> bool:
-    """Return True if another waiter may be blocked by this waiter or by its owner.
+    """Return True if `waiter`, or a lock or request of the same owner, may block another request.
 
-    If none is, this waiter cannot be part of a deadlock, and the full search is unnecessary.
+    If the result is False, `waiter` cannot be part of a deadlock, so the caller can skip the search
+    of the wait-for graph.
     """
     session = state._sessions[waiter.session]
     for name, own_wait in session.waits[waiter.owner].items():
@@ -247,7 +251,10 @@ def _stuck_nodes(edges: dict[Node, list[Node]], semaphore_waits: dict[Node, Bloc
 def _cycle_members(
     start: Node, edges: dict[Node, list[Node]], stuck: set[Node]
 ) -> dict[Node, None]:
-    """Return the nodes of `stuck` that lie on a wait-for cycle through `start`, if any."""
+    """Return the wait-for graph's nodes that lie on a cycle through `start`.
+
+    Only the nodes in `stuck`, which can never proceed, are considered.
+    """
     forward: set[Node] = set()
     predecessors: dict[Node, list[Node]] = {}
     todo = [start]

@@ -124,8 +124,8 @@ class LockWaitQueues(LockState):
     def _upgrade_now(self, lock: Lock, hold: Hold, session: Session) -> Result:
         """Upgrade a shared lock to exclusive, and issue a new fencing token for it.
 
-        The old token cannot be reused. Another client that acquired the shared lock later may
-        already have presented its larger token to the protected resource.
+        The old token may be too low. Another client may have acquired the shared lock later and
+        used its higher token at the protected resource, which would then reject the old token.
         """
         self._clear_confirm_deadline(hold)
         del session.holds[hold.token]
@@ -236,7 +236,7 @@ class LockWaitQueues(LockState):
     def _start_wait(self, waiter: Waiter, session: Session) -> Result:
         """Add the waiter to its wait queues, and return PENDING.
 
-        If a queue position was reserved for this retry, the waiter takes that position.
+        If the request is a retry for which a queue position was reserved, it takes that position.
         """
         reservation = self._drop_reservation(session, waiter.owner, waiter.names)
         if reservation is None:
@@ -329,9 +329,10 @@ class LockWaitQueues(LockState):
     def _queue_key_for(
         self, session: Session, owner: str, names: tuple[str, ...], priority: int
     ) -> tuple[int, int]:
-        """Return the key by which a new request would be sorted in a wait queue.
+        """Return the sort key that a new request would have in a wait queue.
 
-        If a queue position is reserved for the request, return that position's key.
+        If the request is a retry for which a queue position was reserved, return the sort key of
+        that position.
         """
         reservation = session.reservations.get((owner, names)) if session.reservations else None
         if reservation is not None:

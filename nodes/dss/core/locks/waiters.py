@@ -68,8 +68,9 @@ class Waiter(msgspec.Struct, eq=False, gc=False):
 def rank(since_ms: int, priority: int) -> int:
     """Return a waiter's sort key in a wait queue. Lower is served first; ties go by arrival.
 
-    Each priority level counts as arriving PRIORITY_STEP_MS earlier. This is priority aging, in a
-    form that never reorders two waiters that are already queued.
+    A waiter is ranked as if it had arrived PRIORITY_STEP_MS earlier for each level of its priority.
+    A low-priority waiter therefore cannot starve, and the order of two queued waiters never
+    changes.
     """
     return since_ms - priority * PRIORITY_STEP_MS
 

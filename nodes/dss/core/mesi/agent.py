@@ -264,10 +264,10 @@ class Agent:
         return 0 if line is None else line.txn
 
     def on_ownership_lease(self, until_ms: int, now_ms: int) -> None:
-        """Keep cached copies of the keys whose home is this node readable until `until_ms`.
+        """Let this node read its cached copies of its own keys until `until_ms`.
 
-        `until_ms` is the expiry of this node's ownership lease, which guarantees that no other node
-        serves those keys.
+        Its own keys are those for which it is the home node. Until `until_ms`, its ownership lease
+        guarantees that no other node serves them.
         """
         self._leases.own_until_ms = until_ms
         self._leases.extend(self.me, now_ms, now_ms)
@@ -279,11 +279,11 @@ class Agent:
             self._leases.end(home)
 
     def stop_parking(self, now_ms: int) -> None:
-        """Retry all requests that were held back for an unavailable home node, and hold no more.
+        """Stop holding requests back for unavailable home nodes, and retry those that are held now.
 
-        This is called when the node closes its cache, for example because the list of cache nodes
-        has changed. The new home nodes start serving only after this node has closed its cache, so
-        a held request would wait in vain.
+        This node calls it when closing its cache, for example because the list of cache nodes has
+        changed. Waiting would be useless, because the keys' new home nodes start serving only after
+        this node has closed its cache.
         """
         self._parking_enabled = False
         for key in list(self._parked):
@@ -356,10 +356,10 @@ class Agent:
         self._fail_pending(event.peer, f"no link to {event.peer}", now_ms)
 
     def on_lease_length(self, home: str, lease_ms: int) -> None:
-        """Record the length of the leases under which node `home` grants cached copies.
+        """Record the lease length that node `home` uses for cached copies of its keys.
 
-        That node stops sending invalidations once a lease of that length has expired. This node
-        must therefore not read the copies for longer, even if its own configured lease is longer.
+        Once a lease has expired at `home`, that node stops sending invalidations for the copies.
+        This node therefore uses the shorter of `lease_ms` and its own configured lease length.
         """
         self._leases.set_length(home, lease_ms)
 
@@ -369,9 +369,9 @@ class Agent:
         self._leases.end(home)
 
     def on_home_failed(self, home: str, home_boot: str) -> None:
-        """Expire the cached copies granted by the failed process `home_boot` of node `home`.
+        """Expire the cached copies from node `home`, whose process `home_boot` was declared failed.
 
-        Copies that the process grants later are not kept either.
+        That process may still be running, so also stop caching the values that it sends.
         """
         if self.routes.boots.get(home) == home_boot:
             self.on_leaving(home)
@@ -393,7 +393,7 @@ class Agent:
         self._retry_parked(home, now_ms)
 
     def on_tick(self, now_ms: int) -> None:
-        """Renew leases in use, probe unresponsive home nodes, and time out overdue requests."""
+        """Renew leases on cached copies, probe silent home nodes, and time out overdue requests."""
         for home in list(self._leases.by_home):
             lease = self._leases.at(home, now_ms)
             if lease.lines and lease.renew_at_ms <= now_ms and lease.end_ms < FOREVER_MS:
@@ -434,8 +434,8 @@ class Agent:
     def on_loading(self, key: str, until_ms: int) -> None:
         """Record that a client is reloading the key's value, which is about to expire.
 
-        Until `until_ms`, reads on this node return the cached value and do not ask for the right to
-        reload it (the load lease).
+        Until `until_ms`, reads on this node return the cached value without trying to start another
+        reload.
         """
         line = self._lines.get(key)
         if line is not None:
@@ -528,9 +528,9 @@ class Agent:
     def _refused(self, line: Line, refuse: Refuse, now_ms: int) -> None:
         """Fail the cache line's pending request, or resend it if the home node asks for a retry.
 
-        The line moves to state I (invalid). The exception is a write refused with status 412 or
-        422, which leaves the value unchanged. In that case, a line that still has its old copy
-        (state S_M) returns to its previous state.
+        The line normally moves to state I (invalid). However, a write that is refused with 412 or
+        422 has not changed the value. If the line still has a valid copy from before that write, it
+        keeps the copy and returns to its previous state.
         """
         pending = self._close_request(line)
         waited_ms = now_ms - pending.batch.since_ms
@@ -577,9 +577,10 @@ class Agent:
         )
 
     def _downgraded(self, line: Line, message: Downgrade, now_ms: int) -> None:
-        """Send the cached value to the key's home node, and downgrade the line from M or E to S.
+        """Handle the home node's request to send it the cached value and give up exclusive access.
 
-        If this node has no copy, reply with version 0.
+        A cache line in state M or E moves to S. If this node has no copy, it replies with version
+        0.
         """
         version, value, kind = 0, b"", ""
         if line.state in (State.S, State.E, State.M, State.S_M) and line.txn < message.txn:
@@ -599,10 +600,10 @@ class Agent:
     # --- requests ---------------------------------------------------------------------------
 
     def _send_request(self, line: Line, state: State, batch: RequestBatch, now_ms: int) -> None:
-        """Send the batch to the node that serves the key.
+        """Send the batch of operations on one key, as one request, to the node that serves the key.
 
-        If no node serves the key now, hold the batch back if one is expected soon, and refuse it
-        otherwise.
+        If that node is unavailable, the request fails with 503. However, if some node is expected
+        to serve the key soon, the request is held back until then.
         """
         op, refs = batch.op, batch.refs
         if len(self._pending) + len(self._parked) >= limits.CACHE_PENDING_MAX:
@@ -667,10 +668,10 @@ class Agent:
         self._send(node, message)
 
     def _redirect(self, line: Line, pending: PendingRequest, now_ms: int) -> None:
-        """Handle a node's refusal to serve a request's key.
+        """Reroute a request after the node that received it replied that it does not serve the key.
 
-        If the key now routes to another node, resend the request there. Otherwise hold the request
-        back until some node serves the key.
+        If the routing table now names another node, resend the request there. Otherwise hold the
+        request back until some node serves the key.
         """
         line.state = self._drop_retained_copy(line)
         if self.routes.on_refused(self._home_of(line.key), pending.node):
@@ -679,11 +680,11 @@ class Agent:
             self._park(line, pending.batch, now_ms)
 
     def _may_park(self, home: str, now_ms: int) -> bool:
-        """Return True if a request may be parked (held back) until a node serves `home`'s keys.
+        """Return True if a request for the unavailable node `home` may wait instead of failing.
 
-        Some node must be expected to serve them soon. Parked requests may use only half of the
-        limit on pending requests, so that one failed node cannot starve the requests for other
-        nodes.
+        The request may wait (be *parked*) only if some node is expected to serve the key soon.
+        Parked requests are limited to half of CACHE_PENDING_MAX, so that one failed node cannot
+        starve the requests for other nodes.
         """
         has_capacity = len(self._parked) < limits.CACHE_PENDING_MAX // 2
         return self._parking_enabled and has_capacity and self.routes.is_expected(home, now_ms)
@@ -706,7 +707,7 @@ class Agent:
         self._drain(line, now_ms)
 
     def _retry_parked(self, home: str, now_ms: int) -> None:
-        """Retry the held-back requests for the keys of `home`, as a node may now serve them."""
+        """Retry the requests that are waiting for some node to serve the keys of node `home`."""
         for key in [key for key, parked in self._parked.items() if parked.home == home]:
             self._unpark(key, now_ms)
 
@@ -805,8 +806,8 @@ class Agent:
     def _decline(self, peer: str, message: Grant | Refuse, line: Line | None) -> None:
         """Acknowledge a Grant (a home node's response) that matches no pending request.
 
-        If the Grant arrived too late, its value is not cached. If it duplicates an earlier Grant,
-        the value that was cached then stays cached.
+        Such a Grant is late or a duplicate, and does not change the cache. The acknowledgement
+        tells the home node whether this node holds a copy from an earlier delivery of that Grant.
         """
         if type(message) is not Grant or message.state == State.I:
             return

@@ -71,7 +71,7 @@ class RequestBatch:
         return results
 
     def split(self, now_ms: int) -> list[RequestBatch]:
-        """Split a refused batch of increments, so that each increment can be retried alone."""
+        """Split merged increments into one batch each, to retry them after the sum was refused."""
         op = self.op
         assert type(op) is Write, op
         return [
@@ -103,7 +103,8 @@ def _combine(before: Read | Write, op: Write) -> Write | None:
 def _is_combinable(op: Write) -> bool:
     """Return True if the write's preconditions allow merging it with other writes of its kind.
 
-    A write is not merged if an earlier write could change whether its preconditions hold.
+    Most conditional writes cannot be merged, because an earlier write in the same batch could
+    change whether the condition holds.
     """
     needs_counter = op.op == INCR and op.if_match == (ANY_VERSION,)
     return (op.if_match is None or needs_counter) and op.if_none_match is None and not op.claim

@@ -1,4 +1,8 @@
-"""Checks on a cache write: its preconditions, counter overflow, and support by older releases."""
+"""Checks on a cache write.
+
+They test its preconditions, whether it would overflow a counter, and whether nodes of older
+releases support it.
+"""
 
 from __future__ import annotations
 
@@ -44,8 +48,8 @@ def increment_error(record: Record | None, delta: int) -> str:
 def counter_type(stored_type: str) -> str:
     """Return the content type of a counter after an increment.
 
-    A counter stored as JSON stays JSON, and any other becomes plain text. The content type may end
-    with the value's cache tags, and that suffix is kept.
+    A counter stored as JSON stays JSON, and any other becomes plain text. A value's cache tags are
+    stored as a suffix of its content type, and the result keeps that suffix.
     """
     plain, mark, tags = stored_type.partition(TAGS)
     is_json = plain.partition(";")[0].strip() == "application/json"

@@ -234,9 +234,8 @@ class Directory:
     def loading_keys(self) -> list[str]:
         """Return the keys whose value a client is loading from its source, or has just loaded.
 
-        A delete by prefix needs these keys, because its scan of the backing store could miss them.
-        A key stays in the list until the loaded value is written, although the client's load lease
-        (its right to load the value) ends when that write begins.
+        A delete by prefix needs these keys, because they may not be in the backing store yet when
+        it scans the store. A key stays in the list until its loaded value has been written.
         """
         return [key for key, entry in self._entries.items() if _is_loading(entry)]
 
@@ -277,17 +276,18 @@ class Directory:
         self.uncached = self.left or not trusted
 
     def distrust_entries(self) -> None:
-        """Stop relying on earlier reads of the backing store, and revoke all load leases.
+        """Treat the values read so far as possibly stale, and cancel clients' loads in progress.
 
-        Another node may have taken over these keys and written them, and the backing store may have
-        lost the record of that takeover. Values that were read earlier must therefore not be
-        cached, or used to check a write's preconditions.
+        This node calls it while its ownership lease is expired, because another node may then take
+        over these keys and write them. The backing store cannot be relied on to reveal the
+        takeover, because it can lose data. Values read earlier must therefore not be cached, or
+        used to check a write's preconditions.
         """
         self._first_trusted_txn = self._next_txn
         self.load_leases.revoke_all()
 
     def knows_copy(self, peer: str, key: str, txn: int) -> bool:
-        """Return True if `peer` is listed as caching the copy of `key` granted by `txn`."""
+        """Return True if the directory records that `peer` cached `key` in transaction `txn`."""
         entry = self._entries.get(key)
         return entry is not None and entry.sharers.get(peer, (0, 0))[0] == txn
 
@@ -296,10 +296,10 @@ class Directory:
         return bool(self._sequences)
 
     def next_heartbeat(self) -> tuple[int, int]:
-        """Return the hash slot that the next heartbeat writes to, and the slot's new number.
+        """Return the (hash slot, sequence number) to write in this node's next heartbeat.
 
-        A heartbeat shows that this node is alive by raising that slot's sequence number in the
-        backing store.
+        A heartbeat raises the slot's sequence number in the backing store, which shows other nodes
+        that this node is alive.
         """
         slot = min(self._sequences)
         return slot, self._next_version(slot)
@@ -317,10 +317,10 @@ class Directory:
         self._wake_ms = 0  # let transactions that wait for this peer proceed
 
     def copies_until_ms(self) -> int:
-        """Return when the last lease expires on the cached copies that this directory gave peers.
+        """Return the time after which no other node can read its cached copies of these keys.
 
-        After that time, no other node can read those copies. While caching is enabled, the leases
-        can still be extended, so the result may increase.
+        This is the latest expiry of the leases that this directory has granted. While caching is
+        enabled, the leases can be extended, so a later call may return a later time.
         """
         return self._leases.until_ms()
 
@@ -511,7 +511,7 @@ class Directory:
         self._send_and_await(entry, txn, dict(others), now_ms)
 
     def _write(self, entry: Entry, txn: Txn, now_ms: int) -> None:
-        """Send the write to the backing store, now that no cached copy is readable.
+        """Send the write to the backing store, now that the key's cached copies are invalidated.
 
         The transaction moves from phase INVALIDATING to WRITING.
         """
@@ -564,7 +564,8 @@ class Directory:
     def _expire(self, entry: Entry, txn: Txn) -> None:
         """Delete an expired value, and then continue the request as if the key were missing.
 
-        No invalidation is needed, because every copy expires no later than the value.
+        No invalidation is needed, because the cached copies have a TTL too, and have already
+        expired.
         """
         entry.phase = Phase.EXPIRING
         slot = self.slot_of(entry.key)
@@ -665,9 +666,11 @@ class Directory:
     ) -> None:
         """Fail the request with 503 if nothing was written, or with 504 if the outcome is unknown.
 
-        After an unknown outcome, the transaction stays open in phase RESOLVING until the backing
-        store has fenced off the write. If the failed write was only this directory's own deletion
-        of an expired value, the client's request had no effect and gets a 503.
+        After an unknown outcome, the transaction stays open (phase RESOLVING) until the backing
+        store guarantees that the write can no longer take effect.
+
+        The directory also deletes an expired value before it executes a request. If that delete
+        fails, the request itself has not run, so it always gets 503.
         """
         if not event.unknown:
             self._finish_not_applied(entry, txn, event, now_ms)
@@ -697,7 +700,8 @@ class Directory:
     def _resolved(self, entry: Entry, txn: Txn, event: MemoryRead, peer: str, now_ms: int) -> None:
         """Close the transaction of a write whose outcome was unknown.
 
-        The backing store has returned the key's current value, and can no longer apply that write.
+        The backing store has returned the key's current value, and guarantees that the write cannot
+        take effect later.
         """
         self._learn(entry, event.record)
         self.trace.append(f"{now_ms}: {entry.key!r} txn {txn.id}: resolved, {entry.version}")
@@ -719,9 +723,9 @@ class Directory:
             self._advance(entry, txn, now_ms)
 
     def _fetched(self, entry: Entry, txn: Txn, event: FetchReply, peer: str, now_ms: int) -> None:
-        """Continue with the value that `peer` sent from its cache.
+        """Continue the transaction with the value that `peer` sent from its cache.
 
-        If the peer no longer had a copy, remove it from the nodes that cache the key.
+        If the peer no longer had a copy, remove the peer from the list of nodes that cache the key.
         """
         del txn.waiting[peer]
         if event.version:
@@ -830,10 +834,10 @@ class Directory:
         self._finish(entry, now_ms)
 
     def _finish_not_applied(self, entry: Entry, txn: Txn, event: MemoryFailed, now_ms: int) -> None:
-        """Refuse a request that the backing store did not apply.
+        """Fail a request with 503, because its backing store operation failed without any effect.
 
-        Tell the requester to retry at another node if the key has moved there: another process owns
-        the key's hash slot, and this directory has already stopped granting cached copies.
+        The response asks the requester to retry at another node if the key has moved. The key
+        counts as moved if another process owns its hash slot and caching is already disabled here.
         """
         moved = event.lost and self.uncached
         code = "home_unavailable" if moved else event.code
@@ -871,7 +875,7 @@ class Directory:
     def _refuse_unavailable(
         self, peer: str, boot: str, message: Request, reason: str, now_ms: int
     ) -> None:
-        """Refuse a request with 503, and ask for a retry if some node will soon serve the key."""
+        """Refuse a request with 503. If a node will soon serve the key, mark it as retryable."""
         soon = not self._owns(message.key)
         if not self.withdrawal_reason:
             # Just after a start, the peers' Hello messages may still cut the lease wait short.

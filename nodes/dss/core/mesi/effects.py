@@ -57,7 +57,7 @@ class Read(msgspec.Struct, frozen=True, gc=False):
 
 
 class Write(msgspec.Struct, frozen=True, gc=False):
-    """A client writes `key`. GetExclusive documents the fields."""
+    """A client's request to write `key`. See `messages.GetExclusive` for the fields."""
 
     ref: int
     key: str
@@ -104,7 +104,8 @@ class ReleaseLoadLease(msgspec.Struct, frozen=True, gc=False):
 class SlotsAcquired(msgspec.Struct, frozen=True, gc=False):
     """The backing store has recorded this process as the owner of this node's hash slots.
 
-    `sequences` maps each slot to a number above every version ever used for a key in that slot.
+    `sequences` maps each slot to the starting point for new version numbers, which is higher than
+    every version that a key in that slot has ever had.
     """
 
     sequences: dict[int, int]
@@ -145,8 +146,8 @@ class HeartbeatResult(msgspec.Struct, frozen=True, gc=False):
 class ProbeResult(msgspec.Struct, frozen=True, gc=False):
     """The result of a ProbeSlot, which checks in the backing store whether node `home` is alive.
 
-    That node's heartbeats raise the sequence number of its first hash slot. `sequence` is the
-    slot's sequence number if the process `home_boot` still owns the slot, and 0 otherwise.
+    Each heartbeat of `home` raises the sequence number of its first hash slot, and `sequence` is
+    that number. It is 0 if the slot no longer belongs to the process with boot id `home_boot`.
     """
 
     home: str
@@ -159,7 +160,10 @@ class ProbeResult(msgspec.Struct, frozen=True, gc=False):
 
 
 class MemoryRead(msgspec.Struct, frozen=True, gc=False):
-    """The result of ReadMemory or FenceMemory: the key's stored `record`, or None if missing."""
+    """The result of reading a key from the backing store (ReadMemory or FenceMemory).
+
+    `record` is None if the key does not exist.
+    """
 
     key: str
     txn: int
@@ -245,10 +249,10 @@ class DeleteMemory(msgspec.Struct, frozen=True, gc=False):
 
 
 class FenceMemory(msgspec.Struct, frozen=True, gc=False):
-    """Fence off a write whose outcome is unknown, and read the key in the same atomic step.
+    """Prevent a write whose outcome is unknown from taking effect later, and read the key.
 
-    Afterwards, the backing store rejects every write to the hash slot `slot` with a version up to
-    `version`.
+    The backing store does both atomically. From then on, it rejects every write to hash slot `slot`
+    whose version is `version` or lower.
     """
 
     key: str
@@ -275,10 +279,11 @@ class TakeOverSlots(msgspec.Struct, frozen=True, gc=False):
 
 
 class Heartbeat(msgspec.Struct, frozen=True, gc=False):
-    """Show that this node is alive, by raising a hash slot's sequence number in the backing store.
+    """Write a heartbeat to the backing store, to show other nodes that this node is alive.
 
-    The number is raised to `version`, and only if this process still owns the slot. The result
-    arrives as a HeartbeatResult, unless the backing store is unavailable.
+    The write raises the sequence number of hash slot `slot` to `version`, provided that this
+    process still owns the slot. The result arrives as a HeartbeatResult. No result arrives if the
+    backing store is unavailable.
     """
 
     slot: int

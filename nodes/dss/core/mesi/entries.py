@@ -110,7 +110,8 @@ class LoadLease:
 class Entry:
     """What a key's home node knows about the key: who caches it, and its open transaction.
 
-    `version` and `expires_ms` match the backing store only while `known` is True.
+    `version` and `expires_ms` describe the key's value in the backing store. They are valid only
+    while `known` is True.
     """
 
     __slots__ = (

@@ -73,9 +73,10 @@ class Sieve:
         link.size = 0
 
     def victim(self, evictable: Callable[[Link], bool]) -> Link | None:
-        """Return the next cache line to evict, or None if the cache fits or none is evictable.
+        """Return the next cache line to evict, or None if the cache is within its capacity.
 
-        Two passes over the queue are enough, because the first one clears every `visited` flag.
+        Also return None if no line is evictable. The search skips recently read lines, but clears
+        their `visited` flag as it goes, so it needs at most two passes over the queue.
         """
         if self.held_bytes <= self.capacity_bytes:
             return None

@@ -23,7 +23,9 @@ from dss.core.mesi.states import State
 
 
 class FailoverHome(Directory):
-    """Serves the keys of another cache node while that node is down. Reusable after `end`.
+    """Serves the keys of another cache node while that node is down.
+
+    After `end`, the same object can serve a later failover of that node.
 
     Args:
         own: the coherence directory of the keys whose home is this node.
@@ -65,7 +67,7 @@ class FailoverHome(Directory):
         self.load_leases.close()
 
     def suspend(self) -> None:
-        """Stop accepting new requests, and also refuse those that are already queued."""
+        """Stop serving the other node's keys: refuse both new and already queued requests."""
         self.end()
         self.withdrawal_reason = "waiting for the copies granted by the failed home to expire"
 

@@ -6,8 +6,9 @@ node answers immediately even if its backing store is slow. The suspicion ends w
 the node arrives. Until then, reads of its keys either wait for another node to take over or fail
 with 503. Such reads also trigger further probes.
 
-A wrong suspicion is harmless, because a late response is simply declined. Writes that were already
-sent wait for their full timeout, because abandoning a write makes its outcome unknown.
+A wrong suspicion is harmless, because reads are safe to retry, and a late response to an abandoned
+read is not used. Writes that were already sent wait for their full timeout, because abandoning a
+write makes its outcome unknown.
 """
 
 from __future__ import annotations
@@ -71,18 +72,18 @@ class FailureDetector:
         return due
 
     def due(self, now_ms: int) -> list[str]:
-        """Return the nodes that have sent nothing for half the timeout while reads are pending.
+        """Return the silent nodes that the caller must now probe, or suspect of having failed.
 
-        The caller probes such a node. If the node was already probed, the caller suspects it of
-        having failed.
+        A node is due for a probe if reads are pending there and it has sent nothing for half the
+        timeout. It is due to be suspected if it does not answer the probe either.
         """
         waited_for = [node for node, reads in self._reads.items() if reads]
         return [node for node in waited_for if now_ms >= self._due_ms(node)]
 
     def is_probed(self, node: str) -> bool:
-        """Return True if `node` has been probed since it last sent a message.
+        """Return True if this node has probed `node`, and has heard nothing from it since.
 
-        A message in the same millisecond as the probe counts as its reply.
+        A message received in the same millisecond as the probe counts as a reply.
         """
         return self._probed_ms.get(node, -1) > self._since_ms(node)
 

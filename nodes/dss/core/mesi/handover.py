@@ -146,7 +146,10 @@ class Handover:
     # --- queries ----------------------------------------------------------------------------
 
     def directory_of(self, key: str) -> Directory:
-        """Return the coherence directory on this node that must serve or refuse `key`."""
+        """Return the coherence directory that handles requests for `key` on this node.
+
+        This is the node's own directory, unless it is serving the key for a node that is down.
+        """
         if not self.failover_homes:
             return self._own
         return self.failover_homes.get(self._home_of(key), self._own)
@@ -261,9 +264,10 @@ class Handover:
             self._agent.on_serving(peer, now_ms)
 
     def start_failover(self, home: str, boot: str, sequences: dict[int, int], now_ms: int) -> None:
-        """Start serving the given hash slots of node `home`, and announce that to all peers.
+        """Start serving keys in place of node `home`, and announce that to all peers.
 
-        The caller guarantees that no cached copy granted by that node is still readable.
+        `sequences` has an entry for each hash slot to serve. The caller guarantees that no node can
+        still read a cached copy that `home` granted.
         """
         if self.stage is not Stage.SERVING:
             return
@@ -277,15 +281,18 @@ class Handover:
         self._broadcast(FailoverStarted(self._own.epoch, home, boot))
 
     def on_takeover_failed(self, event: SlotTakeoverFailed) -> None:
-        """Retry taking over a node's hash slots, unless that node has restarted and reconnected."""
+        """Retry a failed attempt to take over another node's hash slots in the backing store.
+
+        Do not retry if that node has restarted and reconnected, or if this node is shutting down.
+        """
         link = self._links.get(event.home)
         if self.stage is Stage.SERVING and (link is None or link.boot == event.home_boot):
             self._out.append(TakeOverSlots(event.home, event.home_boot))
 
     def advance(self, now_ms: int) -> None:
-        """Advance this node's startup or shutdown, and its work on the keys of nodes that are down.
+        """Make progress on this node's startup or shutdown, and on requests for down nodes' keys.
 
-        This is called after every event, unless `is_idle` is True.
+        Call this after every event, unless `is_idle` is True.
         """
         if self.stage is Stage.SERVING and not self._announced:
             self._start_serving(now_ms)
@@ -313,8 +320,9 @@ class Handover:
     def _start_serving(self, now_ms: int) -> None:
         """At startup, acquire this node's hash slots, and then announce that it is serving.
 
-        The slots are acquired only once no cached copy granted by this node's previous process is
-        readable. If a peer has taken over the keys, that peer serves them in the meantime.
+        Other nodes may still cache values from before this node's restart. This node acquires the
+        slots only when those copies are no longer readable. If a peer has taken over the keys, that
+        peer serves them in the meantime.
         """
         own = self._own
         if self._readers is not None and not self._readers:

@@ -48,15 +48,18 @@ class Leases:
         return self._lengths_ms.get(home, self._lease_ms)
 
     def set_length(self, home: str, lease_ms: int) -> None:
-        """Record the length of the leases under which node `home` grants cached copies.
+        """Record the lease length that node `home` uses for cached copies of its keys.
 
-        That node stops sending invalidations once a lease of that length has expired. This node
-        must therefore not read the copies for longer, even if its own configured lease is longer.
+        Once a lease has expired at `home`, that node stops sending invalidations for the copies.
+        This node therefore uses the shorter of `lease_ms` and its own configured lease length.
         """
         self._lengths_ms[home] = min(self._lease_ms, less_margin_ms(lease_ms))
 
     def at(self, home: str, now_ms: int) -> Lease:
-        """Return the lease on the cached copies from `home`, first replacing it if it expired."""
+        """Return the lease on this node's cached copies from node `home`.
+
+        If that lease has expired, replace it and return the new lease, which covers no copies yet.
+        """
         lease = self.by_home.get(home)
         if lease is None or now_ms >= lease.end_ms > 0:
             if lease is not None and lease.lines:
@@ -66,7 +69,7 @@ class Leases:
         return lease
 
     def extend(self, home: str, sent_ms: int, now_ms: int) -> Lease:
-        """Extend the lease on the cached copies from `home`, which has responded to a request.
+        """Extend the lease on the cached copies from node `home`, after a response from that node.
 
         The new period starts at `sent_ms`, when the request was sent, so that the lease expires on
         this node before it expires at `home`.
@@ -90,8 +93,8 @@ class Leases:
 class PeerLease:
     """A home node's record of the lease under which one peer may read its cached copies.
 
-    `number` increases whenever the lease ends and a new one replaces it. Copies that were granted
-    under an earlier number count as expired.
+    `number` counts the peer's leases: it increases when a lease ends and a new one replaces it. A
+    cached copy is valid only under the lease in which it was granted.
     """
 
     __slots__ = ("end_ms", "number")
@@ -135,14 +138,14 @@ class PeerLeases:
         return peer == self._me or now_ms < self.of(peer).end_ms
 
     def until_ms(self) -> int:
-        """Return the time by which all other nodes' leases on their cached copies will expire."""
+        """Return the latest expiry time of the leases that this node has granted to other nodes."""
         return max(
             (lease.end_ms for peer, lease in self._by_peer.items() if peer != self._me), default=0
         )
 
 
 def less_margin_ms(length_ms: int) -> int:
-    """Return how long the holder may rely on a lease or TTL: its length minus the drift margin."""
+    """Shorten a lease or TTL by a margin for clock drift, to get the time that is safe to use."""
     return length_ms * (1_000_000 - DRIFT_PPM) // 1_000_000 - 1
 
 

@@ -81,9 +81,9 @@ class LoadLeaseTable:
         self._deadlines: Deadlines[LoadLease | Waiter] = Deadlines()
 
     def window(self, peer: str, boot: str) -> DedupWindow:
-        """Return the record of request ids that deduplicates a peer's load lease requests.
+        """Return the ids of the load lease requests seen from `peer`, to detect duplicates.
 
-        A new record is started when the peer's boot id changes.
+        The record starts empty again when the peer restarts (when `boot` changes).
         """
         window = self._windows.get(peer)
         if window is None or window.boot != boot:
@@ -93,9 +93,9 @@ class LoadLeaseTable:
     def acquire(
         self, entry: Entry, peer: str, boot: str, message: GetLoadLease, now_ms: int
     ) -> None:
-        """Grant the key's load lease, queue the request behind the current holder, or deny it.
+        """Grant, queue or deny a request for a load lease: the right to load the key's value.
 
-        The caller has checked that the requester saw the key's current version.
+        The caller has checked that the key has not changed since the requester read it.
         """
         lease = entry.load_lease
         if self.closed:
@@ -122,9 +122,9 @@ class LoadLeaseTable:
             self._deadlines.add(waiter, waiter.end_ms)
 
     def on_write(self, entry: Entry) -> None:
-        """End the key's load lease, because a write or delete of the key has begun.
+        """Revoke any client's right to load the key's value, because a write or delete has begun.
 
-        The clients that were waiting for the load are told to read the key again.
+        The clients that were waiting for that load are told to read the key again.
         """
         lease = entry.load_lease
         if lease is not None:
@@ -133,11 +133,11 @@ class LoadLeaseTable:
                 self._wake_to_reread(lease, waiter)
 
     def release(self, entry: Entry, number: int, now_ms: int, *, failed: bool = False) -> None:
-        """Release the load lease with token `number`, and grant a new one to the first waiter.
+        """Release a client's right to load the key's value, and pass it to the first waiter.
 
-        Do nothing if that lease has already ended. If the load `failed`, deny all waiters instead.
-        Their loads would probably fail too, one after another, and the last waiter would have to
-        wait for all of those failures.
+        `number` is the token of that load lease. Do nothing if the lease has already ended. If
+        `failed` is True, deny the lease to all waiters. Otherwise each would probably fail in turn,
+        and the last would have to wait for all of those failures.
         """
         lease = entry.load_lease
         if lease is None or lease.number != number:
@@ -149,7 +149,7 @@ class LoadLeaseTable:
         self._grant_to_next(lease, now_ms)
 
     def on_link_down(self, peer: str) -> None:
-        """Remove a disconnected peer's waiting requests. The peer resends them by itself."""
+        """Drop the queued load lease requests of a disconnected peer, which will retry them."""
         if self.waiting:
             for lease in self._open:
                 for waiter in [one for one in lease.waiters if one.peer == peer]:
@@ -161,7 +161,7 @@ class LoadLeaseTable:
         self.revoke_all()
 
     def revoke_all(self) -> None:
-        """Revoke all load leases, because another node may have written their keys."""
+        """Revoke all clients' rights to load values, as another node may have written the keys."""
         for lease in list(self._open):
             self.on_write(lease.entry)
             self._forget(lease.entry)
@@ -229,11 +229,11 @@ class LoadLeaseTable:
         self.reply(peer, boot, message, claim=number)
 
     def _grant_to_next(self, lease: LoadLease, now_ms: int, first_number: int = 0) -> None:
-        """End the load lease, and grant a new one to the first waiter whose process is alive.
+        """Pass the load lease (the right to load the key's value) to the first waiter still alive.
 
-        Earlier holders whose load leases timed out may still store the values that they load.
-        `first_number` is the oldest token that is still accepted for such a write, or 0 if only the
-        new lease's token is.
+        The new lease gets a new token. A client whose lease timed out may still finish loading and
+        store its value, so tokens from `first_number` upward stay valid. If `first_number` is 0,
+        only the new token is valid.
         """
         self._end(lease)
         while lease.waiters:
@@ -254,7 +254,10 @@ class LoadLeaseTable:
         self._deadlines.remove(lease, lease.end_ms)
 
     def _end_overdue(self) -> bool:
-        """End the oldest timed-out load lease, to free capacity. Return False if there is none."""
+        """Remove the oldest timed-out load lease, to make room in the table for a new one.
+
+        Return False if no lease has timed out.
+        """
         for lease in self._overdue:
             self._end(lease)
             self._forget(lease.entry)

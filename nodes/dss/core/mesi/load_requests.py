@@ -88,9 +88,10 @@ class LoadRequester:
         self._read(LoadOperation(op, now_ms + op.wait_ms), now_ms)
 
     def on_read(self, result: CacheResult, now_ms: int) -> None:
-        """Return a read's result to the client, unless the value is missing or about to expire.
+        """Handle the result of a read by a client that has offered to load the value.
 
-        In that case, first request the load lease: the client's exclusive right to load the value.
+        If the value is missing or about to expire, request the load lease: the client's exclusive
+        right to load the value. Otherwise return the result to the client.
         """
         load = self.reading.pop(result.ref)
         expiring = result.status == 200 and 0 < result.ttl_left_ms <= load.op.stale_ms
@@ -129,9 +130,9 @@ class LoadRequester:
             self._respond(load, message.claim, message.reason, now_ms)
 
     def on_lost(self, node: str, now_ms: int) -> None:
-        """Restart the operations that are waiting for a load lease from `node`.
+        """Restart the reads that have asked `node` for the right to load a value (a load lease).
 
-        The link to that node has gone down or been reconnected, so its replies may have been lost.
+        The link to `node` went down or was replaced, so its replies may have been lost.
         """
         for pending in self._pending.values():
             if pending.node == node and pending.load is not None:
@@ -163,9 +164,10 @@ class LoadRequester:
         self._agent.on_operation(Read(load.op.ref, load.op.key), now_ms)
 
     def _reread(self, load: LoadOperation, backoff_ms: int, now_ms: int) -> None:
-        """Read the key again after `backoff_ms`, if the previous read found no value.
+        """Retry a read that found no value, after `backoff_ms`.
 
-        If that read found a value, which is about to expire, return the value to the client now.
+        If the read did find a value, do not retry. Return that value to the client, although it is
+        about to expire.
         """
         assert load.read_result is not None, load.op
         if load.read_result.status == 200:
@@ -207,7 +209,10 @@ class LoadRequester:
         self._agent.emit(Send(node, message))
 
     def _respond(self, load: LoadOperation, claim: int, reason: str, now_ms: int) -> None:
-        """Return the read's result to the client, with the load lease token if one was granted."""
+        """Send the client the result of its read, and tell it whether it may load the value.
+
+        `claim` is the token of the load lease that allows the load, or 0 if none was granted.
+        """
         read_result = load.read_result
         assert read_result is not None, load.op
         if read_result.status == 200:

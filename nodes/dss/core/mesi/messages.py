@@ -44,7 +44,8 @@ ANY_VERSION: Final = -1
 class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A value as held by the backing store.
 
-    `expires_ms` is the expiry time on the reading node's CLOCK_BOOTTIME, or 0 if there is no TTL.
+    `expires_ms` is the time at which the value expires, or 0 if it has no TTL. The time is on this
+    node's clock (CLOCK_BOOTTIME), not the backing store's.
     """
 
     value: bytes
@@ -59,9 +60,9 @@ class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class GetShared(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
     """A request to a key's home node to read the key.
 
-    The home remembers request ids for deduplication. `floor` is the lowest id among the sender's
-    pending requests, and tells the home that it can forget all lower ids. The request times out
-    after `wait_ms`.
+    The home remembers request ids for deduplication. `floor` is the lowest id for which the sender
+    still awaits a response, so the home can forget all lower ids. The request times out after
+    `wait_ms`.
     """
 
     key: str
@@ -82,9 +83,9 @@ class GetExclusive(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False
         ttl_ms: the new TTL, or 0 for none.
         if_match, if_none_match: versions, or ANY_VERSION. None means no condition.
         delta: the amount that INCR adds.
-        keep_ttl: for INCR, apply `ttl_ms` only if the counter does not exist yet.
-        claim: if not 0, write only while this load lease (a client's right to load the value) is
-            still valid.
+        keep_ttl: if True, INCR applies `ttl_ms` only when it creates the counter.
+        claim: the token of a load lease (a client's right to load the value), or 0 for none. With a
+            token, the write succeeds only if the token is still valid.
         count: the number of client writes combined into this request. The home allocates that many
             versions and returns the last one.
     """
@@ -142,7 +143,10 @@ class GrantAck(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
 
 
 class Evict(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
-    """Notifies a key's home node that the sender evicted the cached copy that `txn` granted."""
+    """Notifies a key's home node that the sender has evicted its cached copy of the key.
+
+    `txn` is the id of the transaction in which the sender received that copy.
+    """
 
     key: str
     epoch: int
@@ -151,9 +155,9 @@ class Evict(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
 
 
 class Renew(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):
-    """Renews the lease under which the sender reads all cached copies granted by the receiver.
+    """Asks a home node to renew the sender's lease on the cached copies of that node's keys.
 
-    Any other request to the receiver renews that lease too.
+    One lease covers all those copies. Cache reads and writes sent to the home node renew it too.
     """
 
     epoch: int
@@ -168,11 +172,12 @@ class Grant(msgspec.Struct, frozen=True, array_like=True, tag=10, gc=False):
     """The response of a key's home node to a successful read or write.
 
     Attributes:
-        state: the MESI state in which the requester may cache the value. With 0 (I), it must not
-            cache the value, and sends no GrantAck.
+        state: the MESI state in which the requester may cache the value. If the state is I (0), the
+            requester neither caches the value nor acknowledges this message.
         version: the value's version, or 0 after a delete.
         ttl_left_ms: the remaining TTL, or 0 if the value has none.
-        boot: identifies the requester's process, because request ids restart at 1 in each process.
+        boot: the boot id of the requester's process. Request ids restart at 1 in each process, so
+            `request` alone could match a request made after a restart.
     """
 
     key: str
@@ -212,8 +217,8 @@ class Refuse(msgspec.Struct, frozen=True, array_like=True, tag=11, gc=False):
 class Invalidate(msgspec.Struct, frozen=True, array_like=True, tag=12, gc=False):
     """Orders a node to drop its cached copy of `key`.
 
-    If a copy granted before transaction `txn` is still in transit, the node must not cache that one
-    either.
+    `txn` is the home node's transaction id. If a response from an earlier transaction arrives after
+    this message, the node must not cache its value either.
     """
 
     key: str
@@ -232,9 +237,9 @@ class Downgrade(msgspec.Struct, frozen=True, array_like=True, tag=13, gc=False):
 
 
 class LeaseGrant(msgspec.Struct, frozen=True, array_like=True, tag=14, gc=False):
-    """The reply to Renew, a node's request to extend the lease on its cached copies.
+    """A home node's reply to Renew, which asks it to extend a node's lease on cached copies.
 
-    `request` is the id of that request, or 0 if the lease was not extended.
+    `request` is the id of the Renew if the lease was extended, and 0 if it was not.
     """
 
     epoch: int
@@ -258,9 +263,10 @@ class Leaving(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=False):
 
 
 class HandoverAck(msgspec.Struct, frozen=True, array_like=True, tag=21, gc=False):
-    """The reply to a node that is shutting down: the sender no longer caches that node's keys.
+    """A peer's confirmation to a node that is shutting down: it no longer caches that node's keys.
 
-    If `moved` is True, the sender also routes that node's keys to the node that took them over.
+    If `moved` is True, the peer also sends its requests for those keys to the node that took them
+    over.
     """
 
     epoch: int
@@ -300,9 +306,12 @@ class Serving(msgspec.Struct, frozen=True, array_like=True, tag=24, gc=False):
 class Hello(msgspec.Struct, frozen=True, array_like=True, tag=25, gc=False):
     """The first message on a new link between cache nodes.
 
-    If the receiver has restarted, this message confirms that the sender no longer reads the cached
-    copies that the receiver's previous process granted. `lease_ms` is the sender's configured lease
-    length, which can differ between nodes during a rolling restart.
+    It confirms that the sender no longer reads any cached copy that an earlier process of the
+    receiver granted. A restarted receiver waits for this confirmation before it serves its keys, or
+    else for the leases on those copies to expire.
+
+    `lease_ms` is the sender's configured lease length, which can differ between nodes during a
+    rolling restart.
     """
 
     epoch: int
@@ -345,7 +354,7 @@ class HomeFailed(msgspec.Struct, frozen=True, array_like=True, tag=28, gc=False)
 
 
 class HomeFailedAck(msgspec.Struct, frozen=True, array_like=True, tag=29, gc=False):
-    """The reply to HomeFailed: the sender has dropped the cached copies from the failed process."""
+    """The reply to HomeFailed: the sender no longer caches any of the failed node's keys."""
 
     epoch: int
     home: str

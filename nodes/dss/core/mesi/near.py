@@ -63,7 +63,10 @@ clients' leases have ended.
 
 
 class NearClient:
-    """The state of one client's near cache, for the duration of one uninterrupted lease."""
+    """This node's record of one client's near cache (a cache inside the client's process).
+
+    The record lasts until the client's lease on its copies ends. A new lease gets a new record.
+    """
 
     __slots__ = ("counts", "end_ms", "homes", "keys", "ref", "unacked", "until_ms")
 
@@ -97,7 +100,7 @@ class NearLine:
 
 
 class Barrier:
-    """Holds back events that would make near-cache copies stale, until clients drop the copies."""
+    """Events, such as writes, that must wait until clients have dropped their near-cache copies."""
 
     __slots__ = ("events", "invalidations", "until_ms")
 
@@ -222,8 +225,8 @@ class NearTracker:
     def release_deferred(self, events: Sequence[Event], now_ms: int) -> Sequence[Event]:
         """Expire clients' near-cache leases, and return the events to process now.
 
-        These are the deferred events that no longer wait for a client to drop a copy, followed by
-        `events`.
+        An event is deferred while clients still hold near-cache copies that it would make stale.
+        The result lists the deferred events whose wait is over, followed by `events`.
         """
         while self.clients:
             client = next(iter(self.clients.values()))
@@ -241,7 +244,11 @@ class NearTracker:
         return [*released, *events] if released else events
 
     def defer(self, event: Any, now_ms: int) -> bool:
-        """Defer `event` and return True if clients must first drop near-cache copies."""
+        """If `event` would make copies in clients' near caches stale, defer it and return True.
+
+        The event is processed once the clients have dropped those copies or their leases have
+        expired. Later events from the same peer may be deferred too, to keep them in order.
+        """
         kind = type(event)
         if kind is Write:
             return self._defer_until_dropped(("key", event.key), event, now_ms)
@@ -284,15 +291,16 @@ class NearTracker:
 
     @property
     def needs_step(self) -> bool:
-        """True if `CacheNode.step` should run, to send invalidations or release deferred events."""
+        """True if invalidations or deferred events are pending, so `CacheNode.step` should run."""
         return bool(self._out or self._barriers)
 
     # --- invalidation -----------------------------------------------------------------------
 
     def _defer_until_dropped(self, scope: Scope, event: Event, now_ms: int) -> bool:
-        """Tell clients to drop their near-cache copies in `scope`; defer `event` until they have.
+        """Invalidate clients' near-cache copies in `scope`, and defer `event` until they are gone.
 
-        Return False, without deferring, if there are no such copies.
+        `scope` is one key, the keys of one home node, or all keys. Return True if `event` was
+        deferred, or False if no client has such a copy.
         """
         barrier = self._barriers.get(scope)
         if barrier is None:
@@ -319,8 +327,8 @@ class NearTracker:
 
         Return the invalidation's number, which the client repeats in its acknowledgement.
 
-        To drop the keys of one home node, callers pass None and so drop all keys. That case is too
-        rare to justify listing the keys.
+        There is no way to drop only the keys of one home node. That is rarely needed, so callers
+        drop all keys instead.
         """
         number = self._next_number
         self._next_number += 1
@@ -362,7 +370,10 @@ class NearTracker:
         return True
 
     def _end(self, client: NearClient) -> None:
-        """End the client's near-cache lease. `_sweep` later frees the records of its copies."""
+        """End the lease under which a client may read its near cache.
+
+        The records of the keys that it cached are freed later, by `_sweep`.
+        """
         del self.clients[client.ref]
         client.until_ms = client.end_ms = 0
         client.unacked.clear()

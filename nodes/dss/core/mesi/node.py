@@ -332,10 +332,10 @@ class CacheNode:
             self.directory.on_slots_acquired(event)
 
     def _on_slots_taken_over(self, event: SlotsTakenOver, now_ms: int) -> None:
-        """Handle this node's acquisition of another node's hash slots.
+        """Handle the backing store's report that this node now owns another node's hash slots.
 
-        If that node handed the slots over in a graceful shutdown, serve them at once. If that node
-        failed, first wait until its leases, and the cached copies that it granted, have expired.
+        If that node handed the slots over in a graceful shutdown, serve them at once. If it failed,
+        first wait until no node can still read a cached copy of its keys.
         """
         home, boot = event.home, event.home_boot
         if self.takeovers is not None and self.takeovers.has_begun(home, boot):
@@ -352,9 +352,9 @@ class CacheNode:
     def _collect(self, effects: list[Effect], now_ms: int) -> None:
         """Append all pending effects (I/O requests) to `effects`.
 
-        Messages from this node to itself are delivered immediately instead, in order. The loop
-        terminates because a local request causes a bounded exchange of messages, and every queue is
-        bounded.
+        A message from this node to itself is not appended, but handled immediately, which can
+        produce more effects. The loop still ends, because each request causes a bounded number of
+        messages, and every queue is bounded.
         """
         local: deque[Effect] = deque()
         self._take(local)

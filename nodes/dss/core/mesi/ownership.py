@@ -25,11 +25,11 @@ store (directory.py).
 Only a heartbeat can restore an expired lease. The peers' replies are not enough, because a peer
 that took over the keys may have restarted since, and would not remember its takeover.
 
-A peer may also take over and write the keys, and the backing store may then lose the record of that
-takeover. When the lease expires, the home therefore marks all values that it has read from the
-store as possibly stale. It marks them again once per lease period, until the lease is restored.
-This interval is short enough, because a peer that takes over waits for one lease period before its
-first write.
+Without the lease, the home cannot rule out that a peer has taken over the keys and written them.
+The backing store may not reveal this, because it can lose the record of a takeover. When the lease
+expires, the home therefore marks all values that it has read from the store as possibly stale. It
+repeats this once per lease period until the lease is restored. This interval is short enough,
+because a peer that takes over waits for one lease period before its first write.
 """
 
 from __future__ import annotations
@@ -126,13 +126,13 @@ class OwnershipLease:
     def on_replaced(self, now_ms: int) -> None:
         """Prepare to stop serving, because a peer has announced that it took over this node's keys.
 
-        The other nodes route to that peer until this node rejoins with a new boot id. This node
-        must therefore stop even if the backing store has lost the record of the takeover.
+        This node must stop even if the backing store still lists it as the keys' owner, because the
+        other nodes now send their requests to that peer.
 
-        This node first writes a heartbeat to the backing store, and stops when the result arrives.
-        The heartbeat is needed because a store that was rolled back may list an earlier process of
-        this node as the keys' owner. The heartbeat corrects that record. Otherwise the cache
-        service would conclude that a second process is running with this node's id.
+        Before it stops, this node writes one heartbeat to the backing store and waits for the
+        result. If the store was rolled back, it may list an earlier process of this node as the
+        owner. The cache service would mistake that for a second process running with this node's
+        id. The heartbeat records the current process instead.
         """
         self._replaced = True
         self._send_heartbeat(now_ms)
@@ -141,8 +141,8 @@ class OwnershipLease:
         """Renew the ownership lease, which guarantees that no other node serves this node's keys.
 
         Three times per lease period, ask all peers to confirm that they are not taking over the
-        keys. Also write a heartbeat to the backing store if a peer is disconnected or late to
-        confirm, or if confirmations are not enough, as after the lease has expired.
+        keys. If a peer is disconnected or slow to confirm, also write a heartbeat to the backing
+        store. Write one too if the lease has expired, because only a heartbeat can restore it.
         """
         if now_ms < self._due_ms:
             return

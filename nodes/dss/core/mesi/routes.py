@@ -40,7 +40,10 @@ class Routes:
         return self._successors.get(home, home)
 
     def is_expected(self, home: str, now_ms: int) -> bool:
-        """Return True if the unreachable node `home` is expected to connect or be replaced soon."""
+        """Return True if some node is expected to serve the keys of the unreachable `home` soon.
+
+        Either `home` has not connected yet and still may, or a peer may be taking over its keys.
+        """
         if home in self.reachable:
             return now_ms < self._failover_until_ms.get(home, 0)
         return now_ms < self._discovery_until_ms
@@ -68,7 +71,7 @@ class Routes:
             self._level_3_nodes.pop(event.peer, None)
 
     def on_lost(self, node: str) -> None:
-        """Mark `node` unreachable, and stop routing other nodes' keys to it."""
+        """Mark `node` unreachable. If it was serving keys for other nodes, forget those routes."""
         self.reachable[node] = False
         self._successors = {home: at for home, at in self._successors.items() if at != node}
 
@@ -76,10 +79,10 @@ class Routes:
         self._left[home] = self.boots[home]
 
     def may_fail_over(self, home: str, home_boot: str) -> bool:
-        """Return True if a peer may still replace the process `home_boot` of node `home`.
+        """Return True if it is not too late for a peer to take over the keys of node `home`.
 
-        Return False once that node has restarted, and its new process has announced that it is
-        serving.
+        `home_boot` identifies the process that went down. It is too late once a newer process of
+        `home` has announced that it is serving the keys.
         """
         boot = self.boots.get(home, "")
         return boot == home_boot or self._serving.get(home) != boot

@@ -112,10 +112,10 @@ class WatchedHome:
 
     @property
     def is_watched(self) -> bool:
-        """True while this node must keep checking the peer's first hash slot in the backing store.
+        """True if this node may still need to probe the peer's hash slot in the backing store.
 
-        The checks run in two periods: before this node starts to take over the peer's keys, and
-        while it waits for the peer's leases to expire.
+        Before a takeover, probes show whether the peer still writes heartbeats. After this node has
+        taken the slots, a probe confirms that it still owns them before it starts serving.
         """
         return not self.taking_over or bool(self.sequences)
 
@@ -170,8 +170,9 @@ class TakeoverMonitor:
     def on_slots_taken_over(self, event: SlotsTakenOver, now_ms: int) -> bool:
         """Start waiting for a failed node's leases to expire, after taking over its hash slots.
 
-        Return False, and do not wait, if that node has restarted. Do the same if this node did not
-        get the failed node's first slot, which is the one that receives its heartbeats.
+        Return True if the wait has started. It does not start if that node has restarted. Nor does
+        it start if this node did not get that node's first slot. Heartbeats are written to that
+        slot, so the node could still be renewing its ownership lease.
         """
         home = self._homes.get(event.home)
         if home is None or home.boot != event.home_boot:
@@ -210,7 +211,7 @@ class TakeoverMonitor:
             home.suspected, home.due_ms = True, now_ms
 
     def on_lease_length(self, peer: str, lease_ms: int) -> None:
-        """Record the length of the leases that `peer` uses, which a takeover must wait out."""
+        """Record the lease length of `peer`. A takeover must wait for its leases to expire."""
         home = self._homes.get(peer)
         if home is not None:
             home.lease_ms = lease_ms
@@ -225,7 +226,10 @@ class TakeoverMonitor:
         self._out.append(Send(peer, OwnershipAck(self._epoch, boot, message.sent_ms)))
 
     def on_probe_result(self, event: ProbeResult, now_ms: int) -> None:
-        """Start taking over a suspected node's keys if its heartbeat has stalled long enough."""
+        """Handle the result of reading a suspected node's heartbeat from the backing store.
+
+        If the node has written no heartbeat for long enough, start taking over its keys.
+        """
         home = self._homes.get(event.home)
         if home is None or home.boot != event.home_boot or home.taking_over or not home.suspected:
             return
@@ -244,15 +248,15 @@ class TakeoverMonitor:
             self._out.append(TakeOverSlots(event.home, event.home_boot))
 
     def on_final_probe(self, event: ProbeResult, now_ms: int) -> dict[int, int] | None:
-        """Return the failed node's hash slots if this node may now serve them, and None otherwise.
+        """Finish a takeover by checking that this node still owns the failed node's first slot.
 
-        This node may serve the slots once a probe (a read of the backing store) confirms that this
-        node still owns the first slot. The probe must have been sent after the failed node's leases
-        expired.
+        The check is a read of the backing store, and counts only if it was sent after the failed
+        node's leases expired. Return None if the takeover cannot finish yet. Otherwise return the
+        hash slots that this node may now serve, with their sequence numbers.
 
-        If this node no longer owns that slot, the result is an empty dict, and the caller must
-        still announce the failover. The announcement makes the supposedly failed node rejoin the
-        cluster. Until that node rejoins, its peers treat it as failed.
+        An empty dict means that this node has lost the slot, so the other node may be alive. The
+        caller must still announce the failover, because the peers already treat that node as
+        failed. The announcement makes it rejoin the cluster.
         """
         home = self._homes.get(event.home)
         if home is None or home.boot != event.home_boot or not home.sequences:
@@ -274,10 +278,10 @@ class TakeoverMonitor:
         self._stopped = True
 
     def on_home_failed_ack(self, peer: str, message: HomeFailedAck) -> None:
-        """Record that `peer` has dropped the cached copies that the failed node granted.
+        """Record that `peer` has dropped its cached copies of a failed node's keys.
 
-        Once all peers have dropped them, this node can serve the failed node's keys one lease
-        period sooner.
+        Once all peers have done so, this node does not have to wait for those copies to expire.
+        That shortens the takeover by one lease period.
         """
         home = self._homes.get(message.home)
         if home is None or home.boot != message.home_boot or not home.sequences:
@@ -297,7 +301,8 @@ class TakeoverMonitor:
     def _mark_alive(self, home: WatchedHome, now_ms: int) -> None:
         """Stop suspecting that the peer `home` has failed.
 
-        It is suspected again if it sends no OwnershipCheck message for one lease period.
+        The peer becomes a suspect again if its periodic OwnershipCheck messages stop for one lease
+        period.
         """
         home.suspected, home.sequence = False, 0
         home.due_ms = now_ms + max(home.lease_ms, self._lease_ms)

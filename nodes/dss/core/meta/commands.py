@@ -49,9 +49,10 @@ class Member(msgspec.Struct, frozen=True, omit_defaults=True):
     """A node that is registered in the cluster metadata.
 
     `incarnation` is the unique id of the node's data directory. It is empty for a lock node,
-    because Raft membership already records the data directories of lock nodes. `lost_disks` lists
-    the ids of any other data directories with which this node has tried to register. Such an
-    attempt suggests that the node lost its original disk.
+    because the Raft membership already records that id.
+
+    If the node tries to register with a different data directory, it has probably lost its disk.
+    `lost_disks` lists the ids of those new directories, not the id of the lost one.
     """
 
     node_id: str
@@ -88,8 +89,8 @@ class RegisterNode(msgspec.Struct, frozen=True, omit_defaults=True):
 class AnnounceAddress(msgspec.Struct, frozen=True, omit_defaults=True):
     """Record a node's address, so that nodes whose configuration omits it can still reach it.
 
-    Lock nodes never send `RegisterNode`. Instead they set `role` here, which adds them to the list
-    of registered nodes.
+    A lock node also sets `role`, which adds it to the list of registered nodes. It needs this
+    because, unlike other nodes, it never sends `RegisterNode`.
     """
 
     since_level: ClassVar[int] = 3
@@ -122,10 +123,10 @@ class SetTable(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class MoveTable(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Reassign queue partitions to nodes, if the assignment is still at `expected_version`.
+    """Change the table that assigns queue partitions to nodes, if it is at `expected_version`.
 
-    This also marks all partitions as bootstrapped (`State.founded`), so that newly assigned nodes
-    join each partition's existing Raft group instead of bootstrapping a new one.
+    The command also records that the partitions' Raft groups already exist (`State.founded`). A
+    newly assigned node then joins the existing group instead of bootstrapping a new one.
     """
 
     since_level: ClassVar[int] = 3

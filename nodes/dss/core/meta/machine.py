@@ -263,7 +263,10 @@ class MetaMachine:
         return result
 
     def _replace_disk(self, command: ReplaceDisk) -> Result:
-        """Record a node's new data directory. Partition leaders then rebuild its replicas."""
+        """Record the new data directory of a node that lost its disk.
+
+        The leaders of that node's queue partitions then rebuild its replicas.
+        """
         member = self.members.get(command.node_id)
         if member is None or member.incarnation not in (command.lost, command.incarnation):
             return _error(

@@ -28,7 +28,10 @@ names all messages of one batch, because each split re-indexes the messages befo
 
 
 class RecordBatches(Partition):
-    """Splits record batches (many messages stored as one record) into smaller parts or records."""
+    """Splits record batches into smaller batches or single-message records.
+
+    A record batch stores many messages as one record.
+    """
 
     def _index_batch(self, queue: Queue, batch: RecordBatch) -> None:
         """Index `batch` under the sequence number of each of its messages."""
@@ -50,9 +53,9 @@ class RecordBatches(Partition):
         return part
 
     def _reinsert(self, queue: Queue, parts: Sequence[Record | RecordBatch]) -> None:
-        """Reschedule the messages in `parts`, which were split off a record batch.
+        """Put messages that were split off a record batch back on a timer or in the delivery queue.
 
-        Leased parts get their visibility timer back. Visible parts are queued for delivery again.
+        Leased messages keep their visibility deadline. The others are queued for delivery.
         """
         if parts[0].state == LEASED:
             self._set_timer(queue, parts, LEASED, parts[0].due_ms)

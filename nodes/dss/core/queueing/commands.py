@@ -126,8 +126,8 @@ class Message(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
 class MessageWithOptions(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """A message with delivery options: a TTL, a priority, a deduplication id or a long delay.
 
-    `delay_ms` allows a longer delay than `Message` does. It replaces `message.delay_ms`, which is
-    always 0 here.
+    The delay is in this struct's `delay_ms`, which has a higher limit than `Message.delay_ms`. The
+    nested `message.delay_ms` is always 0.
     """
 
     message: Message
@@ -164,9 +164,9 @@ class Drop(msgspec.Struct, frozen=True, omit_defaults=True):
 class Send(msgspec.Struct, frozen=True, omit_defaults=True):
     """Append messages to a queue atomically.
 
-    `incarnation` distinguishes queues that reuse a name. The send fails if the partition has
-    another incarnation of the queue, because then either the partition or the sending node has not
-    yet learned that the queue was recreated.
+    `incarnation` distinguishes a queue from deleted queues of the same name. If it differs from the
+    partition's value, the send fails: the queue was recreated, and either the partition or the
+    sending node has not learned of that yet.
     """
 
     queue: Name
@@ -288,7 +288,7 @@ class AckRanges(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Nack(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Report failed attempts. The messages become visible again after `delay_ms`."""
+    """Report that processing failed. The messages become visible again after `delay_ms`."""
 
     queue: Name
     deliveries: Deliveries
@@ -344,8 +344,8 @@ class Redrive(msgspec.Struct, frozen=True, omit_defaults=True):
 
     `sequences` selects the dead letters by sequence number. If it is empty, the command selects all
     messages that were dead-lettered by the time `until_ms`, up to SWEEP_ITEMS_MAX of them. The
-    messages keep their sequence numbers, and their attempt count is reset. If `queue` is a
-    dead-letter queue, the messages that were moved to it return to their original queues.
+    messages keep their sequence numbers, and their attempt count is reset. If `queue` receives the
+    dead letters of other queues, those messages return to the queues that they came from.
     """
 
     since_level: ClassVar[int] = 3
@@ -377,11 +377,11 @@ class DropDead(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Expire(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Make overdue leases, delays and TTLs expire. Only the leader proposes this.
+    """Process due visibility timeouts, delivery delays and TTLs. Only the leader proposes this.
 
-    A partition's clock advances only with the timestamps of log entries, so an idle partition needs
-    this empty command. The command names no messages. Whatever is overdue when the entry is applied
-    expires. An ack or extend earlier in the log therefore still takes effect, and a late or
+    A partition takes its time from the timestamps of log entries, so an idle partition needs this
+    empty command to advance its clock. The command does not list messages: it affects whatever is
+    due when it is applied. It therefore cannot undo an earlier ack or extend, and a late or
     duplicate `Expire` is harmless.
     """
 
@@ -436,7 +436,8 @@ class SentWithOptions(msgspec.Struct, frozen=True, gc=False):
 class Delivered(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A leased message in the result of a `Receive`.
 
-    If `more` is not empty, this object represents a batch of consecutive messages.
+    If `more` is not empty, this object stands for a batch of consecutive messages: `body` belongs
+    to the first one, and `more` holds the other bodies.
     """
 
     sequence: int
@@ -501,9 +502,9 @@ class Withdrawn(msgspec.Struct, frozen=True, gc=False):
 class BulkResult(msgspec.Struct, frozen=True, gc=False):
     """The result of a purge, redrive or dead-letter drop: `count` messages were affected.
 
-    If `more` is True, messages remain, and the caller sends the command again with `until` as its
-    cutoff. The cutoff is a sequence number or a time, and excludes messages that arrived after the
-    first command.
+    If `more` is True, the command reached its limit, and the caller must send it again for the
+    remaining messages. The caller passes `until` (a sequence number or a time) as that command's
+    cutoff, so that messages that arrived after the first command are not affected.
     """
 
     count: int
