@@ -1,4 +1,4 @@
-"""Compare the resident memory of a full cache node with the cache size that the node reports.
+"""Fill a cache node, and compare its resident memory with the cache size that it reports.
 
 Two nodes share one SQLite backing store, and each is responsible for half of the keys. Values are
 written through the first node until its cache is full, and then read through the second.

@@ -124,10 +124,10 @@ class SdkLocks:
 
 
 class StreamLocks:
-    """Generates lock load over DSS's stream protocol directly, with one session per worker.
+    """Generates lock load over DSS's WebSocket protocol directly, with one session per worker.
 
-    This bypasses the SDK's lock layer (handles, owners, keepalives and retries), so it shows what
-    the nodes can do, not what an application gets.
+    This bypasses the SDK's lock API, including its keepalives and retries. The results therefore
+    show the nodes' capacity, not the throughput that an application gets through the SDK.
     """
 
     def __init__(self, urls: list[str]) -> None:

@@ -114,7 +114,10 @@ class Etcd:
             await wait_ready([f"http://127.0.0.1:{port}/health"], node)
 
     async def leader(self) -> str:
-        """Return the leader's client address. The load goes to the leader, as it does for DSS."""
+        """Return the address at which the etcd leader serves clients.
+
+        The benchmark sends its requests to the leader, for both etcd and DSS.
+        """
         for port, node in zip(self._clients, self.nodes, strict=True):
             if node.process.poll() is not None:
                 continue

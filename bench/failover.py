@@ -61,9 +61,9 @@ async def with_retries(request: Callable[[], Awaitable[Value]]) -> Value:
 
 
 async def first_grant_s(acquire: Acquire, first: int, since: float) -> float:
-    """Return the seconds from `since` (a `perf_counter` value) until an attempt is granted.
+    """Keep starting lock acquires until one succeeds, and return the seconds elapsed since `since`.
 
-    Attempts are numbered from `first`.
+    `since` is a `perf_counter` value. `acquire` is called with `first`, `first + 1` and so on.
     """
     loop = asyncio.get_running_loop()
     granted: asyncio.Future[float] = loop.create_future()

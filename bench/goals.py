@@ -17,7 +17,7 @@ from bench.report import ratio, throughput_table, write_json
 
 @dataclass(slots=True, frozen=True)
 class Goal:
-    """A measured value and its goal. A value that misses `goal` but meets `floor` is acceptable."""
+    """A measured value and its target (`goal`), with an optional looser target (`floor`)."""
 
     title: str
     measured: float
@@ -39,7 +39,7 @@ class Goal:
 
     @property
     def mark(self) -> str:
-        """✔ if the goal is reached, ~ if only the looser bound `floor` is, and ✘ otherwise."""
+        """✔ if the value meets `goal`, ~ if it only meets the looser target `floor`, else ✘."""
         return "✔" if self.reached else "~" if self.acceptable else "✘"
 
     def describe(self) -> str:

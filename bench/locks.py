@@ -251,7 +251,7 @@ class Run:
 
 
 class FsyncCounter:
-    """Counts one node's WAL fsyncs and each workload's iterations, including the warm-up."""
+    """Measures one node's WAL fsyncs per iteration of each workload, including the warm-up."""
 
     def __init__(self, nodes: LockNodes, url: str, name: str) -> None:
         self._read_fsyncs: Callable[[], Any] = lambda: metric(nodes.http, url, name)
@@ -259,7 +259,7 @@ class FsyncCounter:
         self._syncs: dict[str, float] = {}
 
     def cycle(self, key: str, inner: Cycle) -> Cycle:
-        """Wrap `inner` so that its calls are counted under `key`."""
+        """Wrap a workload's function `inner` to count its calls. `key` names the workload."""
         cycles = self._cycles
         cycles[key] = 0
 

@@ -26,7 +26,7 @@ LEADER_TIMEOUT_S = 15.0
 
 
 class Driver:
-    """Acquires and releases locks in callbacks on PySyncObj's thread, to avoid thread switches."""
+    """Generates lock load from callbacks on PySyncObj's own thread, to avoid thread switches."""
 
     def __init__(self, node: Any, locks: Any) -> None:
         self._node = node

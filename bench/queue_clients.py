@@ -53,7 +53,7 @@ class Load:
 
 
 class Client(Protocol):
-    """The interface of the `Client(address)` class in each `bench.queue_<system>` module."""
+    """The interface to a queue system. Each adapter, such as `bench.queue_nats`, implements it."""
 
     async def open(self) -> None: ...
 
@@ -68,7 +68,7 @@ class Client(Protocol):
 
 
 class Credit:
-    """Prefetch credit: the number of further messages that a consumer may receive."""
+    """Counts how many more messages a consumer may receive before it reaches its prefetch limit."""
 
     def __init__(self, count: int) -> None:
         self._count = count
@@ -112,7 +112,7 @@ class Consumer:
             await asyncio.wait([self._work], timeout=1.0)
 
     def _on_ack(self, bodies: Sequence[bytes]) -> None:
-        """Buffer acked messages, to report their latencies in one pipe write per loop iteration."""
+        """Buffer acked messages, so that their latencies reach the producer in one write."""
         if not self._bodies:
             self._loop.call_soon(self._report_latencies)
         self._bodies += bodies
@@ -161,8 +161,9 @@ class Producer:
     async def produce(self, seconds: float, **load: Any) -> dict[str, Any]:
         """Send messages for `seconds`, and measure their throughput and latency.
 
-        Return the measurement, the number of messages acknowledged (including warm-up and drain),
-        and the remaining backlog.
+        Return the measurement (`round`) and the number of messages left in the queue (`backlog`).
+        Also return how many were acknowledged (`messages`), including before and after the timed
+        period.
         """
         figures = await self._measure(Load(**load), seconds)
         backlog = self._unacked[self._queue]

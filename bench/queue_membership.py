@@ -1,7 +1,8 @@
 """Measure message latency while queue nodes are added, removed and replaced.
 
-Every partition holds a backlog. A producer sends a message every few milliseconds and a consumer
-receives it, both through the SDK. Latency runs from the start of the send until delivery.
+Every partition is prefilled with messages, so that each change has data to move. A producer sends a
+message every few milliseconds and a consumer receives it, both through the SDK. Latency runs from
+the start of the send until delivery.
 """
 
 from __future__ import annotations

@@ -73,8 +73,9 @@ class Client:
     async def consume(self, load: Load, on_ack: OnAck) -> None:
         """Consume until cancelled, with one XREADGROUP in flight.
 
-        Send one XACK per batch or, if `load.batch` is 1, one per XREADGROUP. Acks run in the
-        background. A message counts against the prefetch limit until Redis confirms its XACK.
+        Each XACK covers up to `load.batch` messages. If `load.batch` is 1, it instead covers all
+        the messages that one XREADGROUP returned. Acks run in the background. A message counts
+        against the prefetch limit until Redis confirms its XACK.
         """
         credit = Credit(load.in_flight)
         ack_size = load.batch if load.batch > 1 else load.in_flight

@@ -45,7 +45,7 @@ console = Console()
 
 
 def loads(backlog: int) -> dict[str, tuple[Load, int]]:
-    """Return the workloads by name, each as (load, number of messages in the standing backlog)."""
+    """Return the workloads by name, each as (load, number of messages queued in advance)."""
     return {
         "1": (Load("one", 1), 0),
         "64": (Load("many", 64), 0),

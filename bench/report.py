@@ -80,7 +80,7 @@ def ratio(workloads: Sequence[Workload], numerator: str, denominator: str) -> fl
 
 
 def ratios(workloads: Sequence[Workload]) -> dict[str, float]:
-    """Return the value of each entry of RATIOS whose two workloads were measured."""
+    """Return the throughput ratios listed in RATIOS, by title. Skip any that were not measured."""
     found = {title: (ratio(workloads, a, b), factor) for title, a, b, factor, _ in RATIOS}
     return {title: value * factor for title, (value, factor) in found.items() if value is not None}
 

@@ -1,7 +1,7 @@
-"""Compare DSS's stream protocol with its HTTP API, for queues and the cache.
+"""Compare DSS's WebSocket protocol with its HTTP API, for queues and the cache.
 
-The two transports are measured in alternation, so changes in the machine's speed cancel out of the
-ratios. Neither uses the SDK's queue or cache API.
+The two transports are measured in turn, so that changes in the machine's speed affect both alike.
+Requests are sent directly, without the overhead of the SDK's queue and cache classes.
 """
 
 from __future__ import annotations

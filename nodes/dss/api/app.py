@@ -107,7 +107,7 @@ class _MethodNotAllowed(DssError):
 class _UnknownRoute(DssError):
     """The error for a path that matches no route.
 
-    Its error code is not `not_found`, which a client would take for a cache miss.
+    It has its own error code, because a client would mistake `not_found` for a cache miss.
     """
 
     code = "unknown_route"
@@ -248,7 +248,11 @@ Check = Callable[[web.Request], object]
 
 
 def _access_check(guard: Guard | None, hosts: HostAllowlist, route: Route) -> Check | None:
-    """Return a route's access check: tokens if configured, or else the Host and Origin checks."""
+    """Return the function that checks access to a route, or None if the route is public.
+
+    The function checks the bearer token. If the node has no tokens configured, it checks the Host
+    header instead, and for a write also the Origin header.
+    """
     if not route.path.startswith(GUARDED_PREFIX):
         return None
     if guard is None:
@@ -273,8 +277,8 @@ def _access_check(guard: Guard | None, hosts: HostAllowlist, route: Route) -> Ch
 def _unmatched_access_check(guard: Guard | None, hosts: HostAllowlist) -> Check:
     """Return the access check for paths that match no route.
 
-    For a path under /v1, access is checked first. An unauthorized caller thus never sees the 404,
-    which would reveal which routes exist.
+    Under /v1, an unauthorized caller gets an access error instead of a 404, so that it cannot find
+    out which routes exist.
     """
 
     def check_access(request: web.Request) -> None:

@@ -139,7 +139,10 @@ def routes(service: CacheService) -> list[Route]:
 
 
 def _value_routes(handlers: _Handlers, path: str, query: dict[str, str]) -> list[Route]:
-    """Return the GET, HEAD, PUT and DELETE routes of a value whose key is in `path` or `query`."""
+    """Return the GET, HEAD, PUT and DELETE routes for a single cache value.
+
+    The cache key is a parameter in either the URL path (`path`) or the query string (`query`).
+    """
     get = Route(
         method="GET", path=path, handler=handlers.get, query=query, headers=_CONDITION_HEADERS,
         response=bytes, also={304: None}, errors=(404, 412, *_TRANSIENT),
@@ -277,8 +280,8 @@ def _parse_conditions(request: web.Request) -> tuple[schemas.Condition, schemas.
 def _parse_etags(headers: Any, name: str) -> schemas.Condition:
     """Parse a precondition header, which holds `*` or a list of ETags that this API issued.
 
-    A compressing proxy makes ETags weak. Under RFC 9110 §13.1, If-None-Match uses weak comparison.
-    If-Match uses strong comparison, so a weak ETag matches nothing there.
+    A proxy that compresses a response may mark its ETag as weak (`W/"17"`). As RFC 9110 §13.1
+    requires, a weak ETag can match in If-None-Match, but never in If-Match.
     """
     text = headers.get(name)
     if text is None:

@@ -6,8 +6,9 @@
 | near_get | `key` | 200 as get, and `near`: true if the client may keep the value |
 | near_gone | `number` | 204 |
 
-The node pushes `{event: "near_drop", number, key}` to invalidate a copy, or all copies if `key` is
-nil. The client acknowledges the push with `near_gone`. The rules are in core/mesi/near.py.
+To invalidate a client's copy of `key`, the node pushes `{event: "near_drop", number, key}`. A nil
+`key` invalidates all copies. The client acknowledges the push by sending its `number` in a
+`near_gone` request. The coherence rules are in core/mesi/near.py.
 """
 
 from __future__ import annotations
@@ -28,9 +29,9 @@ from dss.services.cache.service import CacheService
 
 
 class RenewArgs(msgspec.Struct, forbid_unknown_fields=True):
-    """A client's request to renew the lease that lets it cache values locally (a near cache).
+    """A request to extend the time for which a client may serve reads from its in-process cache.
 
-    `fresh` is true if the near cache is empty. `gone` lists the keys that the client has evicted.
+    `fresh` is true if that cache is empty. `gone` lists the keys that the client has evicted.
     """
 
     fresh: bool = False
@@ -61,9 +62,9 @@ class NearCacheOps:
     """Handles the near-cache (client-side caching) operations of one WebSocket connection.
 
     Args:
-        read: the connection's handler for an ordinary `get`. It is used if the key is not in this
-            node's memory, or if the value has invalidation tags. The client must not cache those
-            results.
+        read: the handler of an ordinary `get`, whose result the client must not cache. A `near_get`
+            request falls back to it if the key is not in this node's memory, or if the value has
+            invalidation tags.
     """
 
     def __init__(
@@ -123,10 +124,10 @@ class NearCacheOps:
         return False
 
     def _push_invalidation(self, number: int, key: str | None) -> None:
-        """Tell the client to drop `key` from its near cache, or all keys if `key` is None.
+        """Tell the client to drop `key` from its local cache, or all keys if `key` is None.
 
-        The client acknowledges with `number`. The push is batched with the other messages of this
-        event loop iteration.
+        `number` identifies this invalidation in the client's acknowledgement. The message is sent
+        together with the others of this event loop iteration.
         """
         self._connection.push({"event": "near_drop", "number": number, "key": key})
         if not self._flush_scheduled:

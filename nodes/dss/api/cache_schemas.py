@@ -1,8 +1,8 @@
 """Request and response schemas of the cache API, and their validation.
 
 Over HTTP, a single value is the raw body and everything else is JSON. On the WebSocket stream,
-everything is msgpack and values are bytes. Both transports use a schema unless its docstring says
-otherwise.
+everything is msgpack and values are bytes. Each schema applies to both transports, unless its
+docstring says otherwise.
 """
 
 from __future__ import annotations
@@ -78,8 +78,8 @@ class Put(msgspec.Struct, forbid_unknown_fields=True):
 class SetArgs(Put, forbid_unknown_fields=True):
     """A value to store, with optional preconditions.
 
-    A caller that was granted the exclusive right to load this key passes its lease token in
-    `claim`.
+    With single-flight loading, one client gets a token that lets it load a missing value. That
+    client passes the token in `claim` when it stores the value.
     """
 
     if_match: Condition = None
@@ -166,7 +166,10 @@ class Forget(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class ClaimValue(msgspec.Struct, forbid_unknown_fields=True):
-    """Read the value at `key`. On a miss, request a lease: the exclusive right to load it."""
+    """Read the value at `key`. On a miss, request a lease for single-flight loading.
+
+    Only the client that gets the lease loads the value from its source. Other clients wait for it.
+    """
 
     key: Key
     """The key to read."""
@@ -235,7 +238,7 @@ class CachedValue(msgspec.Struct, gc=False, omit_defaults=True):
 
 
 class ClaimedValue(msgspec.Struct, gc=False):
-    """The WebSocket response to `claim`, which reads a key or lets one client load its value.
+    """The WebSocket response to `claim`, a cache read with single-flight loading on a miss.
 
     `value` is None if the key is missing.
     """
@@ -253,7 +256,7 @@ class ClaimedValue(msgspec.Struct, gc=False):
 class Claimed(msgspec.Struct):
     """The cached value or, on a miss, a lease: the exclusive right to load and store the value.
 
-    The response has both if the value is due for a refresh and the caller was chosen to reload it.
+    If the value is about to expire, one caller gets both the value and a lease to reload it.
     """
 
     version: int
@@ -282,7 +285,7 @@ class Counted(msgspec.Struct):
 
 
 class Forgotten(msgspec.Struct):
-    """An empty object, which confirms that the tags have been invalidated."""
+    """An empty object, which confirms that all values with the given tags have been invalidated."""
 
 
 class Results(msgspec.Struct):
@@ -299,7 +302,10 @@ class Results(msgspec.Struct):
 
 
 def check_ttl(ttl_ms: int | None, original_text: str = "") -> None:
-    """Raise Invalid if the TTL is out of range. The error quotes `original_text` if given."""
+    """Raise Invalid if the TTL is out of range.
+
+    `original_text` is the TTL as the client wrote it, for the error message.
+    """
     low, high = limits.CACHE_TTL_MS_MIN, limits.CACHE_TTL_MS_MAX
     if ttl_ms is not None and ttl_ms != 0 and not low <= ttl_ms <= high:
         raise Invalid(

@@ -124,8 +124,9 @@ class CacheStream(StreamDispatcher):
     def _get_many(self, request_id: int, args: GetMany, size: int) -> bool:
         """Handle `get_many`, a read of several cache keys.
 
-        Respond synchronously if all the values are in this node's memory and none has invalidation
-        tags. Otherwise respond when the reads finish.
+        If all the values are in this node's memory and none has tags, respond immediately.
+        Otherwise respond when the reads finish. A tagged value first needs a check that its tags
+        are still valid.
         """
         reads = start_reads(self._service, args)
         hits = [

@@ -106,7 +106,8 @@ class Connections:
     def reserve_capacity(self) -> float:
         """Return 0 if another connection can be accepted, or else the seconds to wait.
 
-        At the limit, this evicts one connection that is not serving a request, if there is one.
+        If a connection limit is reached, try to make space by closing one connection that is not
+        serving a request.
         """
         without_request = len(self._awaiting_head) + len(self._idle)
         if len(self._open) < self._open_max and without_request < IDLE_CONNECTIONS_MAX:
@@ -212,8 +213,8 @@ class _Connection(web.RequestHandler):
     ) -> web.StreamResponse:
         """Respond to a request that is not valid HTTP.
 
-        app.py responds to all other errors. Such an error reaches this method only if the client
-        has disconnected, so no response is sent for it.
+        aiohttp also calls this method for errors in request handlers. app.py handles those itself
+        unless the client has disconnected, so this method sends no response for them.
         """
         if not isinstance(exc, HttpProcessingError):
             raise ConnectionResetError("the client has disconnected") from exc

@@ -56,10 +56,10 @@ described by its docstring in the lock command's struct.
 def _request_schema(
     name: str, command: type[msgspec.Struct], fields: str, text: str
 ) -> type[msgspec.Struct]:
-    """Build a request schema from the named fields of `command`, with their types and defaults.
+    """Build the schema of an HTTP request body from some fields of the lock command `command`.
 
-    `fields` is space-separated. The command's other fields cannot be set in the body, either
-    because they come from the path or because only nodes may set them.
+    `fields` lists their names, separated by spaces. They keep their types and defaults. The
+    command's other fields come from the URL path, or may be set only by nodes.
     """
     available = {field.name: field for field in msgspec.structs.fields(command)}
     for key in available.keys() & _DESCRIPTIONS.keys():
@@ -270,7 +270,7 @@ class LockExplanation(LockDetail):
 
 
 class PastHold(msgspec.Struct):
-    """One entry in a lock's history: a grant of the lock, which may still be in effect."""
+    """One entry in a lock's history: a period in which a holder had, or still has, the lock."""
 
     token: int
     """The fencing token with which the lock was granted."""

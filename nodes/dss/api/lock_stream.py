@@ -40,7 +40,7 @@ class LockStream:
         self._service.stream_ended(self, self._waits)
 
     def take(self, request_ids: Sequence[int]) -> int:
-        """Admit requests up to the WebSocket's in-flight limit. Return how many were admitted."""
+        """Accept new requests up to the limit on concurrent requests. Return how many fit."""
         return self._connection.take(request_ids)
 
     def track_wait(self, request_id: int, command: Waiting) -> None:
@@ -50,9 +50,9 @@ class LockStream:
     def respond(self, request_id: int, status: int, body: Any) -> None:
         """Queue a response for the client.
 
-        If the response grants a lock but the client has disconnected, notify the lock service. The
-        service later releases the lock, unless the request has a `seq` number, which lets the
-        client's retry receive the same grant.
+        If the response grants a lock but the client has disconnected, the lock service releases the
+        lock after a grace period. The exception is a request with a deduplication number (`seq`):
+        its lock stays held, because the client's retry will receive the same grant.
         """
         if self._waits:
             wait = self._waits.pop(request_id, None)

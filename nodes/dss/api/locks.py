@@ -76,8 +76,8 @@ def idempotency_key(request: web.Request) -> str:
 def _key_of(request: web.Request, command: Write) -> str:
     """Return the request's Idempotency-Key header, or "" if it has none.
 
-    Retries are deduplicated either by this header or by the command's `seq` number. Raise Invalid
-    if the request has both.
+    The command's sequence number (`seq`) is another way to deduplicate retries. Raise Invalid if
+    the request uses both.
     """
     key = idempotency_key(request)
     sequenced: int = getattr(command, "seq", 0)
@@ -104,9 +104,11 @@ class _Handlers:
         return result_response(*await self._service.write(command, key, valid=valid))
 
     async def _wait(self, request: web.Request, command: Waiting) -> Any:
-        """Propose a command that may wait for a lock, and render its result.
+        """Execute a command that may wait for a lock, and return the HTTP response.
 
-        If the client disconnects first, its wait is cancelled and any grant is released.
+        If the client disconnects first, the lock service cleans up after a grace period: it cancels
+        the wait, and releases a lock that was granted meanwhile unless a retry can still receive
+        it.
         """
         key = _key_of(request, command)
         pending = asyncio.ensure_future(self._service.write(command, key, valid=True))

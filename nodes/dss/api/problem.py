@@ -175,7 +175,7 @@ async def read_json(request: web.Request, schema: type[Schema]) -> Schema:
 
 
 def reject_cursor(request: web.Request) -> None:
-    """Raise Invalid if the request has a `cursor`. For list routes that are never paginated."""
+    """Raise Invalid if the request has a pagination `cursor`. Unpaginated list routes call this."""
     if cursor := request.query.get("cursor"):
         raise Invalid(f"cursor {cursor[:40]!r}: this list has one page, so leave the cursor out")
 

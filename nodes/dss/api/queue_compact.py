@@ -1,8 +1,8 @@
 """Compact responses to batch requests on the queue WebSocket stream.
 
-They save the cost of encoding a map and strings for each message of a batch. A client requests them
-with the header `DSS-Answers: brief`. A batch that failed in part, or that went to several
-partitions, gets the regular response.
+A regular response has a map of fields for each message, which is slow to encode. A client asks for
+compact responses with the header `DSS-Answers: brief`. It still gets a regular response if part of
+the batch failed, or if the messages went to several partitions.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 
 
 def render_sent(outcomes: Sequence[Outcome], single: bool) -> Result:
-    """Render the response to a batch send compactly, as `{done, partition, first}`.
+    """Render the response to sending a batch of messages as `{done, partition, first}`.
 
-    `done` is the number of messages, and `first` is the first message's sequence number. This form
-    requires consecutive sequence numbers in one partition. Any other send gets the regular
-    response.
+    `done` is the number of messages, and `first` is the first message's sequence number. If the
+    messages did not get consecutive numbers in one partition, or the request was not a batch,
+    return the regular response instead.
     """
     if single or type(outcomes) is not SentRange:
         return queue_schemas.render_sent(outcomes, single)
@@ -46,6 +46,7 @@ def render_settled(outcomes: Sequence[Outcome], single: bool) -> Result:
 def render_received(taken: Sequence[Leased]) -> dict[str, bytes]:
     """Render received messages as `{packed: bytes}`.
 
-    The bytes are nested msgpack, which a client can decode directly into its own types.
+    The bytes hold the list of messages, encoded separately as msgpack, so that a client can decode
+    them directly into its own types.
     """
     return {"packed": _encode(taken)}

@@ -82,7 +82,7 @@ class DropDeadRequest(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class RedriveRequest(DropDeadRequest, forbid_unknown_fields=True):
-    """Selects the dead letters to send again: either those in `ids`, or `all` of them."""
+    """Selects the dead letters to requeue: those in `ids`, or every one if `all` is true."""
 
     to: Name | None = None
     """The destination queue. Null means the queue that holds the dead letters."""
@@ -279,7 +279,7 @@ def _render_message(message: PeekedItem, render_body: BodyRenderer) -> dict[str,
 
 
 class Operation(msgspec.Struct, frozen=True):
-    """A queue management operation, such as purge: its request schema and its function."""
+    """The request schema and the handler of a queue management operation, such as purge."""
 
     schema: Any
     run: Callable[[QueueService, str, Any, BodyRenderer], Awaitable[Result]]
@@ -299,7 +299,7 @@ OPERATIONS: Final[dict[str, Operation]] = {
 
 
 class Settlement(msgspec.Struct, frozen=True):
-    """An operation on received messages, which the consumer identifies by their receipts."""
+    """The definition of an operation on received messages: ack, nack, reject, release or extend."""
 
     schema: type[AckRequest]
     method: Callable[..., Awaitable[list[Outcome]]]

@@ -110,7 +110,10 @@ class ReceiveRequest(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class AckRequest(msgspec.Struct, forbid_unknown_fields=True):
-    """Identifies received messages: either `receipts`, with a result per item, or one `receipt`."""
+    """Identifies one received message (`receipt`) or several (`receipts`).
+
+    With `receipts`, the response has one result per message.
+    """
 
     receipts: Receipts | None = None
     """The receipts of several received messages. Null if `receipt` is set."""
@@ -139,7 +142,7 @@ class RejectRequest(AckRequest, forbid_unknown_fields=True):
 
 
 class ExtendRequest(AckRequest, forbid_unknown_fields=True):
-    """Identifies the received messages that need more time: either `receipts` or one `receipt`."""
+    """Extends the visibility timeout of a received message (`receipt`) or several (`receipts`)."""
 
     visibility_ms: VisibilityMs = VISIBILITY_MS_DEFAULT
     """The new visibility timeout in ms, counted from now."""
@@ -337,8 +340,8 @@ def parse_settings(
     """Validate queue settings, and return them with the names of those that the request set.
 
     Args:
-        nested: True if `fields` is the request's `settings` field rather than the whole request.
-            This affects the field path in errors.
+        nested: True if the request holds `fields` under its `settings` key. Errors then name a
+            field as `settings.<name>`.
 
     Raises:
         Invalid: a setting is unknown or out of range.
@@ -366,12 +369,15 @@ def parse_messages(body: SendRequest) -> list[Message | MessageWithOptions]:
 
 
 def mixed_batch_error(field: str = "messages") -> Invalid:
-    """Return the error for a batch request that also has single-message fields."""
+    """Return the error for a send request that has both a batch (in `field`) and other fields."""
     return Invalid(f"a batch must have no fields other than {field!r}", field=field)
 
 
 def parse_message(new: NewMessage, field_prefix: str) -> Message | MessageWithOptions:
-    """Convert one message of a request. Errors name the field, prefixed with `field_prefix`."""
+    """Validate one message of a send request, and convert it to the queue service's type.
+
+    An error names the invalid field, with `field_prefix` (such as `messages[3].`) before the name.
+    """
     if new.body is not msgspec.UNSET and new.body_base64 is msgspec.UNSET:
         return with_options(
             Message(bytes(new.body), False, new.headers, new.key), new, field_prefix
@@ -492,10 +498,10 @@ def render_settled(outcomes: Sequence[Outcome], single: bool) -> Result:
 
 
 def _render_outcomes(outcomes: Sequence[Outcome], single: bool) -> Result:
-    """Render one result per item, or a single error if every item failed with status 429 or above.
+    """Render the response to a batch request, normally with one result per item.
 
-    If any item failed with 504 (outcome unknown), that is chosen as the single error. The client
-    then knows that retrying the whole batch is not safe.
+    If every item failed with status 429 or above, return one error for the whole batch. A 504
+    (outcome unknown) takes precedence, because it tells the client that a retry is not safe.
     """
     if single or (outcomes and all(outcome.status >= 429 for outcome in outcomes)):
         worst = max(outcomes, key=lambda outcome: outcome.status == 504)

@@ -69,7 +69,7 @@ class _Request(msgspec.Struct, frozen=True, gc=False):
 
 
 class _Batch:
-    """The requests from one WebSocket message that go to the queue service in a single call."""
+    """Requests that arrived in one WebSocket message, and are executed by one QueueService call."""
 
     __slots__ = ("bytes", "items", "requests")
 
@@ -189,10 +189,10 @@ class QueueStream(StreamDispatcher):
     # --- batches ------------------------------------------------------------------------------
 
     def _add_to_batch(self, key: _BatchKey, request: _Request, size: int = 0) -> bool:
-        """Add a request to the batch with the same operation, queue and options (`key`).
+        """Add a request to the pending batch for `key`, which is (operation, queue, options).
 
-        If that batch would exceed the item or byte limit of one HTTP request, start executing it,
-        and put the request in a new batch.
+        A batch has the same item and byte limits as an HTTP request. If the new request does not
+        fit, start executing the pending batch, and put the request in a new one.
 
         Raises:
             Invalid: the queue's name is invalid.
@@ -280,7 +280,7 @@ class QueueStream(StreamDispatcher):
             self.finish(request.request_id, *self._render_settled(own, request.single))
 
     async def _run_piggybacked_ack(self, queue: str, request: _Request) -> None:
-        """Execute an ack, allowing a brief delay so that it can share a later Raft log write."""
+        """Execute an ack, which may wait briefly to be written to the Raft log with other work."""
         outcomes = await self._service.ack(queue, request.items, immediate=False)
         self.finish(request.request_id, *self._render_settled(outcomes, request.single))
 
@@ -309,7 +309,7 @@ class QueueStream(StreamDispatcher):
             self._start_poll(queue, visibility_ms, request, skip=skip)
 
     def _distribute(self, queue: str, waiting: deque[_Request], taken: Sequence[Leased]) -> None:
-        """Distribute leased messages to the waiting receive requests, and requeue any surplus."""
+        """Share the `taken` messages among the waiting receive requests, and requeue the rest."""
         remaining = LeasedBuffer(taken)
         while waiting and remaining:
             request = waiting.popleft()
@@ -321,7 +321,7 @@ class QueueStream(StreamDispatcher):
     def _start_poll(
         self, queue: str, visibility_ms: int | None, request: _Request, *, skip: bool
     ) -> None:
-        """Start a long poll for a receive request, or send an empty response if `skip` is True."""
+        """Start a long poll for a receive request. With `skip`, just send an empty response."""
         if skip:
             self._finish_receive(request, [])
             return
@@ -360,10 +360,11 @@ def stream_route(service: QueueService) -> Route:
 
 
 def _is_followed_by_poll(batches: Mapping[_BatchKey, _Batch]) -> bool:
-    """Return True if `batches` hold exactly two requests for one queue, the second a long poll.
+    """Return True if `batches` hold just one request followed by a long poll on the same queue.
 
     A consumer produces this pattern when it sends an ack and, without waiting for the response,
-    requests its next message. The node can then delay the ack to share a later Raft log write.
+    requests its next message. The node can then delay the ack briefly, and write it to the Raft log
+    together with a later operation.
     """
     if len(batches) != 2:
         return False
@@ -385,8 +386,8 @@ def _items(requests: Sequence[_Request]) -> list[Any]:
 def _messages(requests: Sequence[_Request]) -> Sequence[AnyMessage]:
     """Concatenate the messages of several send requests.
 
-    `Bodies` is a compact list of messages that have no options. The result is a `Bodies` too if
-    every request holds one, and the bodies are all JSON or all binary.
+    If every request holds a `Bodies` (a compact list of messages without headers or options), the
+    result is a `Bodies` too. Mixing JSON and binary bodies gives an ordinary list instead.
     """
     first = requests[0].items
     if type(first) is not Bodies:

@@ -94,7 +94,7 @@ class StreamReceivedMessages(msgspec.Struct):
 
 
 def parse_messages(args: SendArgs) -> tuple[Sequence[AnyMessage], bool]:
-    """Return the messages of a send, and True if it is a single message rather than a batch.
+    """Return the messages of a send request, and a flag that is True if it is not a batch request.
 
     Raises:
         Invalid: a field is invalid, or the request mixes a batch with other fields.
@@ -131,8 +131,8 @@ def _parse_message(new: StreamMessage, field_prefix: str) -> AnyMessage:
 def _validated_json(text: bytes, field: str, argument: str | int) -> bytes:
     """Validate JSON text and return it without surrounding whitespace.
 
-    `field` is a template for the field's name in an error. To save time, `argument` is formatted
-    into it only on failure.
+    An error names the invalid field as `field.format(argument)`, such as `bodies_json[3]`. The two
+    parts are passed separately, so that valid input costs no string formatting.
     """
     try:
         return bytes(_check_json(text))

@@ -157,7 +157,7 @@ def _render_http_body(body: bytes, base64: bool) -> dict[str, Any]:
 
 
 def _ring(partitions: Sequence[dict[str, Any]]) -> dict[str, Any]:
-    """Count each queue node's partition replicas, preferred leaderships and current leaderships."""
+    """Count the partitions that each queue node stores, should lead and currently leads."""
     held = Counter(node for row in partitions for node in row["replicas"])
     preferred = Counter(row["preferred_leader"] for row in partitions)
     leads = Counter(row["leader"] for row in partitions)

@@ -144,9 +144,10 @@ class StreamConnection:
         return self._websocket.unsent_bytes
 
     def take(self, request_ids: Sequence[int]) -> int:
-        """Mark the requests of one incoming message as in flight, up to the connection's limit.
+        """Register the requests of one incoming message, and return how many of them may run.
 
-        Return how many were admitted. The caller must respond to the remaining ones with 429.
+        The others exceed the connection's limit on requests in flight, and the caller must respond
+        to them with 429.
 
         Raises:
             Invalid: an id is 0 or is already in flight.
@@ -251,9 +252,10 @@ def drain_streams(app: web.Application) -> None:
 
 
 def evict_streams(app: web.Application) -> None:
-    """Close all WebSockets so that clients leave this node, which is cut off from the cluster.
+    """Close all WebSockets because this node is cut off from the cluster, so clients go elsewhere.
 
-    Accepted requests get ISOLATION_GRACE_S to finish, and then fail with an unknown outcome.
+    Requests in flight get ISOLATION_GRACE_S to finish. Any that remain fail with 504 (outcome
+    unknown).
     """
     drain_streams(app)
 

@@ -67,9 +67,7 @@ class StreamDispatcher:
         raise NotImplementedError
 
     def after_message(self) -> None:
-        """Run after all requests of an incoming message have been dispatched. Subclasses override
-        it.
-        """
+        """Let subclasses act once all requests of an incoming message have been dispatched."""
 
     def submit(self, payload: bytes) -> None:
         """Decode a message, dispatch its requests and flush the immediate responses."""
@@ -112,7 +110,10 @@ class StreamDispatcher:
         return handle(request_id, args, len(raw))
 
     def finish(self, request_id: int, status: int, body: Any) -> None:
-        """Send a deferred response, batched with the others of this event loop iteration."""
+        """Respond to a request that finished after its handler had returned.
+
+        All such responses of one event loop iteration are sent together.
+        """
         self._in_flight_bytes -= self._sizes.pop(request_id, 0)
         self.connection.respond(request_id, status, body)
         if not self._flush_scheduled:
@@ -170,7 +171,7 @@ class StreamDispatcher:
         *,
         cancel_on_disconnect: bool = False,
     ) -> asyncio.Task[None]:
-        """Run `work` in a task. If it raises, fail the `request_ids` that lack a response.
+        """Run `work` in a task. If it raises, respond with the error to pending `request_ids`.
 
         Args:
             cancel_on_disconnect: True for work that is useless once the client has disconnected.

@@ -42,11 +42,11 @@ _STAMP = r"-\d{8}T\d{6}Z-[0-9a-f]{6}"
 
 
 class Backup(Manifest, frozen=True, kw_only=True):
-    """A backup's manifest, plus the ids of the data directories that the backup was taken from.
+    """A backup's manifest, plus the random ids of the backed-up nodes' data directories.
 
-    When old backups are deleted, these ids distinguish a cluster from a recreated one that has the
-    same cluster id. Nodes and earlier releases ignore the id fields, and backups made by earlier
-    releases lack them.
+    A cluster that is recreated keeps its cluster id, but gets new directory ids. Retention compares
+    them so that it does not delete the previous cluster's backups. Nodes and earlier releases
+    ignore the directory ids, and backups made by earlier releases lack them.
     """
 
     lock_disks: tuple[str, ...] = ()

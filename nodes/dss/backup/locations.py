@@ -32,7 +32,7 @@ class Location(Protocol):
         """Write a file atomically. The file is durable when this method returns."""
 
     def remove(self, names: Iterable[str]) -> None:
-        """Delete the named files in the given order. Other files are never deleted."""
+        """Delete the named files in the given order, and leave any other files in place."""
 
 
 def open_location(text: str, environ: Mapping[str, str]) -> Location:

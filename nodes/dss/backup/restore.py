@@ -26,8 +26,7 @@ def write_seed(source: Location, config: NodeConfig) -> Manifest:
     """Copy a backup into a node's empty data directory, as the state to bootstrap from.
 
     Only the Raft groups that this kind of node (lock or queue) runs are copied. A queue node gets
-    every partition, because it does not know yet which ones it will host. The lock nodes decide
-    that once the cluster is running.
+    every partition, because partitions are assigned to nodes only after the cluster has started.
     """
     manifest = read_manifest(source)
     check_restorable(manifest, config)
@@ -49,9 +48,10 @@ def discard_partial_seed(config: NodeConfig) -> None:
 
 @contextlib.contextmanager
 def _empty_data_dir(config: NodeConfig) -> Iterator[Path]:
-    """Lock the node's empty data directory, delete any unfinished restore, and yield the path.
+    """Lock the node's data directory for a restore, and yield its path.
 
-    The directory is fsynced after the `with` block. Raises ConfigProblem if it already has data.
+    Raise ConfigProblem if the directory already has data. Files left by an interrupted restore are
+    deleted first, and the directory is fsynced after the `with` block.
     """
     path = Path(config.data_dir)
     with (

@@ -5,9 +5,9 @@ the predecessor's backups. To tell the two apart, every data directory has a ran
 backup records the directory ids of all lock and queue nodes.
 
 Two backups come from the same cluster if they share at least one lock node's directory id and at
-least one queue node's directory id. This relation is transitive. A cluster whose lock nodes or
-queue nodes all lose their disks at once has lost that data, and counts as a new cluster from then
-on.
+least one queue node's directory id. Backups that are linked by a chain of such matches also come
+from the same cluster. If all lock nodes, or all queue nodes, lose their disks at once, the chain
+breaks, and later backups count as those of a new cluster.
 """
 
 from __future__ import annotations
@@ -38,8 +38,8 @@ class Pruned(msgspec.Struct, frozen=True):
 def prune(location: Location, newest: Backup, keep: int) -> Pruned:
     """Delete all but the latest `keep` backups of the cluster that `newest` was taken from.
 
-    A backup is never deleted if it is incomplete, is later than `newest`, or comes from an earlier
-    cluster that had the same cluster id.
+    Incomplete backups, and backups created after `newest`, are never deleted. Neither are the
+    backups of an earlier cluster that had the same cluster id.
     """
     assert keep >= 1
     found = (

@@ -1,9 +1,9 @@
 """The clock that measures leases.
 
-While this machine is suspended, its leases still expire on other machines, so the clock must keep
-running during a suspend. The clocks that keep running are CLOCK_BOOTTIME on Linux, CLOCK_MONOTONIC
-on macOS, and the performance counter on Windows. (`time.monotonic` on Windows ticks only every 16
-ms before Python 3.13, which is too coarse for the leases of a client's in-process cache.)
+Other machines keep counting down a lease while this machine is suspended, so this clock must count
+suspended time too. It uses CLOCK_BOOTTIME on Linux, CLOCK_MONOTONIC on macOS, and the performance
+counter on Windows. (Before Python 3.13, `time.monotonic` on Windows ticks only every 16 ms. That is
+too coarse for the short leases under which a client caches values in its own memory.)
 """
 
 from __future__ import annotations

@@ -16,5 +16,5 @@ COMPACT_ENCODING: Final = "brief"
 
 
 def sent_ids(response: dict[str, Any], count: int) -> list[str]:
-    """Return the ids of the `count` messages that a compact send response confirms."""
+    """Return the ids of `count` sent messages, from a response that gives only the first one."""
     return format_sequence(f"{response['partition']}-", response["first"], count).split(" ")

@@ -37,7 +37,8 @@ _ITEM_PATH: Final = re.compile(r"\w+\[[^\]]*\]")
 def is_unknown_route(message: str) -> bool:
     """Return True if a 404's message says that the node has no such HTTP route.
 
-    Older nodes use the same error code for an unknown route and for a missing key.
+    The message is needed because older nodes use one error code for both an unknown route and a
+    missing cache key.
     """
     return message.startswith("no route ")
 
@@ -58,12 +59,18 @@ def is_about_item(message: str, field: str) -> bool:
 
 
 def with_item_index(message: str, field: str, index: int) -> str:
-    """Replace the first list reference in the message, such as `x[3]`, with `field[index]`."""
+    """Make an error message name the item `field[index]` instead of another, such as `x[3]`.
+
+    The SDK splits large batches, so the index that a node reports is not the caller's index.
+    """
     return _ITEM_PATH.sub(f"{field}[{index}]", message, count=1)
 
 
 def queue_to_create(message: str) -> tuple[str, str] | None:
-    """Split an `unknown_queue` message into (cause, queue name). Return None for other messages."""
+    """Parse a node's "queue does not exist" message into (description of the error, queue name).
+
+    Return None for any other message.
+    """
     cause, advice, queue = message.partition(f"{CREATE_QUEUE_ADVICE}/v1/queues/")
     return (cause, queue) if advice else None
 

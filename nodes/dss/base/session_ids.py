@@ -25,6 +25,6 @@ def is_short_id(session: str) -> bool:
 def displayed_owner(session: str, owner: str) -> str:
     """Return the name of a lock's owner (the task or thread that holds it) for display.
 
-    The name defaults to the session id, which is a secret. In that case, return "".
+    If the client named no owner, `owner` is the session id. That id is a secret, so return "".
     """
     return "" if owner == session else owner

@@ -73,8 +73,8 @@ class WebSocketConnection:
         masks: returns the 4-byte masking key for each outgoing frame. None on the server side.
         message_bytes_max: a longer incoming message closes the connection with code 1009.
         unread_bytes_max: the connection is aborted when its write buffer exceeds this size.
-        heartbeat_s: a ping is sent after this much silence from the peer. The connection is
-            aborted if the peer stays silent for half as long again.
+        heartbeat_s: a ping is sent after the peer has been silent for this many seconds. The
+            connection is aborted after 1.5 times this many seconds of silence.
         close_s: how long to wait for the peer to complete the closing handshake.
 
     Attributes:

@@ -41,8 +41,8 @@ class Acquisition:
     """A request to acquire one lock for one session, which may span several long polls.
 
     Args:
-        ttl_s: the session's TTL if this command created the session and must keep it alive while it
-            waits. None if the user supplied the session.
+        ttl_s: the session's TTL in seconds, if the `dss` command created the session. The session
+            is then kept alive during the wait. None if the user supplied the session.
     """
 
     def __init__(
@@ -90,8 +90,8 @@ class Acquisition:
     def _next_response(self, deadline_s: float, granted: bool) -> dict[str, Any] | CliError:
         """Wait for the next response to an acquire request.
 
-        Meanwhile, keep the session alive, and send a new acquire request before the current one
-        times out.
+        Meanwhile, keep the lock session alive. If the current long poll would time out before
+        `deadline_s`, start another one before it does, unless the lock is already `granted`.
         """
         while True:
             timeout_s = (
@@ -119,7 +119,7 @@ class Acquisition:
                 self._client.request("lock", "POST", path, {})
 
     def _start_request(self, deadline_s: float) -> None:
-        """Start an acquire request in a background thread, which queues its response or error."""
+        """Send an acquire request in a thread, which puts the response or error in `_responses`."""
         self._in_flight += 1
         self._last_request_s = time.monotonic()
         wait_ms = min(WAIT_MS_MAX, max(0, round((deadline_s - self._last_request_s) * 1000)))

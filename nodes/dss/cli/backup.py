@@ -28,7 +28,7 @@ from dss.topology.nodes import NodeConfig
 
 
 def backup(args: argparse.Namespace) -> int:
-    """Create and verify a backup, and only then delete the older backups beyond --keep."""
+    """Create and verify a backup. Then, with --keep N, delete all but the latest N backups."""
     location = open_location(args.to, os.environ)
     client = connect.http_client(args)
     states = StateFetcher(client, args.wait)
@@ -123,10 +123,9 @@ def _restore_node(source: str, config: NodeConfig) -> str:
 
 
 def _is_bootstrapped(config: NodeConfig) -> bool:
-    """Return True if another lock node is ready.
+    """Return True if the cluster is already running: a lock node other than this node is ready.
 
-    The cluster is then already running, so this node can get its data from its peers if the restore
-    fails.
+    If so, a failed restore is not fatal, because this node can get its data from its peers.
     """
     from dss.api.cluster import node_url
 

@@ -60,8 +60,8 @@ def get_many(args: argparse.Namespace) -> int:
 def _cell(result: dict[str, Any]) -> str:
     """Format one cache value from a `get_many` response as a table cell.
 
-    The node ignores charsets in that response, so this function decodes the value with the charset
-    of its content type.
+    The response holds the value as UTF-8 text or base64, whatever its real charset. This function
+    therefore recovers the bytes, and decodes them with the charset in the value's content type.
     """
     is_utf8 = "value" in result
     data = result["value"].encode() if is_utf8 else base64.b64decode(result["value_base64"])
@@ -205,9 +205,9 @@ def _node(view: dict[str, Any]) -> str:
 def _value_path(key: str, **parameters: object) -> str:
     """Return the URL path and query for reading or writing a key's value.
 
-    The key normally goes into the path. It goes into the query (`/v1/cache:value?key=`) if URL
-    normalization would alter it (`.` or `..` segments). A write with tags also uses the query form,
-    because older nodes silently ignore tags in the path form.
+    The key normally goes into the path. It goes into the query (`/v1/cache:value?key=`) in two
+    cases. One is a key with an empty, `.` or `..` segment, which URL normalization would alter. The
+    other is a write with tags, because older nodes silently ignore tags if the key is in the path.
     """
     if has_dot_segment(key) or parameters.get("tag"):
         return "/v1/cache:value" + query(key=key, **parameters)

@@ -13,12 +13,12 @@ from dss.cli.http import CliError, HttpClient
 def check_cache_homes(
     client: HttpClient, caches: Sequence[dict[str, Any]], probes: Mapping[str, Any]
 ) -> list[str]:
-    """Return a problem line for each cache node that is not serving its own share of the keys.
+    """Return a warning for each cache node whose keys have failed over or are not being served.
 
     Args:
-        caches: the cache nodes' entries in `dss status`. This function sets `served_by` in each to
-            the id of the node that now serves its keys, "" if no node does, or None if that is
-            unknown.
+        caches: the cache nodes' entries in `dss status`. This function sets each entry's
+            `served_by` to the id of the node that now serves that cache node's keys. It is "" if no
+            node serves them, and None if that is unknown.
         probes: the probe result of each node that responded, by node id.
     """
     responding = [view for view in caches if probes.get(view["id"])]

@@ -117,7 +117,7 @@ def _collect_partitions(
 ) -> list[dict[str, Any]]:
     """Return one entry per partition, preferring the entry reported by the partition's leader.
 
-    Return [] if all queue nodes run a release that does not report missing replicas.
+    Return [] if every responding queue node is too old to report which replicas are missing.
     """
     if (
         max((view["supports_level"] or 0 for view in responding), default=0)
@@ -171,9 +171,9 @@ def _state_cell(view: dict[str, Any]) -> Styled:
 
 
 def _level(view: dict[str, Any]) -> str:
-    """Format a node's feature level (the version of its feature set) for the status table.
+    """Format a node's feature level, the version of the replicated behaviour that it runs.
 
-    `1 of 2` means that level 1 is active, although the node's release supports level 2.
+    `1 of 2` means that the node runs level 1, although its software already supports level 2.
     """
     level, supports = view["feature_level"], view["supports_level"]
     if level is None:
@@ -224,7 +224,11 @@ def _probe(client: HttpClient, url: str) -> tuple[str, dict[str, Any] | None]:
 
 
 def _merge(node: dict[str, Any], probe: dict[str, Any] | None) -> dict[str, Any]:
-    """Build a node's `dss status` entry from its `GET /v1/cluster` item and any probe result."""
+    """Build a node's `dss status` entry.
+
+    `node` is its item in `GET /v1/cluster`. `probe` is the state that the node itself reported, or
+    None if it did not respond.
+    """
     view = {"id": node["id"], "role": node["role"], "url": node["url"], "term": None}
     view |= {"feature_level": None, "supports_level": None, "missing_copies": None}
     view["served_by"] = None
@@ -257,7 +261,10 @@ def partitions(args: argparse.Namespace) -> int:
 
 
 def print_document(args: argparse.Namespace, path: str, empty: str) -> int:
-    """GET `path` from a queue node. Print the body's scalar fields, then its list as a table."""
+    """GET `path` from a queue node, and print the JSON response.
+
+    Scalar fields are printed one per line, and a list of objects is printed as a table.
+    """
     document = http_client(args).request("queue", "GET", path).json()
     output = Output(args.json)
     entries: list[dict[str, Any]] = []

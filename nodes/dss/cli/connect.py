@@ -1,4 +1,4 @@
-"""Creates the clients that commands use, from the command line and the environment."""
+"""Creates the HTTP and SDK clients of `dss` commands, configured by options and the environment."""
 
 from __future__ import annotations
 

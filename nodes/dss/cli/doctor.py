@@ -1,7 +1,7 @@
 """`dss doctor`: diagnoses stuck elections among the lock nodes, and repairs them with --fix.
 
-The command samples each lock node's Raft status over HTTP and runs the same `diagnose` and `decide`
-functions as the operator. The history of its actions is kept only while it runs.
+The command samples each lock node's Raft status over HTTP and diagnoses it with the same code as
+the Kubernetes operator. A run does not remember the repairs that earlier runs made.
 
 Exit codes: 0 healthy; 1 an election is stuck or a node is down; 69 no lock node responds; 75 there
 is no leader yet, or the cause is unknown.
@@ -94,8 +94,8 @@ class _Reporter:
 class _LockNodes:
     """Samples the Raft status of every lock node.
 
-    Each node is searched for at the configured endpoints and at its advertised URL, because either
-    may be unreachable from this machine.
+    To reach a node, it tries both the user's configured endpoints and the URL that the node
+    advertises, because either may be unreachable from this machine.
     """
 
     def __init__(self, client: HttpClient) -> None:
@@ -205,7 +205,7 @@ class _Doctor:
         return any(found.state == "ElectionStuck" for found in diagnoses)
 
     def _decide(self, diagnoses: Sequence[Diagnosis]) -> Action:
-        """Choose the next remedy for a stuck election, and execute it unless this is a dry run."""
+        """Choose how to fix a stuck election, if at all. Apply the fix unless this is a dry run."""
         now = time.time()
         action = decide(diagnoses, self._policy, self._record.history, "", now)
         if action.kind == "none":

@@ -1,7 +1,7 @@
 """Runs the child process of `dss lock run`, and stops it if the lock is lost.
 
-The lock is held through the Python SDK. If keepalives fail, the SDK reports the lock as lost no
-later than the earliest time at which the lock nodes could expire its session.
+The lock is held through the Python SDK. If the session's keepalives fail, the SDK reports the lock
+as lost by the time the session could first expire on the lock nodes.
 """
 
 from __future__ import annotations

@@ -55,9 +55,10 @@ def release(args: argparse.Namespace) -> int:
 
 @contextmanager
 def _require_full_session_id(args: argparse.Namespace) -> Iterator[None]:
-    """Raise a usage error if the `with` block fails because --session is a shortened session id.
+    """Raise a usage error if the `with` block fails because --session is only a prefix of an id.
 
-    The node reports any unknown id as an expired session, which would be misleading here.
+    DSS displays such prefixes in place of full session ids. The node would report the prefix as an
+    expired session, which is misleading.
     """
     try:
         yield

@@ -89,9 +89,10 @@ def replace(args: argparse.Namespace) -> int:
 
 
 def _wait_until_reachable(client: HttpClient, node_id: str, wait_s: float) -> list[dict[str, Any]]:
-    """Wait up to `wait_s` until the leaders of the node's Raft groups are connected to it.
+    """Wait up to `wait_s` until each Raft group that includes `node_id` reports it as reachable.
 
-    Return the node's membership entry in each of those groups.
+    A group that reports that the node has lost its disk is not waited for. Return the node's
+    membership entry from each group.
     """
     deadline = time.monotonic() + wait_s
     while True:

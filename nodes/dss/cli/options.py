@@ -28,9 +28,9 @@ class Parser(argparse.ArgumentParser):
     ) -> tuple[argparse.Namespace, list[str]]:
         """Parse the arguments, never treating the words after `--` as options.
 
-        Those words become the `command_line` argument if the parser has one (`dss lock run`), and
-        positional arguments otherwise. Plain argparse would drop a second `--`, and reject `A
-        --option -- B`.
+        For `dss lock run`, those words are the command to run, and are stored in `command_line`.
+        For other commands, they are positional arguments. Plain argparse would drop a second `--`,
+        and would reject positional arguments on both sides of an option, as in `A --option -- B`.
         """
         words = list(sys.argv[1:] if args is None else args)
         if "--" not in words or self._subparsers is not None:
@@ -119,9 +119,9 @@ def add_group(commands: Commands, name: str, summary: str) -> Commands:
 def add_aliases(group: Commands) -> None:
     """Add the old command names in ALIASES to a command group, such as `dss cache`.
 
-    Call this after the group's commands have all their arguments. Each alias is added as a separate
-    command, so that programs that parse the help find it on its own line. argparse's built-in
-    aliases would appear as `list (ls)` instead.
+    Call this last, because an alias copies its command's arguments. argparse's built-in aliases are
+    not used: they appear in the help as `list (ls)`, and programs that parse the help expect one
+    command per line.
     """
     for alias, name in ALIASES.items():
         if parser := group.choices.get(name):

@@ -144,10 +144,10 @@ def redrive(args: argparse.Namespace) -> int:
 
 
 def _orphan_hint(args: argparse.Namespace, client: QueueClient) -> str:
-    """Return a hint if `args.queue` holds dead letters whose source queue was deleted, or else "".
+    """Return a hint about dead letters whose original queue was deleted, or "" if there are none.
 
-    To requeue such messages, the user must name another queue with --to. Only the oldest messages
-    are checked.
+    Only the oldest messages in the dead-letter queue `args.queue` are checked. The hint tells the
+    user to choose another destination with --to.
     """
     try:
         oldest = client.request(

@@ -128,7 +128,7 @@ def check_decoded(text: str, location: str) -> None:
 def _decoded_lines() -> Iterator[str]:
     """Yield the lines of standard input with their line endings.
 
-    A line that is too long for a message is split, so that it is never held in memory whole.
+    A line that exceeds the message size limit is yielded in pieces, to bound memory use.
     """
     stdin = sys.stdin
     assert isinstance(stdin, io.TextIOWrapper)
@@ -150,7 +150,7 @@ def _mark_undecodable(error: UnicodeError) -> tuple[str, int]:
 
 
 def _rejoin_at_cr(lines: Iterator[str]) -> Iterator[str]:
-    """Rejoin lines that were split at a lone carriage return, which is content in plain text."""
+    """Undo line splits at a CR without an LF. In plain text, such a CR is part of the line."""
     parts: list[str] = []
     size = 0
     for line in lines:

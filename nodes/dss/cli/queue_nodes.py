@@ -53,7 +53,7 @@ class QueueClient:
 
 
 def in_commands(message: str, args: argparse.Namespace, queue: str) -> str:
-    """Rewrite the hints in a node's error message as commands that this user can paste and run."""
+    """Replace the generic advice in a node's error message with `dss` commands, ready to paste."""
     for words in error_text.CAPACITY_COMMANDS:
         hint = error_text.suggested_command(words, queue)
         message = message.replace(hint, f"({command(args, 'queue', *words, queue)})")

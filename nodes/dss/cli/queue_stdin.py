@@ -149,7 +149,7 @@ def _send(queue: sync.Queue, messages: list[NewMessage]) -> list[Result]:
 
 
 def _batch_error(numbers: Sequence[int], results: Sequence[Result], before: int) -> DssError:
-    """Return the batch's first error, after adding the unsent line numbers to its message.
+    """Return the batch's first error, with a list of the unsent input lines added to its text.
 
     Args:
         before: the number of messages in earlier batches.
@@ -176,7 +176,7 @@ def _batch_error(numbers: Sequence[int], results: Sequence[Result], before: int)
 def _ranges(lines: Sequence[int], batch: Sequence[int]) -> list[str]:
     """Format `lines`, a subset of the line numbers in `batch`, as `line 3` or `line 7-12`.
 
-    A range continues across blank input lines, which are not in the batch.
+    `batch` omits the numbers of skipped blank lines. Such gaps do not split a range.
     """
     following = dict(pairwise(batch))
     found: list[list[int]] = []

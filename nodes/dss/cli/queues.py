@@ -86,7 +86,10 @@ def send(args: argparse.Namespace) -> int:
 
 
 def check_dedup_id(args: argparse.Namespace, count: int) -> None:
-    """Raise Invalid if --dedup-id is used for several messages: only the first would be kept."""
+    """Raise Invalid if --dedup-id is given with more than one message.
+
+    The messages would share one id, so the queue would drop all but the first as duplicates.
+    """
     if args.dedup_id is not None and count > 1:
         raise Invalid(
             "--dedup-id applies to a single message, but several were given: nothing was sent. "
@@ -99,8 +102,8 @@ def _send_all(
 ) -> Iterator[dict[str, Any]]:
     """Send the messages in one batch if possible, and yield each message's result.
 
-    If the whole batch is rejected, send the messages one by one. The queue then accepts as many as
-    fit, and the error refers to the specific message that failed.
+    If the whole batch is rejected, send the messages one by one. A nearly full queue then accepts
+    as many as fit, and any error refers to the one message that failed.
     """
     results: list[dict[str, Any]] = []
     if 1 < len(messages) <= BATCH_ITEMS_MAX:
@@ -212,7 +215,7 @@ def stats(args: argparse.Namespace) -> int:
 
 
 def _create(client: QueueClient, queue: str, given: dict[str, Any]) -> Any:
-    """Create the queue, or update the given settings and keep the others."""
+    """Create the queue with the `given` settings. If it exists, update only those settings."""
     try:
         return client.request("PATCH", queue, "", given).json()
     except UnsupportedRoute:  # older nodes only have PUT, which replaces all settings

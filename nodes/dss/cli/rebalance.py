@@ -29,8 +29,7 @@ _BYTES_PER_S: Final = 20_000_000
 def is_queue_node(client: HttpClient, args: argparse.Namespace) -> bool:
     """Return True if `args.node_id` is a queue node.
 
-    Raise CliError if it is not and --dry-run was given, because only queue nodes support that
-    option.
+    Only queue nodes support --dry-run, so raise CliError if it was given for any other node.
     """
     role = next((n.get("role") for n in client.list_nodes() if n.get("id") == args.node_id), None)
     matches = role == "queue"
@@ -67,7 +66,8 @@ def replace(client: HttpClient, args: argparse.Namespace) -> int:
 def _plan(client: HttpClient, args: argparse.Namespace, path: str, body: Any) -> dict[str, Any]:
     """Request a change to the set of queue nodes, and return the plan of replica moves.
 
-    Retry while the lock nodes, which execute the change, are still connecting to a new node.
+    The lock nodes coordinate this change, and respond with `unavailable` until they have connected
+    to a new queue node. That error is retried for a limited time.
     """
     deadline = time.monotonic() + min(args.wait, _LINK_WAIT_S)
     while True:
@@ -117,10 +117,10 @@ def _wait_for_plan(
 def _is_in_place(row: dict[str, Any], plan: dict[str, Any]) -> bool:
     """Return True if the replica moves that `plan` lists for one partition (`row`) are complete.
 
-    The partition's Raft voters must match its assigned replicas, but that alone is not enough, for
-    two reasons. The partition's leader may still report the old assignment. And a node whose disk
-    was replaced keeps its name, so it looks like a voter before it has any data. Each move's target
-    node must therefore also be a voter, and must not be listed in the row's `missing` replicas.
+    The partition's Raft voters must be exactly its assigned nodes. That can also be true before a
+    move is done, so there are two more checks on each move's target node. It must be a voter,
+    because `row` may still show the old assignment. And it must not be listed as `missing`, because
+    a node whose disk was replaced is still a voter by name, although it has no data yet.
     """
     voters = row.get("voters", ())
     new = [move["to"] for move in plan["new_copies"] if move["partition"] == row["partition"]]

@@ -1,7 +1,7 @@
-"""Executes the actions of `dss doctor --fix`: an election backoff, or a local node restart.
+"""The actions of `dss doctor --fix`: pause the elections that a node starts, or restart the node.
 
-A restart must only hit the process that was diagnosed. So just before the restart, the node's boot
-id, which changes at every start, is compared with the one seen in the diagnosis.
+A node that has restarted since the diagnosis must not be restarted again. Each node picks a new
+boot id when it starts, so that id is checked again just before the restart.
 
 Only nodes on this machine can be restarted. A node is found by the port in its URL. It is either
 the process that listens on that port and has the node's NODE_ID (`dss up`, `dss node`), or the
@@ -58,7 +58,7 @@ class _Process(msgspec.Struct, frozen=True):
 
 
 class Remediator:
-    """Executes the fixes of `dss doctor --fix`, an election backoff or a restart, node by node.
+    """Executes the actions of `dss doctor --fix`: pauses a node's elections, or restarts it.
 
     Args:
         report: called with a progress line for the user before each slow step.
@@ -75,8 +75,8 @@ class Remediator:
         """Execute `action` on the node at `url`. Return "done", or the reason why it failed.
 
         Raises:
-            Problem: the user's token lacks permission. This is raised rather than returned as a
-                failure, so that the doctor does not escalate to restarting the node.
+            Problem: the user's token lacks permission. This is not returned like other failures,
+                because `dss doctor` would then escalate to restarting the node.
         """
         try:
             if action.kind == "backoff":
@@ -191,7 +191,10 @@ class Remediator:
         return stat.rpartition(")")[2].split()[0] != "Z"
 
     def _restarted_externally(self, url: str) -> bool:
-        """Wait briefly for a supervisor to restart the node. Return True if its port is in use."""
+        """Return True if a supervisor restarts the stopped node within a short wait.
+
+        The node counts as restarted once any process listens on its port.
+        """
         port = urlsplit(url).port or 0
         deadline = time.monotonic() + _OTHER_SUPERVISOR_S
         while time.monotonic() < deadline:
@@ -233,7 +236,10 @@ def _start(process: _Process) -> None:
 
 
 def _find_container(member: str, port: int) -> str | None:
-    """Return the container of Compose service `member` that publishes `port`, if it is unique."""
+    """Return the name of the Docker container that runs Compose service `member` on `port`.
+
+    Return None unless exactly one container matches.
+    """
     if shutil.which("docker") is None:
         return None
     label = f"label=com.docker.compose.service={member}"

@@ -84,9 +84,8 @@ def _draw(partitions: Sequence[dict[str, Any]], out: TextIO) -> None:
 def fetch_partitions(client: HttpClient) -> list[dict[str, Any]]:
     """Return every partition with its current leader, merged from all reachable queue nodes.
 
-    Merging is needed because a node knows the leaders only of the partitions that it hosts. Also,
-    only a partition's leader reports its Raft voters (`voters`) and its missing replicas
-    (`missing`).
+    No single node has all of this data. A node knows the leaders only of the partitions that it
+    hosts, and only a partition's leader reports the fields `voters` and `missing` (replicas).
     """
     partitions = client.request("queue", "GET", "/v1/partitions").json()["items"]
     known: dict[int, dict[str, Any]] = {}
@@ -120,7 +119,7 @@ def _mark(name: str, row: dict[str, Any], marks: tuple[str, str, str]) -> str:
 
 
 def _header(partitions: Sequence[dict[str, Any]]) -> str:
-    """Return the partition map's header row: a partition number above each group of columns."""
+    """Return the header row of `dss ring`, which labels every `_GROUP`-th partition column."""
     firsts = [str(row["partition"]).ljust(_GROUP) for row in partitions[::_GROUP]]
     return " ".join(firsts).rstrip()
 
@@ -157,7 +156,7 @@ def _hot_spot_warning(partitions: Sequence[dict[str, Any]]) -> Iterator[str]:
 
 
 def _missing_replica_warnings(partitions: Sequence[dict[str, Any]]) -> Iterator[str]:
-    """Yield a warning for each node that is missing replicas."""
+    """Yield a warning for each node that lacks partition replicas that are assigned to it."""
     missing = Counter(node for row in partitions for node in row.get("missing", ()))
     for node, count in sorted(missing.items()):
         yield f"{count} of {len(partitions)} partitions are missing their replica on {node}"

@@ -23,7 +23,7 @@ def program() -> str:
 
 
 def command(args: argparse.Namespace, *words: str) -> str:
-    """Return the shell command `dss WORDS`, with the current command's --endpoints option."""
+    """Format `dss` and `words` as a shell command, and add --endpoints if the user passed it."""
     endpoints = getattr(args, "endpoints", None)
     more = ("--endpoints", endpoints) if endpoints else ()
     return f"{program()} {shlex.join((*words, *more))}"

@@ -43,9 +43,9 @@ def caller() -> str:
 class Affinity:
     """Records the event loop, thread and process in which a client may be used.
 
-    Create it on the client's event loop. Every lock handle and queue refers to this object, so it
-    is garbage-collected only when nothing can use the client any more. It then warns if the client
-    was never closed.
+    Create it on the client's event loop. When this object is garbage-collected, it warns if the
+    client was never closed. The client's lock handles and queues all refer to this object, so the
+    warning cannot appear while one of them is still in use.
 
     Args:
         name: the client's name, for error messages.
@@ -78,7 +78,7 @@ class Affinity:
 
     @property
     def ended(self) -> bool:
-        """True if the client's event loop is closed, which also ended its connections."""
+        """True if the client's event loop is closed, so that its connections no longer work."""
         return self._loop.is_closed() and self._pid == os.getpid()
 
     def _where(self) -> str:

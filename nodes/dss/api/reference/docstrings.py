@@ -3,9 +3,8 @@
 Python discards attribute docstrings when it compiles a module, so they are read from the source. If
 the source is not installed, the fields have no descriptions and the schemas are otherwise complete.
 
-A field without its own docstring inherits one from a base class. A struct can also name another
-struct in its class variable `described_by`. Fields that still lack a docstring then take it from
-the field of the same name in that struct.
+If a field has no docstring, the field of the same name in a base class supplies one. Failing that,
+the docstring comes from the struct that the class variable `described_by` refers to, if it is set.
 """
 
 from __future__ import annotations

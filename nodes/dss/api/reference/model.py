@@ -1,4 +1,4 @@
-"""The structs that document an API operation in OpenAPI, and the texts that operations share."""
+"""The structs that hold an API operation's OpenAPI documentation, and some shared descriptions."""
 
 from __future__ import annotations
 

@@ -81,8 +81,8 @@ def backup(cluster: Cluster, args: argparse.Namespace) -> int:
 def _copy_spec(cluster: Cluster, name: str | None) -> Object:
     """Return the destination, resources and timeout for a new backup, from an existing DSSBackup.
 
-    `name` selects the DSSBackup. If it is None, use the cluster's scheduled DSSBackups, which must
-    all have the same destination.
+    `name` is the DSSBackup to copy from. If it is None, copy from the first DSSBackup that has a
+    schedule. In that case, all the scheduled ones must have the same destination.
     """
     specs = {each["metadata"]["name"]: each["spec"] for each in cluster.backups()}
     chosen = [spec for each, spec in specs.items() if (each == name if name else spec["schedule"])]

@@ -88,7 +88,8 @@ def logs(cluster: Cluster, args: argparse.Namespace) -> int:
 def _log_selector(cluster: Cluster, word: str) -> str:
     """Return the `kubectl logs` argument that selects the pods that `word` names.
 
-    `word` is a node role such as `lock`, a node id such as `lock-1`, `leader` or `backup`.
+    `word` is a node role (such as `lock`), a node id (such as `lock-1`), or one of the keywords
+    `leader` and `backup`.
     """
     if word == "backup":
         names = ",".join(each["metadata"]["name"] for each in cluster.backups())

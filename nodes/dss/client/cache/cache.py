@@ -71,7 +71,7 @@ class Cache:
     # --- one value ------------------------------------------------------------------------
 
     async def get(self, key: str, default: Any = None, *, type: Any = None) -> Any:
-        """Return the last committed value of `key`, or `default` on a miss."""
+        """Return the most recently stored value of `key`, or `default` on a miss."""
         copies = self._copies
         if copies is not None and type is None:
             if now_s() < copies.until_s or copies.refresh_deadline():
@@ -125,10 +125,10 @@ class Cache:
                 bytes raise ValueError or TypeError.
             ttl: seconds until the value expires, up to a year. None never expires, and 0 deletes.
             if_version: compare-and-swap: raise Conflict unless the current value has this version.
-            claim: the token from `claim()`, which grants the right to load this key. Raise Conflict
-                (`claim_ended`) if the token is empty, or if the key was written or deleted since
-                the token was issued.
-            tags: up to 8 tags. `forget` with any of them invalidates the value.
+            claim: the token that `claim()` returned when it gave you the exclusive right to load
+                this key. The write raises Conflict (`claim_ended`) if the token is empty, or if the
+                key was written or deleted after the token was issued.
+            tags: up to 8 tags. Passing any one of them to `forget` invalidates the value.
         """
         if claim == "":
             raise Conflict(
@@ -195,7 +195,10 @@ class Cache:
         return int((await self._requests.call("incr", args))[1]["value"])
 
     async def _incr_existing(self, key: str, by: int) -> int | None:
-        """Increment a counter and keep its TTL, or return None if it is missing. Used by Django."""
+        """Increment a counter without changing its TTL. Return None if the key is missing.
+
+        The Django cache backend needs this variant, which never creates the counter.
+        """
         status, body = await self._requests.call(
             "incr", {"key": key, "delta": by, "create": False}, (404,)
         )
@@ -226,9 +229,9 @@ class Cache:
             stale: for this many more seconds, the old value is served while one caller reloads it.
             tags: tags for the stored value, as for `set`.
             type: the type to decode the value to. A value that does not match it is reloaded.
-            load_time: seconds, from 0.1 to 600, that a load may take before a waiting caller takes
-                it over, in case the loader has died or hangs. A caller waits at most twice this
-                long.
+            load_time: seconds, from 0.1 to 600, that a load may take. After that, a waiting caller
+                starts its own load, in case the first caller has died or hangs. A caller waits at
+                most twice this long.
         """
         options = LoadOptions.of(key, ttl, stale, tags, type, load_time)
         entry, claim = await self.loads.find(options)
@@ -261,8 +264,8 @@ class Cache:
             key: a template over the function's arguments, such as "item/{item_id}" or
                 "u/{user.id}".
             tags: templates for tags, such as ["shop/{shop}"]. If an argument appears in a tag but
-                not in `key`, calls that differ only in that argument use the same cache key. Such
-                calls never get each other's result, but each overwrites the other's cached result.
+                not in `key`, calls that differ only in that argument use the same cache key. They
+                overwrite each other's cached result, but a call never returns another's result.
             type: the type to decode results to, instead of the function's return annotation.
             ignore: the arguments, possibly including `self`, that do not affect the result.
         """
@@ -282,8 +285,8 @@ class Cache:
 
         This right is called a load lease, and `get_or_load` is built on it. If you get the lease,
         the returned entry's `claim` field holds its token. Load the value and store it with
-        `set(claim=token)`, or release the lease with `give_back`. If both `claim` and `version` are
-        empty, another caller was still loading the value when `wait` ran out.
+        `set(claim=token)`, or release the lease with `give_back`. If `wait` runs out while another
+        caller is still loading the value, the entry's `claim` and `version` are both empty.
 
         Args:
             wait: seconds to wait for another caller's load. None waits without limit.
@@ -299,7 +302,8 @@ class Cache:
     async def give_back(self, key: str, claim: str) -> None:
         """Release the exclusive right to load `key`, so that another caller can load it at once.
 
-        No value is stored. `claim` is the token in the entry that the `claim()` method returned.
+        No value is stored. `claim` is the token that you got with that right: after
+        `entry = await cache.claim(key)`, pass `entry.claim`.
         """
         if not claim:
             return
@@ -365,7 +369,11 @@ class Cache:
     """An alias of `set_many`."""
 
     async def delete_many(self, keys: Iterable[str]) -> int:
-        """Delete keys and return how many had a value. Errors are raised as in `set_many`."""
+        """Delete several keys, and return how many had a value.
+
+        If any delete fails, the first error is raised, and its `extra["failed"]` lists the failed
+        keys.
+        """
         request = Request(
             "delete_many", "keys", lambda key: (key, 0), _deleted, self.delete, idempotent=True
         )

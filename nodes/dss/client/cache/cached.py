@@ -149,10 +149,10 @@ class CacheSpec(NamedTuple):
         return CacheSpec(Template.of(key), tuple(map(Template.of, tags)), frozenset(ignore), more)
 
     def tag_only_fields(self) -> Template:
-        """Return a template of the fields that appear in a tag, but not in the key or `ignore`.
+        """Return a template of the `{argument}` fields that only the tag templates use.
 
-        The arguments in these fields can change the function's result without changing its cache
-        key.
+        Arguments listed in `ignore` are left out. The remaining ones can change the function's
+        result without changing its cache key.
         """
         fields = {field for tag in self.tags for field in tag.fields()} - self.key.fields()
         kept = sorted(field for field in fields if field.partition(".")[0] not in self.ignore)
@@ -242,9 +242,10 @@ class Cached(Generic[P, R]):
         return self._key(self._arguments(signature.bind_partial(*given, **kwargs)))
 
     def forget(self, *args: Any, **kwargs: Any) -> Any:
-        """Delete a call's cached result, and return False if there was none.
+        """Delete the cached result for these arguments. Return False if there was none.
 
-        Call it after the database commit, or a concurrent load may cache the old data again.
+        If you change the underlying data in a database, commit before you call this method.
+        Otherwise a concurrent call may read the old data and cache it again.
         """
         return self._delete(self.key(*args, **kwargs))
 
@@ -256,10 +257,11 @@ class Cached(Generic[P, R]):
         return fitting_key(self._spec.key.fill(arguments, key_text))
 
     def _tags(self, arguments: Mapping[str, Any]) -> list[str]:
-        """Return a call's tags, each filled in twice: with plain and percent-encoded arguments.
+        """Return the cache tags for one call's result, with its arguments filled in.
 
-        A program may pass either spelling of a tag to `Cache.forget`. If the value were stored
-        under only one spelling, `Cache.forget` with the other would silently invalidate nothing.
+        Each tag is returned in two spellings, with plain and with percent-encoded arguments, as far
+        as the limits on tags allow. `Cache.forget` then invalidates the result with either
+        spelling.
         """
         tags = [tag.fill(arguments, lambda _, value: f"{value}") for tag in self._spec.tags]
         for template in self._spec.tags:
@@ -276,7 +278,10 @@ class Cached(Generic[P, R]):
         return tags
 
     def _tag_text(self, field: str, value: Any) -> str:
-        """Encode a function argument for a tag. Use `f"{value}"` if `key_text` rejects its type."""
+        """Encode a function argument as text for a cache tag, in the same way as for a cache key.
+
+        If keys do not support the argument's type, log that once and encode `f"{value}"` instead.
+        """
         try:
             return key_text(field, value)
         except Invalid:
@@ -299,7 +304,7 @@ class Cached(Generic[P, R]):
 
 
 async def _coroutine_function(*args: Any, **kwargs: Any) -> Any:
-    """Supply the attributes by which `inspect` recognizes a coroutine function."""
+    """Do nothing. `Cached` copies this function's attributes to look async to `inspect`."""
 
 
 _FUNCTION_ATTRIBUTES: Final = (
@@ -308,10 +313,10 @@ _FUNCTION_ATTRIBUTES: Final = (
 
 
 def _check_arguments(name: str, signature: inspect.Signature, spec: CacheSpec) -> None:
-    """Raise Invalid unless the key, tags and `ignore` together name the function's arguments.
+    """Check the `cached` decorator's options against the parameters of the decorated function.
 
-    An unknown name is an error, and so is a missing one. A missing `self` or `cls` only causes a
-    warning.
+    Every parameter must appear in the key template, a tag template or `ignore`, and no other name
+    may appear there. Raise Invalid otherwise, but only warn if `self` or `cls` is left out.
     """
     there = list(signature.parameters)
     named = spec.key.names().union(*(tag.names() for tag in spec.tags))
@@ -338,10 +343,10 @@ def _check_arguments(name: str, signature: inspect.Signature, spec: CacheSpec) -
 
 
 class _ResultType:
-    """The type that cached results are decoded to: `type=`, or else the return annotation.
+    """The type that a cached function's results are decoded to.
 
-    An annotation may name a class that does not exist yet, such as the class that defines the
-    method. It is then resolved at the first call.
+    This is the `cached` decorator's `type` option, or else the function's return annotation. If the
+    annotation names a class that is not defined yet, it is resolved at the function's first call.
     """
 
     def __init__(self, name: str, function: Callable[..., Any], given: Any) -> None:
@@ -354,12 +359,12 @@ class _ResultType:
                 self._resolve({})
 
     def get(self, receiver: tuple[Any, ...]) -> Any:
-        """Return the type to decode results to, or None to return them as they were stored.
+        """Return the type that cached results are decoded to, or None if they need no conversion.
 
         Args:
-            receiver: the call's first argument (`self` or `cls`), if any. The return annotation may
-                name the receiver's class. If that class is defined inside a function, it is not a
-                global, so it can be found only through the receiver.
+            receiver: holds the first argument (`self` or `cls`) of the call to the cached function,
+                if any. It is used to resolve a return annotation that names the method's own class.
+                A class that is defined inside a function cannot be found by name.
 
         Raises:
             Invalid: the return annotation cannot be resolved, or JSON cannot be decoded to it.
