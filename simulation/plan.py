@@ -1,7 +1,6 @@
-"""The parameters that a seed selects: cluster size, settings, workloads and fault kinds.
+"""The random parameters of one simulation run: cluster size, settings, workloads and fault kinds.
 
-They are drawn from the seed's `plan` random generator. The timing and the targets of the faults
-come from other generators (chaos.py).
+The run's seed determines them. chaos.py separately chooses when and where each fault strikes.
 """
 
 from __future__ import annotations
@@ -143,9 +142,9 @@ class Plan:
         self.snapshot_every_entries = 100_000
 
     def _use_stale_leaders(self) -> None:
-        """Produce deposed leaders that still believe they lead.
+        """Choose faults that leave a deposed leader believing that it still leads.
 
-        Messages to a leader are delayed, and then all messages from it are dropped.
+        Messages to the leader are delayed. Later, all messages from the leader are dropped.
         """
         self.nodes = 3
         self.workloads = ("tally",)
@@ -164,11 +163,11 @@ class Plan:
 
     @property
     def lease_durations_hold(self) -> bool:
-        """True if this plan's clocks are accurate enough to guarantee lease durations."""
+        """True if clocks never jump and drift little enough that no lease can expire early."""
         return self.drift <= DRIFT_TOLERATED and "clock_jump" not in self.kinds
 
 
 def seeds_with(workload: str | None, first: int) -> Iterator[int]:
-    """Yield the seeds from `first` on whose plan includes `workload` (all of them for None)."""
+    """Yield the seeds that run `workload`, starting at `first`. None matches every seed."""
     assert workload is None or workload in WORKLOADS, workload
     return (seed for seed in count(first) if not workload or workload in Plan.of(seed).workloads)

@@ -93,7 +93,7 @@ class Simulation:
         return [node for node in self.nodes.values() if node.leads(gid)]
 
     def members(self) -> list[SimNode]:
-        """Return the nodes that are full members: not corrupt, joining or leaving."""
+        """Return all nodes except those that are joining, are leaving, or have a corrupt disk."""
         return [
             node for node in self.nodes.values() if not (node.lost or node.absent or node.leaving)
         ]
@@ -169,7 +169,7 @@ class Simulation:
         return all_joined and all(each.quiet() for each in self.workloads.values())
 
     def _has_converged(self) -> bool:
-        """Return True if each Raft group has one leader, whose whole log all members applied."""
+        """Return True if each Raft group has one leader, and all members have applied its log."""
         members = self.members()
         for gid in self.workloads:
             leaders = self.leaders(gid)

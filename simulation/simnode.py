@@ -238,8 +238,8 @@ class SimNode:
     def leave(self, left_at: dict[int, int]) -> bool:
         """Delete the data of the Raft groups that removed this node. Return True when done.
 
-        `left_at` maps each group to a log index at which the node is no longer a member. The data
-        is deleted at the end of an engine iteration, so the caller must poll.
+        `left_at` maps each group's id to a log index at which the node is no longer a member. The
+        deletion is asynchronous, so call this repeatedly until it returns True.
         """
         if self._groups_to_drop is None:
             self._groups_to_drop = left_at
@@ -257,9 +257,10 @@ class SimNode:
                 self.has_left(gid)
 
     def times_left(self, peer: str, gid: int) -> int:
-        """Return how often this node has left the Raft group `gid`, plus how often `peer` has.
+        """Return the total number of times that this node and `peer` have left Raft group `gid`.
 
-        Messages carry this count, so that messages sent before either node left can be discarded.
+        Each message carries this count. If the count has changed when the message arrives, the
+        message is stale and is discarded.
         """
         other = self.sim.nodes.get(peer)
         return self.left.get(gid, 0) + (other.left.get(gid, 0) if other is not None else 0)
@@ -273,7 +274,7 @@ class SimNode:
         self.paused = True
 
     def resume(self) -> None:
-        """Unfreeze the process: handle the buffered events in order, then restart its timer."""
+        """Unfreeze the process: handle the buffered events in order, then resume Raft ticks."""
         self.paused = False
         deferred, self._deferred = self._deferred, []
         for action in deferred:
@@ -381,13 +382,12 @@ class SimNode:
     # --- incoming messages and requests ---
 
     def receive(self, sender: str, payload: tuple[str, int, bytes]) -> None:
-        """Handle a datagram from a peer, which holds a Raft message.
+        """Handle a Raft message from a peer.
 
-        The payload is (the peer's disk id, the `times_left` count at sending, the message). That
-        count reveals whether either node has left the Raft group and deleted its data since the
-        message was sent. If so, the message is discarded. A real cluster cannot deliver such a
-        stale message, because its links preserve order, and a node is contacted before it is added
-        to a group again.
+        `payload` is (the peer's disk id, the value of `times_left` when sent, the encoded message).
+        The message is discarded if either node has left the Raft group since it was sent. A real
+        cluster never delivers such a message: its links preserve order, so old messages arrive
+        before the request that lets a node rejoin.
         """
         incarnation, left, data = payload
         message = _decode.decode(data)

@@ -32,8 +32,9 @@ class _State(msgspec.Struct, array_like=True):
 class Tally:
     """A state machine that records command ids in order. Implements `core.machine.Machine`.
 
-    It keeps a hash chain over the ids. From feature level 2 on, the level is hashed too, so that
-    replicas that apply a command at different levels end with different hashes.
+    It keeps a hash chain over the ids. The hash also covers the current feature level (data format
+    version) if that is 2 or higher. Replicas that change level at different points in the log
+    therefore end with different hashes.
     """
 
     def __init__(self) -> None:

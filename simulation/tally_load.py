@@ -1,7 +1,8 @@
 """The workload for `Tally`, a test state machine that records the id of every command.
 
-Acknowledged commands must not be lost, duplicated or missed by a read. Clients prefer any node that
-believes it leads, in order to make a deposed leader's log diverge. Clients never retry a command.
+It checks that acknowledged commands are not lost, duplicated or missed by a read. Clients prefer
+nodes that believe they are the leader, so that deposed leaders also get commands and their logs
+diverge. Clients never retry a command.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ class TallyWorkload:
         return self
 
     def level_raised(self, index: int, log_ms: int, level: int) -> None:
-        """Do nothing: the Tally's hash of all commands already includes the feature level."""
+        """Do nothing: comparing the replicas' final hashes also checks their feature levels."""
 
     def leader_changed(self, index: int, log_ms: int) -> None:
         """Do nothing: a leader change needs no check in this workload."""
@@ -51,7 +52,7 @@ class TallyWorkload:
     def applied(
         self, index: int, log_ms: int, steps: Sequence[tuple[Any, Result, Sequence[Wake]]]
     ) -> None:
-        """Do nothing: the replicas' hashes of all commands are compared at the end of the run."""
+        """Do nothing: this workload compares the replicas only at the end of the run."""
 
     # --- clients ---
 

@@ -56,10 +56,10 @@ class Upgrades:
                 self._upgrade(node)
 
     def replaced(self, node: SimNode) -> None:
-        """Sometimes downgrade a wiped node to the old release, and schedule its upgrade.
+        """After a node's disk is replaced, sometimes give it the old release until a later upgrade.
 
-        The old release supports only the lowest feature level. Until the node is upgraded, only a
-        Raft group that is still at that level may add it.
+        The old release supports only the oldest data format (feature level). A Raft group that
+        already uses a newer format must not add the node before that upgrade.
         """
         if self.scenario == OLD or not self._sim.chaos.active or self._rng.random() < 0.5:
             return
@@ -80,9 +80,9 @@ class Upgrades:
     def stopped(self, node: SimNode) -> None:
         """Stop a node that received log entries too new for its release, until it is upgraded.
 
-        This happens if a node returns with a new disk and the old release while a Raft group still
-        lists its node id. A real node would exit with code 78 on such entries. Only the simulator
-        delivers them: a real cluster sends the node no entries until it has been added again.
+        A real node would exit with code 78. This happens only in the simulator, to a node that came
+        back with an empty disk and the old release. A real cluster sends such a node no entries
+        until it has been added as a member again.
         """
         self._sim.chaos.counts["stopped_by_a_level"] += 1
         self._stopped[node.node_id] = None

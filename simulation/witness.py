@@ -24,10 +24,10 @@ STATE_EVERY = 64
 
 
 def _expand_batches(result: Result) -> Result:
-    """Expand the batches of queue messages in a result into single messages, as clients see them.
+    """If `result` contains batches of queue messages, split them into single messages.
 
-    This makes results comparable: a replica restored from a snapshot may hold single messages where
-    others hold batches.
+    Otherwise, equivalent results could differ between replicas: restoring a snapshot may split a
+    batch that the other replicas still store whole.
     """
     status, body = result
     if isinstance(body, list) and body and isinstance(body[0], Delivered):
@@ -47,8 +47,8 @@ class EntryChecks(Protocol):
     ) -> None:
         """Check one Raft log entry.
 
-        `steps` has a tuple for each command: the command, its result, and the results that it
-        delivered to earlier, waiting requests.
+        `steps` has one tuple (command, result, wakes) for each command in the entry. `wakes` holds
+        the results of earlier, blocked requests that the command completed.
         """
 
 
@@ -155,7 +155,7 @@ class Observed:
 
 
 class ObservedInPieces(Observed):
-    """Wraps a state machine like `Observed`, and also supports encoding snapshots in pieces."""
+    """An `Observed` wrapper for a state machine that can encode its snapshots incrementally."""
 
     def snapshot_rows(self) -> int:
         assert isinstance(self.inner, PiecewiseMachine)

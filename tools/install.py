@@ -162,7 +162,7 @@ def remove(path: Path) -> None:
 
 
 def install_source(folder: Path) -> tuple[list[str], Path]:
-    """Return the pip options and the path that install this checkout.
+    """Return the options and the source directory for a `pip install` of this checkout.
 
     A writable checkout is installed in editable mode. A read-only one is copied to `folder` first.
     """
@@ -230,7 +230,7 @@ def install(venv: Venv, extras: list[str], lock: IO[bytes], progress: Progress) 
 
 
 def base_python(venv: Venv) -> str:
-    """Return the interpreter that creates the environment. It is never inside the environment."""
+    """Return the path of a Python interpreter outside `venv`, with which to create `venv`."""
     python = str(getattr(sys, "_base_executable", sys.executable))
     inside = Path(python).absolute().is_relative_to(venv.path)
     return os.path.realpath(python) if inside else python

@@ -8,10 +8,10 @@ _FENCE = re.compile(r"^( *```\w+) +(?:needs=\w+ *)?(\S*)(?: needs=\w+)?$", re.MU
 
 
 def on_page_markdown(markdown: str, **_: object) -> str:
-    """Rewrite the extra words on a code fence's opening line, which MkDocs would reject.
+    """Convert the annotations on code fences, which MkDocs would reject, to valid syntax.
 
-    The words follow the language name. GitHub ignores them, and the tests of the manual's examples
-    read them (tests/helpers/manual.py). A `needs=` word is dropped, and a file name becomes the
-    title of the code block.
+    In the manual, a fence's language may be followed by `needs=WORD` and a file name, for use by
+    tests/helpers/manual.py. This hook drops `needs=WORD`, and makes the file name the block's
+    title.
     """
     return _FENCE.sub(lambda m: f'{m[1]} title="{m[2]}"' if m[2] else m[1], markdown)

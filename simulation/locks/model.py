@@ -42,8 +42,8 @@ class Hold(msgspec.Struct, eq=False):
 class Wait(msgspec.Struct, eq=False):
     """An acquire or upgrade request in a lock's wait queue.
 
-    `number` orders waits by their arrival. `at` is the (Raft log index, position in the entry) of
-    the latest request for this wait, which may be a retry.
+    `number` increases in order of arrival. `at` locates the request's latest attempt in the Raft
+    log, as (log index, position within the log entry).
     """
 
     number: int
@@ -80,7 +80,7 @@ class Wait(msgspec.Struct, eq=False):
 
 
 class Lock(msgspec.Struct, eq=False):
-    """One lock's holders and waiting requests. `waits` is unsorted; `queue` is in grant order."""
+    """One lock's holders and waiting requests. `queue` is `waits` sorted into grant order."""
 
     holders: dict[HolderId, Hold] = {}
     waits: list[Wait] = []
@@ -150,16 +150,19 @@ class LockModel:
             self.locks[name].waits.remove(wait)
 
     def move(self, wait: Wait, at: tuple[int, int]) -> None:
-        """Make `wait` belong to another attempt of the same request, such as a retry.
+        """Record that a waiting request was retried, so that its result goes to the new attempt.
 
-        `at` identifies that attempt by (Raft log index, position in the entry).
+        `at` identifies the new attempt by (Raft log index, position within the log entry).
         """
         del self.waits[wait.at]
         wait.at = at
         self.waits[at] = wait
 
     def joined_at(self, at: tuple[int, int]) -> Wait | None:
-        """Return the wait of the request at `at` (log index, position in the entry), if any."""
+        """Return the wait queue entry that a request created or joined, or None.
+
+        `at` identifies the request by (Raft log index, position within the log entry).
+        """
         found = self.waits.get(at)
         if found is not None:
             return found
@@ -180,7 +183,7 @@ class LockModel:
         return list(found.values())
 
     def ahead(self, wait: Wait) -> list[Wait]:
-        """Return the waits that are ahead of `wait` in any of its queues."""
+        """Return the requests that are queued ahead of `wait` for any lock that it needs."""
         return [
             each
             for name in wait.names
@@ -207,9 +210,9 @@ class LockModel:
 
         Returns:
             A tuple (vertices, grants, missing). `vertices` lists the waiting requests and the lock
-            holders that block `wait`. The other two apply if `wait` needs semaphore permits:
-            `grants` lists the semaphore's current grants, whose holders end `vertices` in the same
-            order. Those holders stop blocking `wait` once they release `missing` permits in total.
+            holders that block `wait`. If `wait` needs semaphore permits, `grants` lists the
+            semaphore's current grants, and `missing` is how many permits must be released first.
+            The holders of `grants` are the last items of `vertices`, in the same order.
         """
         nodes: list[Node] = []
         shares: dict[HolderId, Hold] = {}
@@ -247,8 +250,8 @@ class LockModel:
     def stuck(self) -> list[Wait]:
         """Return the waiting requests that are deadlocked.
 
-        Vertices that can proceed are removed from the wait-for graph until no more can be removed.
-        A request is deadlocked if it is then still on a cycle.
+        This repeatedly removes every unblocked request and lock holder from the wait-for graph. A
+        request is deadlocked if it is on a cycle in the remaining graph.
         """
         edges: dict[Node, list[Node]] = {}
         shares: dict[Node, tuple[list[Hold], int]] = {}

@@ -141,11 +141,10 @@ class LockRules(AcquireRules):
             self._check_queue(each)
 
     def _join(self, wait: Wait, at: tuple[int, int], wakes: Sequence[Wake]) -> None:
-        """Check that a retry of a waiting acquire shares the existing `wait`.
+        """Check that a retried acquire request keeps its existing wait queue entry, `wait`.
 
-        If too many attempts of the acquire share the wait, the oldest must get a `superseded`
-        error. Below feature level 2, attempts cannot share a wait, so each retry gives the previous
-        attempt that error.
+        Several attempts may wait on one entry. When there are too many, the oldest must fail with
+        `superseded`. Below feature level 2 (an older data format), only one attempt may wait.
         """
         if self._level >= 2:
             wait.duplicates.append(wait.at)
@@ -162,9 +161,9 @@ class LockRules(AcquireRules):
         """Strip any idempotency key wrapper from a command, and check whether it is a retry.
 
         Returns:
-            A tuple (inner command, deduplication id, expectation). For a retry, the expectation is
-            the result that it must get, or the pending lock wait that it must join. For a command
-            that must be executed, the expectation is None.
+            A tuple (inner command, deduplication id, earlier). `earlier` is None for a new command.
+            For a retry, it is the first attempt's result or, if that attempt is still waiting for a
+            lock, its entry in the wait queue. For a refused deduplication id, it is the error.
         """
         digest: bytes = b""
         name: DedupId
@@ -184,7 +183,10 @@ class LockRules(AcquireRules):
     # --- holding ---
 
     def _check_hold(self, command: Release | Downgrade | Confirm, result: Result) -> Hold | None:
-        """Return the held lock that `command` refers to, or None if it was correctly rejected."""
+        """Check that `command` succeeded only if its sender holds the lock.
+
+        Return the sender's grant, or None if the command was rejected.
+        """
         if self._check_session(command.session, result):
             return self._check_holder(command, held=True)
         if result[1]["code"] == "not_holder":
@@ -254,9 +256,9 @@ class LockRules(AcquireRules):
             self._watcher.lost(command.name, holder, hold.token, broken=True)
 
     def _expire_waits(self, command: ExpireWaits, result: Result) -> None:
-        """Drop the wait queue positions that were reserved for retries and have expired.
+        """Drop expired reservations, which keep a request's wait queue position for its retry.
 
-        Waits that time out are checked in `_check_deferred_results` instead.
+        `_check_deferred_results` checks the requests that this command times out.
         """
         for session in self._sessions.values():
             for key, (number, _, until_ms) in list(session.reservations.items()):

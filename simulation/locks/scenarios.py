@@ -39,10 +39,10 @@ Exchange = Generator[float | Call, Response, Response]
 
 
 def run_scenario(client: LockClient, session: ClientSession, owner: str) -> Task:
-    """Run a random lock scenario among those that the seed enables.
+    """Run one of the lock scenarios that are enabled for this simulation run, at random.
 
-    If `owner` is empty, the session itself owns the locks, and only the plain acquire-and-release
-    scenario runs.
+    `owner` names the lock holder within the session, such as a thread. If it is empty, the scenario
+    is always a plain acquire and release.
     """
     plan, rng = client.load.sim.plan, client.rng
     kinds = [kind for kind in plan.lock_uses if kind in _OPTIONAL_SCENARIOS]
@@ -56,7 +56,10 @@ def run_scenario(client: LockClient, session: ClientSession, owner: str) -> Task
 
 
 def _call(client: LockClient, session: ClientSession, command: Any, *, once: bool) -> Call:
-    """Build a call. With `once`, give it a `seq` or an idempotency key to make retries safe."""
+    """Wrap `command` in a request with a timeout.
+
+    With `once`, add a sequence number or an idempotency key, so that a retry is not executed twice.
+    """
     key = ""
     if once and session.sequenced:
         # Sometimes withhold the ack, so that stored results accumulate.
@@ -69,9 +72,10 @@ def _call(client: LockClient, session: ClientSession, command: Any, *, once: boo
 
 
 def _send_once(client: LockClient, session: ClientSession, command: Any) -> Exchange:
-    """Send a deduplicated command, retrying until its result is definite.
+    """Send a command with an idempotency key or sequence number, and retry until it has a result.
 
-    Return 504 if the session was closed meanwhile, or had to be abandoned after too many retries.
+    Return status 504 (unknown outcome) if the session closes first. If the attempts run out,
+    abandon the session and also return 504.
     """
     call = _call(client, session, command, once=True)
     response: Response = NO_RESPONSE
@@ -170,10 +174,10 @@ def _plain(client: LockClient, session: ClientSession, owner: str) -> Task:
 def _send_with_retries(
     client: LockClient, session: ClientSession, call: Call
 ) -> Generator[float | Call, Response, tuple[int, Response]]:
-    """Send an acquire, and retry while its outcome is unknown.
+    """Send an acquire request, and retry while its outcome is unknown.
 
-    A retry takes over the earlier attempt's place in the wait queue, or acquires re-entrantly if
-    the lock was already granted.
+    A retry keeps the earlier attempt's position in the wait queue. If the earlier attempt was
+    already granted, the retry acquires the lock a second time (re-entrantly).
 
     Returns:
         The number of retries, and the last response.
@@ -192,10 +196,10 @@ def _send_with_retries(
 def _release_all(
     client: LockClient, session: ClientSession, acquired: Acquire, token: int, *, certain: bool
 ) -> Task:
-    """Release a re-entrant lock until it is no longer held.
+    """Release a re-entrant lock completely.
 
-    `certain` is False if the lock's re-entrancy count is unknown, because retried acquires may have
-    raised it.
+    If `certain` is True, one successful release is enough. Otherwise, retries may have acquired the
+    lock several times, so keep releasing until the server reports that it is not held.
     """
     command = Release(session.id, acquired.name, token, acquired.owner)
     for _ in range(2 * ATTEMPTS_MAX):
@@ -304,7 +308,7 @@ def _nested(client: LockClient, session: ClientSession, owner: str) -> Task:
 
 
 def _cancel(client: LockClient, session: ClientSession, owner: str) -> Task:
-    """Start a wait and then cancel it. If the grant wins the race, release the lock."""
+    """Start a blocking acquire and cancel it. If the lock was granted first, release it."""
     rng = client.rng
     request = _acquire(client, session, owner)
     request = msgspec.structs.replace(request, wait_ms=3_000)
@@ -325,7 +329,7 @@ def _cancel(client: LockClient, session: ClientSession, owner: str) -> Task:
 
 
 def _confirm(client: LockClient, session: ClientSession, owner: str) -> Task:
-    """Acquire with `confirm_ms` and confirm the grant, sometimes too late."""
+    """Acquire a lock whose grant must be confirmed within `confirm_ms`; sometimes confirm late."""
     rng = client.rng
     confirm_ms = rng.choice([50, 300, 1_000])
     request = msgspec.structs.replace(_acquire(client, session, owner), confirm_ms=confirm_ms)

@@ -1,9 +1,9 @@
 """The sequential specification of one lock, for the linearizability checker in linearize.py.
 
-The end of a session is an operation on every lock that it used, and a multi-lock request is one
-operation on each lock. If the outcome of an acquire is unknown, its holder gets the placeholder
-fencing token 0, which matches any token. Every grant's token must be larger than all tokens
-observed before it.
+Each lock is checked separately. So the end of a session counts as one operation on every lock that
+the session used, and a request for several locks counts as one operation on each. If an acquire's
+response was lost, its fencing token is recorded as 0, which matches any token. Every grant's token
+must be larger than all tokens observed before it.
 
 Both the simulator and the fault tests of real nodes (tests/processes) use this specification.
 """
@@ -21,8 +21,8 @@ Holder = tuple[str, str, int, int, int]
 class State(NamedTuple):
     """The state of one lock in the specification.
 
-    `holders` is sorted, `ended` holds the ids of ended sessions, and `newest` is the largest token
-    observed. While there is no holder, `mode` is "" and `limit` is 0.
+    `holders` is sorted. `ended` contains the ids of the sessions that have ended. `newest` is the
+    largest fencing token seen so far. For a free lock, `mode` is "" and `limit` is 0.
     """
 
     mode: str
@@ -40,10 +40,11 @@ EXPIRED: Final = "session_expired"
 
 
 class AcquireOp(msgspec.Struct, frozen=True):
-    """An acquire. `outcome` is GRANTED, BUSY or EXPIRED, and `token` is 0 if it is unknown.
+    """An acquire request and its result.
 
-    `may_queue` means that a multi-lock request may have been ahead in the wait queue, so BUSY is
-    valid even if the lock is free.
+    `outcome` is GRANTED, BUSY or EXPIRED. `token` is the fencing token, or 0 if it is unknown. If
+    `may_queue` is set, BUSY is legal even for a free lock, because an earlier request may be
+    waiting for this lock together with others.
     """
 
     session: str
@@ -95,8 +96,8 @@ class VerifyOp(msgspec.Struct, frozen=True):
     """A check of whether a fencing token is currently valid.
 
     Attributes:
-        own: True if the token was granted to the caller itself. A holder whose acquire response was
-            lost normally matches any token, but it cannot match this one.
+        own: True if the caller checks a token that it was granted itself. That token cannot belong
+            to a holder whose acquire response was lost, although any other token could.
         newest: the lock's largest token, according to the response.
     """
 
@@ -250,7 +251,7 @@ def read_op(body: dict[str, Any]) -> ReadOp:
 
 
 def _held(state: State, holders: tuple[Holder, ...]) -> State:
-    """Return `state` with these holders, and with the largest fencing token seen updated."""
+    """Return `state` with these holders. Raise `newest` to their largest fencing token."""
     if not holders:
         return State("", 0, (), state.ended, state.newest)
     newest = max(state.newest, *(hold[2] for hold in holders))

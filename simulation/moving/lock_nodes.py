@@ -34,8 +34,8 @@ _encode = msgspec.msgpack.Encoder().encode
 class LockNodes:
     """Simulates all lock nodes, which store the cluster metadata and serve it to queue nodes.
 
-    It also acts as the Raft layer under the real `QueueNodes` service, which adds and removes queue
-    nodes.
+    Nodes are added to and removed from that metadata by the real `QueueNodes` service, which uses
+    this object in place of Raft.
     """
 
     def __init__(self, sim: Moving, config: NodeConfig, first: list[str]) -> None:

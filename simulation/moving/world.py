@@ -39,8 +39,8 @@ INITIAL_NODES: Final = 3
 def _slow_rejoin(plan: Plan) -> None:
     """Configure `plan` so that a rejoining node replays its log slowly, amid network partitions.
 
-    With a replication factor of 1, old configuration entries in that log name the node as the only
-    voter. The slow replay tests that the node does not act on those outdated entries.
+    With a replication factor of 1, that log has old membership entries in which the node is the
+    only voter. The slow replay tests that the node does not act as the only voter again.
     """
     plan.workloads = ("queues",) * 2
     plan.settings = msgspec.structs.replace(
@@ -99,7 +99,7 @@ class Moving(Simulation):
         )  # fmt: skip
 
     def note_members(self, gid: int, index: int, members: Configuration) -> None:
-        """Record a Raft group's members at the committed `index`, if that is the highest so far."""
+        """Record a Raft group's members as of log `index`, unless newer ones are recorded."""
         if index > self.members_at.get(gid, (0,))[0]:
             self.members_at[gid] = index, members
 
@@ -158,7 +158,7 @@ class Moving(Simulation):
         return False
 
     def _quiet(self) -> bool:
-        """Return True if the workloads are drained and every node that lost its disk is back."""
+        """Return True if all queues are empty and every node is a full cluster member."""
         all_present = len(self.members()) == len(self.nodes)
         return all_present and all(each.quiet() for each in self.workloads.values())
 

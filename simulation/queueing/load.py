@@ -102,7 +102,10 @@ class QueueWorkload:
         self._request(node, command, sent)
 
     def quiet(self) -> bool:
-        """Return True once all queues are empty and no client runs. Start a drain if needed."""
+        """Return True once all queues are empty and all simulated clients have finished.
+
+        If messages remain after the last client has finished, start a consumer to drain them.
+        """
         if self.model.message_count() and not self._users:
             self._spawn(users.drainer(self))
         return not self.model.message_count() and not self._users
@@ -192,7 +195,7 @@ class QueueWorkload:
         world.after(RESPONSE_TIMEOUT_MS, lambda: self._finish(number, TIMED_OUT))
 
     def respond(self, request_id: int, status: int, body: Any) -> None:
-        """Send a result back to its user over the network. Implements engine.ports.Sink."""
+        """Send a command's result to the simulated client. Implements `engine.ports.Sink`."""
         self._transmit(lambda: self._finish(request_id, (status, body)))
 
     def flush(self) -> None:

@@ -65,10 +65,10 @@ class PartitionModel:
         self._now_ms = 0
 
     def leader_changed(self, index: int, log_ms: int) -> None:
-        """Do nothing: a leader change does not affect message leases.
+        """Do nothing: a leader change does not affect visibility timeouts.
 
-        Leases expire by the leader's clock as recorded in the Raft log, and that clock does not
-        advance while there is no leader.
+        They are measured by the timestamps of Raft log entries, which do not advance while there is
+        no leader.
         """
 
     def level_raised(self, index: int, log_ms: int, level: int) -> None:
@@ -124,7 +124,10 @@ class PartitionModel:
     def _requeue(
         self, queue: QueueModel, sequence: int, cause: str, delay_ms: int = 0, reason: str = ""
     ) -> None:
-        """End a message's lease or delay, and dead-letter it if it has no attempts left."""
+        """Make a message available again after `delay_ms`, or dead-letter it if out of attempts.
+
+        If a consumer was holding the message, that delivery counts as a failed attempt.
+        """
         message = queue.messages[sequence]
         message.failed += message.leased
         message.leased, message.until_ms = False, 0
@@ -298,10 +301,10 @@ class PartitionModel:
         return found, BulkResult(len(found), False, self._now_ms)
 
     def _redrive(self, queue: QueueModel, command: Redrive) -> BulkResult:
-        """Requeue dead letters, by default into the queue in which they failed.
+        """Requeue the dead letters of `queue`, by default into the queue in which they failed.
 
-        `queue` may also be the dead-letter queue of other queues. The failed messages that it
-        received from those queues are then requeued too.
+        If other queues use `queue` as their dead-letter queue, also requeue the messages that they
+        moved into it.
         """
         letters, result = self._take_letters(queue, command)
         redriven = {sequence: letter.message for sequence, letter in letters.items()}

@@ -14,11 +14,11 @@ class ModelMessage(msgspec.Struct):
     """A message that is still in its queue.
 
     Attributes:
-        until_ms: the end of the message's lease or delay, or 0 if it has neither.
-        failed: the number of failed attempts. A message that a consumer returns unprocessed has not
-            failed.
-        not_before_ms: the end of the delay that the producer requested. In an ordered queue, the
-            delay is applied once no earlier message with the same ordering key remains.
+        until_ms: when the message's visibility timeout or delay ends, or 0 if it has neither.
+        failed: the number of failed attempts. A delivery that the consumer returns unprocessed does
+            not count.
+        not_before_ms: the earliest delivery time that the producer requested. It is copied to
+            `until_ms` once no earlier message with the same ordering key blocks this one.
         dead_headers: the headers that the message got when it moved to a dead-letter queue.
     """
 
@@ -35,7 +35,11 @@ class ModelMessage(msgspec.Struct):
 
 
 class ModelDeadLetter(msgspec.Struct, frozen=True):
-    """A dead letter. `since_ms`, `cause` and `reason` are not recorded below feature level 3."""
+    """A dead-lettered message, with the time and cause of its failure.
+
+    These details are recorded only if the partition's feature level (data format version) is 3 or
+    higher.
+    """
 
     message: ModelMessage
     since_ms: int
@@ -96,7 +100,10 @@ class QueueModel:
         return min(found)[1] if found and not self.settings.paused else None
 
     def next_event(self, now_ms: int) -> tuple[int, int] | None:
-        """Return (time, sequence) of the earliest lease, delay or TTL that ended by `now_ms`."""
+        """Return (time, message sequence number) of the earliest timer that is due, or None.
+
+        A timer is the end of a message's visibility timeout, delay or TTL.
+        """
         events = [
             (when, sequence)
             for sequence, message in self.messages.items()

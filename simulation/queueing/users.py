@@ -73,7 +73,7 @@ def administrator(load: QueueWorkload) -> User:
 
 
 def _settings(load: QueueWorkload, queue: str, old: bool) -> QueueSettings:
-    """Return random settings. With `old`, use only those that exist below feature level 3."""
+    """Return random queue settings. With `old`, set only those that old releases support."""
     rng = load.rng
     settings = QueueSettings(
         visibility_ms=rng.choice([100, 1_000, 5_000]), max_deliveries=rng.choice([1, 2, 5])
@@ -129,14 +129,17 @@ def _with_options(load: QueueWorkload, message: Message) -> MessageWithOptions:
 
 
 def _withdraw(load: QueueWorkload, queue: str, sent: Any) -> User:
-    """Withdraw the messages of a send, as a producer does after sending them by mistake."""
+    """Remove just-sent messages from the queue, as a producer does after sending by mistake."""
     sequences = sent.sequences if hasattr(sent, "sequences") else (sent.first,)
     yield load.think()
     yield Withdraw(queue, sequences)
 
 
 def consumer(load: QueueWorkload) -> User:
-    """Receive and settle messages at random, with cancellations, crashes and stale receipts."""
+    """Simulate a consumer that receives messages and randomly acks, nacks or requeues them.
+
+    It also cancels receive requests, crashes, and reuses the receipts of earlier deliveries.
+    """
     rng = load.rng
     old: list[tuple[int, int]] = []
     while True:
@@ -168,7 +171,7 @@ def consumer(load: QueueWorkload) -> User:
 def _settle(
     load: QueueWorkload, queue: str, taken: Sequence[Delivered], receipts: Deliveries
 ) -> User:
-    """Either acknowledge all the messages, or fail the first few and release the rest."""
+    """Either ack all the messages, or nack or reject some and requeue the rest unprocessed."""
     rng = load.rng
     done = rng.choice([0, len(taken), len(taken)])
     if done:
@@ -199,8 +202,8 @@ def acknowledge(load: QueueWorkload, queue: str, receipts: Deliveries) -> User:
 def _release(queue: str, receipts: Deliveries) -> User:
     """Return messages to the queue without counting a failed attempt.
 
-    Below feature level 3 the `Release` command is refused, so nack the messages instead, as the
-    real queue service does.
+    A partition whose feature level (data format version) is below 3 refuses the `Release` command.
+    In that case, nack the messages instead, as the real queue service does.
     """
     status, _ = yield Release(queue, receipts)
     if status == 409:
@@ -208,10 +211,10 @@ def _release(queue: str, receipts: Deliveries) -> User:
 
 
 def batcher(load: QueueWorkload) -> User:
-    """Send batches of messages without options, receive many at once, and ack random ranges.
+    """Simulate a client that sends and receives in batches, and acks random message ranges.
 
-    Some messages are acknowledged twice and some never. Meanwhile, the other simulated consumers
-    receive single messages from the batches that this user sent.
+    The messages have no headers or options. Some are acknowledged twice and some never. Other
+    simulated consumers receive single messages out of the same batches.
     """
     rng = load.rng
     while True:

@@ -126,10 +126,10 @@ def old_terms_count_as_committed() -> Iterator[None]:
 
 @contextlib.contextmanager
 def deferred_entries_count_as_acknowledged() -> Iterator[None]:
-    """Planted bug: count log entries as acknowledged by a follower that was not sent them yet.
+    """Planted bug: the leader commits entries by counting followers that do not have them yet.
 
-    The leader sends entries immediately only to the fastest followers that form a quorum. The bug
-    affects the other followers, which get entries in delayed batches.
+    The leader replicates immediately only to enough followers for a quorum, and to the others after
+    a delay. The bug assumes that those others already have the whole log.
     """
 
     def broken(self: Leadership) -> None:
@@ -164,7 +164,7 @@ def stale_response_confirms_a_read() -> Iterator[None]:
 
 @contextlib.contextmanager
 def wiped_voter_votes_again() -> Iterator[None]:
-    """Planted bug: let a node that lost its disk return with its old disk id and vote again."""
+    """Planted bug: a node that lost its disk keeps its identity, so it votes with an empty log."""
 
     def wiped(self: SimNode) -> None:
         incarnation = self.incarnation
@@ -212,9 +212,10 @@ def torn_tail_drops_what_was_durable() -> Iterator[None]:
 
 @contextlib.contextmanager
 def restart_trusts_the_page_cache() -> Iterator[None]:
-    """Planted bug: recovery syncs the WAL records that it read, without rewriting them first.
+    """Planted bug: recovery calls fsync on the WAL without first rewriting the recovered records.
 
-    After a failed fsync, a second fsync succeeds without making the data durable.
+    If an fsync failed before the restart, the records may exist only in the page cache, marked
+    clean. Another fsync then succeeds without writing them to disk.
     """
 
     def broken(file: File, records: bytes, tail_bytes: int) -> None:

@@ -1,7 +1,7 @@
 """Deliberate bugs in the handling of feature levels, which the simulator must detect.
 
-A feature level is the version of a Raft group's replicated data format. Each bug either gives a
-state machine a different level than its log has set, or makes a node receive a level that it does
+A feature level is the version of a Raft group's replicated data format, and a log entry raises it.
+With these bugs, a replica either runs at the wrong level or is sent a level that its software does
 not support.
 """
 
@@ -44,7 +44,10 @@ def quorum_raises_the_level() -> Iterator[None]:
 
 @contextlib.contextmanager
 def level_changes_at_a_restart() -> Iterator[None]:
-    """Planted bug: change a state machine's feature level at node start, not at a log entry."""
+    """Planted bug: apply a new feature level (data format version) only when a node restarts.
+
+    All replicas should switch at the log entry that raises the level.
+    """
     start = Engine._start
 
     def started(self: Engine, state: GroupState, machine: Machine) -> None:

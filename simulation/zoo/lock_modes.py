@@ -52,7 +52,7 @@ def upgrade_beside_another_reader() -> Iterator[None]:
 def upgrade_keeps_its_token() -> Iterator[None]:
     """Planted bug: upgrading a shared lock to exclusive does not issue a new fencing token.
 
-    A reader that acquired the lock later then has a larger token than the exclusive holder.
+    The exclusive holder's token can then be smaller than that of a former shared holder.
     """
 
     def broken(self: LockWaitQueues, lock: Lock, hold: Hold, session: Session) -> Result:
@@ -121,7 +121,10 @@ def unconfirmed_never_passes_on() -> Iterator[None]:
 
 @contextlib.contextmanager
 def confirmation_lost_in_a_snapshot() -> Iterator[None]:
-    """Planted bug: a snapshot restore forgets which lock grants the client has yet to confirm."""
+    """Planted bug: a snapshot restore loses the deadlines for clients to confirm lock grants.
+
+    A grant that never reached its client is then not revoked at its deadline.
+    """
     original = snapshots._fill_lock
 
     def broken(state: LockState, lock: Lock, holds: list[Hold]) -> None:
@@ -188,7 +191,7 @@ def deadlock_is_not_found() -> Iterator[None]:
 
 @contextlib.contextmanager
 def oldest_is_the_victim() -> Iterator[None]:
-    """Planted bug: abort the oldest wait in a deadlock, which allows starvation."""
+    """Planted bug: break a deadlock by aborting its oldest request instead of its youngest."""
 
     def broken(self: LockWaitQueues) -> None:
         with mock.patch("dss.core.locks.wait_queues.max", min, create=True):

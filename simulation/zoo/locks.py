@@ -16,7 +16,10 @@ from dss.engine.ports import Sink
 
 
 class _SessionsWithEnded(dict[str, Session]):
-    """A dict of sessions for a planted bug: `in` is False for an ended session, but `[]` works."""
+    """A session table for a planted bug, in which `table[id]` still finds ended sessions.
+
+    `id in table` is False for those sessions.
+    """
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
@@ -57,7 +60,7 @@ def grant_after_the_session_ended() -> Iterator[None]:
 
 @contextlib.contextmanager
 def expiry_is_unconditional() -> Iterator[None]:
-    """Planted bug: an expiry proposed earlier ends a session that was renewed meanwhile."""
+    """Planted bug: expire a session even if it was renewed after the leader proposed the expiry."""
     original = LockMachine._expire_sessions
 
     def broken(self: LockMachine, command: ExpireSessions, position: int) -> Any:
@@ -93,9 +96,10 @@ def new_leader_gives_no_full_ttl() -> Iterator[None]:
 
 @contextlib.contextmanager
 def lease_by_a_local_clock() -> Iterator[None]:
-    """Planted bug: timestamp log entries with each leader's own clock.
+    """Planted bug: timestamp log entries with the leader's local clock.
 
-    The time recorded in the Raft log then jumps at an election.
+    A new leader should continue from the log's last timestamp. With the bug, the timestamps can
+    jump ahead at an election, so sessions expire early.
     """
 
     def broken(self: Leadership, now_ms: int) -> int:

@@ -29,7 +29,10 @@ def release_counts_as_an_attempt() -> Iterator[None]:
 
 @contextlib.contextmanager
 def tries_lost_in_a_snapshot() -> Iterator[None]:
-    """Planted bug: after a snapshot restore, count every past delivery as a failed attempt."""
+    """Planted bug: a snapshot restore sets a message's attempt count to its delivery count.
+
+    Deliveries that a consumer returned unprocessed then count as failed attempts.
+    """
     original = snapshots._record
 
     def broken(item: snapshots.RecordState) -> Record:
@@ -97,7 +100,7 @@ def one_attempt_too_few() -> Iterator[None]:
 
 @contextlib.contextmanager
 def retry_unblocks_its_key() -> Iterator[None]:
-    """Planted bug: while a message awaits its retry, deliver later ones with its ordering key."""
+    """Planted bug: a message that awaits a retry is overtaken by others with its ordering key."""
     original = QueueMachine._delay
 
     def broken(self: QueueMachine, queue: Queue, record: Record, until_ms: int) -> None:
@@ -180,7 +183,7 @@ def expired_message_is_delivered() -> Iterator[None]:
 
 @contextlib.contextmanager
 def failed_message_expires_without_a_dead_letter() -> Iterator[None]:
-    """Planted bug: delete a message that expires after a failed attempt, with no dead letter."""
+    """Planted bug: a message that failed and then expires is deleted, not dead-lettered."""
 
     def broken(self: QueueMachine, queue: Queue, record: Record) -> None:
         self._delete(queue, record)
@@ -226,9 +229,9 @@ def redriven_message_keeps_its_tries() -> Iterator[None]:
 
 @contextlib.contextmanager
 def redriven_record_breaks_the_heap() -> Iterator[None]:
-    """Planted bug: make message records incomparable, so that a tie in a heap raises an error.
+    """Planted bug: remove `Record.__lt__`, so that two heap entries with equal keys raise an error.
 
-    A tie occurs when a message is redriven while the heap still has an old entry for that message.
+    Keys can be equal when a dead letter is requeued while a heap still has an old entry for it.
     """
 
     def broken(self: Record, other: Record) -> Any:
@@ -287,9 +290,9 @@ def paused_queue_delivers() -> Iterator[None]:
 
 @contextlib.contextmanager
 def range_ack_starts_at_its_batch() -> Iterator[None]:
-    """Planted bug: extend an ack of a message range back to the start of its stored batch.
+    """Planted bug: an ack for the middle of a stored batch deletes from the batch's start instead.
 
-    This deletes earlier messages of the batch, which other consumers may hold.
+    Other consumers may still be processing the deleted messages.
     """
     original = QueueMachine._remove_range
 
@@ -304,9 +307,9 @@ def range_ack_starts_at_its_batch() -> Iterator[None]:
 
 @contextlib.contextmanager
 def batch_attempt_is_not_counted() -> Iterator[None]:
-    """Planted bug: reset the attempt count when a leased batch is split into single messages.
+    """Planted bug: reset the attempt count when a delivered batch is split into single messages.
 
-    A message then gets one attempt too many.
+    Each message can then be delivered once more than the queue's limit allows.
     """
     original = RecordBatch.record
 

@@ -109,7 +109,7 @@ class Fuzzer:
         one()
 
     def _use_real_values(self, case: Case) -> None:
-        """Replace most generated names, sessions and tokens with real ones."""
+        """Replace most random values in `case` with known names, session ids and tokens."""
         for name in case.path_parameters or {}:
             if self._random.random() < (
                 REAL_FRACTION if case.method != "DELETE" else 1 - REAL_FRACTION

@@ -87,10 +87,10 @@ class Clock:
         return not others_work and self.idle_threads.issuperset(threading.enumerate())
 
     def advance(self, seconds: float = 0, *, virtual: bool | None = None) -> int:
-        """Advance the clock, and return the new time in nanoseconds.
+        """Advance the clock by `seconds`, and return the new time in nanoseconds.
 
-        The clock advances by `seconds` and, if it follows real time, by the real time since the
-        last call. `virtual` optionally switches between virtual and real time.
+        In real-time mode, the real time since the last call is added too. Pass `virtual=True` to
+        stop following real time from now on, or `virtual=False` to resume.
         """
         with _lock:
             real_ns = _real_ns(time.CLOCK_MONOTONIC)
@@ -169,7 +169,8 @@ def _counting_run_in_executor(clock: Clock) -> Callable[..., asyncio.Future[Any]
 def _rebind_now_s(clock_gettime: Callable[[int], float]) -> None:
     """Make the SDK's `now_s` function read the time from `clock_gettime`.
 
-    `now_s` is a partial that several modules have imported, so it is changed in place.
+    `now_s` is a `functools.partial`. It is modified in place, because replacing it would not affect
+    the modules that have already imported it.
     """
     now_s.__setstate__((clock_gettime, now_s.args, None, None))
 

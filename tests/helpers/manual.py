@@ -5,11 +5,12 @@ The opening fence of an example has the form ` ```LANGUAGE [needs=WORD] [FILE]`.
 * `sh`: commands that a reader pastes. Every command must succeed.
 * `console`: commands after `$ `, each followed by its output. `…` matches any text.
 * `python`: runs with a connected `client` and the names that the page's earlier examples defined.
-* The languages in READ are only displayed.
+* The languages listed in the constant `READ`, such as `yaml`, are not run.
 
 An example with a FILE is saved under that name instead of being run, so that later examples can use
-it. `needs=` marks an example that the tests cannot run; WORD is a key of NEEDS. Every page may
-assume that DSS is installed, with `dss` and `python` on the PATH.
+it. `needs=WORD` marks an example that the tests cannot run, and says why, as in `needs=docker`. The
+constant `NEEDS` lists the allowed words. Every page may assume that DSS is installed, with `dss`
+and `python` on the PATH.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Marks that select where a test runs."""
+"""Pytest marks for tests that are slow or need Linux."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ linux_only = pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
 
 
 def slow_after(quick: int, cases: Iterable[Any]) -> list[Any]:
-    """Return the cases of one parameter, with all but the first `quick` marked as slow."""
+    """Wrap `cases` for `pytest.mark.parametrize`, marking all but the first `quick` as slow."""
     return [
         pytest.param(case, marks=pytest.mark.slow if index >= quick else ())
         for index, case in enumerate(cases)

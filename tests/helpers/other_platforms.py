@@ -1,4 +1,4 @@
-"""Runs Python without the names that macOS or Windows lacks.
+"""Run Python with the standard library features that macOS or Windows lacks removed.
 
     subprocess.run([*python_on("windows"), "-m", "dss.cli.main", "status"])
     subprocess.run([*python_on("macos"), "-c", "import dss.client"])
@@ -42,10 +42,9 @@ their implementation by the real `sys.platform`, so they need the deleted names 
 
 
 def python_on(platform: str) -> list[str]:
-    """Return the command that replaces `python`; append `-c CODE` or `-m MODULE`, and arguments.
+    """Return a command that runs Python without the library features that `platform` lacks.
 
-    Args:
-        platform: "macos" or "windows".
+    Append `-c CODE` or `-m MODULE`, and any arguments. `platform` is "macos" or "windows".
     """
     assert platform in ("macos", "windows"), platform
     return [sys.executable, "-P", __file__, platform]

@@ -54,7 +54,7 @@ class Setting:
             return response.status, await response.json()
 
     def routes_used(self) -> bool:
-        """Return True if any node has served a POST or PUT. WebSocket streams use only GET."""
+        """Return True if a client has sent an HTTP POST or PUT instead of using a WebSocket."""
         seen = b"".join(registry.render() for registry in self.registries)
         return b'method="POST"' in seen or b'method="PUT"' in seen
 

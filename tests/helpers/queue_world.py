@@ -39,10 +39,10 @@ class Group:
     """The state of one fake Raft group on all nodes. A `leader` of None means no quorum.
 
     Attributes:
-        machines: the state machines of the members that have a replica.
+        machines: the state machine of each member that has caught up with the leader.
         others: the state machines of nodes that are still joining, or that have been removed.
-        configuration: the members. Changes are committed and visible to all members at once.
-        last_known: the last configuration that each removed node has seen.
+        configuration: the current membership. All members see a change immediately.
+        last_known: the membership as each removed node last saw it.
         ends: the last log index of each node.
     """
 
@@ -99,9 +99,10 @@ class World:
         return node
 
     async def restart(self, node_id: str, *, new_disk: str = "") -> Node:
-        """Restart a node with the RAFT_PEERS and QUEUE_NODES that `list_nodes` last set.
+        """Restart a node, using the peer lists from the latest `list_nodes` call.
 
-        The node keeps its disk. If `new_disk` is given, it gets an empty disk with that id instead.
+        If `new_disk` is given, the node gets an empty disk with that id. Otherwise, it keeps its
+        data.
         """
         before = self.nodes.pop(node_id)
         await before.stop()
@@ -170,9 +171,9 @@ class World:
         self.notify_applied(number)
 
     def catch_up(self, number: int) -> None:
-        """Copy the leader's state to a Raft group's new members.
+        """Advance each new member of the fake Raft group `number` by one step.
 
-        A learner that already has the state is promoted to voter.
+        The first step copies the leader's state to the member. The second promotes it to voter.
         """
         group = self.groups[number]
         voters, learners = group.configuration.voters, group.configuration.learners

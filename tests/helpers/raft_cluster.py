@@ -156,7 +156,7 @@ class Node:
         self.log = [e for e in self.log if e.index < entries[0].index] + list(entries)
 
     def sync(self) -> None:
-        """Sync the disk, send the messages that waited for the sync, and notify the core."""
+        """Make pending writes durable, send the messages that waited for that, and notify Raft."""
         while self.unsynced or self.after_sync:
             for write in self.unsynced:
                 write()
@@ -299,7 +299,7 @@ class Cluster:
         self.wire = [m for m in self.wire if name not in m[:2]]
 
     def change(self, name: str, member: str, *, remove: bool = False, incarnation: str = "") -> str:
-        """Make `name` add or remove a member. Return the refusal code, or "" if it was proposed."""
+        """Ask node `name` to add or remove `member`. Return the error code, or "" if accepted."""
         of = msg.Member(member, incarnation or "i-" + member)
         effects = self.nodes[name].step(fx.ChangeMembers(1, of, remove))
         refused = [e.code for e in effects if isinstance(e, fx.ChangeRefused)]
@@ -318,8 +318,8 @@ class Cluster:
     def deliver(self, source: str, target: str, message: msg.RaftMessage) -> None:
         """Deliver a Raft message, unless the link is cut.
 
-        Like the real engine, drop a response unless the target's configuration lists the sender
-        with its current disk id (incarnation).
+        As in the real engine, a response is dropped if the target does not know the sender as a
+        member. A sender whose disk was replaced has a new `incarnation`, and counts as unknown.
         """
         if (source, target) in self.cut or source not in self.nodes or target not in self.nodes:
             return
@@ -330,7 +330,7 @@ class Cluster:
         self.settle_local()
 
     def settle_local(self) -> None:
-        """Deliver each node's pending internal events: snapshot installs, then `Applied`."""
+        """Deliver the pending events that nodes send to themselves, snapshot installs first."""
         while self.now_first or self.later:
             node, event = (self.now_first or self.later).pop(0)
             node.step(event)
@@ -365,7 +365,10 @@ class Cluster:
         self.settle_local()
 
     def watch_nodes(self) -> None:
-        """Wake each quiescent Raft node that has an unreachable peer, as the real engine does."""
+        """Wake each idle (quiescent) node that cannot reach its leader or one of its followers.
+
+        Quiescent nodes exchange no heartbeats, so the real engine also has to wake them.
+        """
         for name, node in list(self.nodes.items()):
             raft = node.raft
             if not raft.quiescent:

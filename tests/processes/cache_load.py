@@ -93,10 +93,10 @@ class Client(threading.Thread):
 
 
 class CacheLoad:
-    """A context manager that runs the clients, and fails on exit if any of them saw a violation.
+    """A context manager that runs cache clients, and fails on exit if any saw inconsistent data.
 
-    Each node is the home of two keys. One key is written through the cluster's first node, and the
-    other key through its second node.
+    The clients use two keys owned by each node. Writes to one of the two keys go through the
+    cluster's first node, and writes to the other go through its second node.
     """
 
     def __init__(self, cluster: CacheNodes) -> None:
@@ -127,9 +127,9 @@ class CacheLoad:
     def wait_for_progress(
         self, phase: str, served: Callable[[Client], bool] = lambda client: True
     ) -> None:
-        """Wait until the clients that `served` selects get responses.
+        """Wait until every client for which `served(client)` is true gets new responses.
 
-        Print the longest time that they went without a response since the previous call.
+        Then print the longest gap between responses since this method was last called.
         """
         before = {client: client.responses for client in self.clients if served(client)}
         self.cluster.until(

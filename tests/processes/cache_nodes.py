@@ -55,7 +55,7 @@ class CacheNodes(NodeProcesses):
             env.update(CACHE_PEERS=json.dumps(peers), MEMORY_URL=f"redis://127.0.0.1:{port}/0")
 
     def failed_over_nodes(self, *names: str) -> list[str]:
-        """Return the nodes whose keys the given nodes currently serve after a failover."""
+        """Return the unavailable nodes whose keys have been taken over by one of `names`."""
         found = []
         for name in names:
             reply = request("GET", f"{self.url(name)}/v1/cache:stats")
@@ -73,10 +73,10 @@ class CacheNodes(NodeProcesses):
 
 
 class CacheClient(threading.Thread):
-    """A thread that writes its own keys and reads each back through the next node, without retries.
+    """A thread that writes keys through one node and reads them back through another.
 
-    A node that is shutting down responds with `Connection: close` and then refuses connections, and
-    the client moves to the next node. Any other error counts as a failure.
+    If a node refuses the connection because it is shutting down, the client uses the next node. Any
+    other error counts as a failure and is not retried.
     """
 
     def __init__(self, cluster: CacheNodes, number: int, stop: threading.Event) -> None:

@@ -1,6 +1,4 @@
-"""Checks that under faults no message of a record batch is lost, altered or delivered after its
-ack.
-"""
+"""Checks batched queue messages under faults: none is lost, altered or delivered after its ack."""
 
 import asyncio
 import contextlib
@@ -16,10 +14,11 @@ LEASE_S = 2.0
 
 
 class BatchWorkload:
-    """A workload that sends, receives and acks messages in batches, from `with` until `finish`.
+    """A workload that sends, receives and acks messages in batches.
 
-    The batch sizes differ on purpose. A receive request gets only part of a sent batch, and an ack
-    covers only some of the received messages.
+    It runs from the start of the `with` block until `finish()`. The batch sizes differ on purpose:
+    a receive request gets only part of a sent batch, and an ack covers only some of the received
+    messages.
     """
 
     def __init__(self, url, name):

@@ -53,7 +53,7 @@ class LockClient(Protocol):
         """Reset the sequence numbers for a new session."""
 
     def next_key(self) -> str:
-        """Return the idempotency key for a request that is retried until it gets a response."""
+        """Return a new idempotency key. All attempts of one request must use the same key."""
 
     def close(self) -> None: ...
 

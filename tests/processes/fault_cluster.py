@@ -22,12 +22,13 @@ LOCK_GROUP = 1
 
 
 class FaultCluster(NodeProcesses):
-    """A cluster of `nodes` nodes of one role, whose peer connections all pass through the proxy.
+    """A cluster of lock or queue nodes, connected to each other through a fault-injecting proxy.
 
     Args:
-        role: `lock` runs only lock nodes. `queue` also runs one lock node, which gets no faults.
-        dirs: the data directories of nodes that do not keep their data under `data_dir`.
-        env: environment variables for every node, which override the rendered topology.
+        nodes: the number of nodes of `role`.
+        role: `lock` or `queue`. A queue cluster also has one lock node, which gets no faults.
+        dirs: data directories by node name. Other nodes keep their data under `data_dir`.
+        env: environment variables for every node, which override the generated ones.
     """
 
     def __init__(

@@ -129,9 +129,9 @@ def stop_writes(pid: int) -> None:
 
 
 def assert_refuses_to_start(cluster: FaultCluster, name: str) -> str:
-    """Assert that the node exits with code 1 on startup, and return its error line.
+    """Start a node with a corrupt log, assert that it exits with code 1, and return its error.
 
-    Exactly one line must name the damaged file, the offset and the remedy.
+    The output must have exactly one error line, with the damaged file, the offset and the remedy.
     """
     log_start = len(cluster.logs[name])
     cluster.start_node(name)
@@ -160,7 +160,7 @@ def start_empty(cluster: FaultCluster, name: str) -> None:
 
 
 def replace(cluster: FaultCluster, name: str) -> None:
-    """Run `dss members replace`, and check that the lock node is a voter of each group again."""
+    """Run `dss members replace` for a lock node, and check that it becomes a Raft voter again."""
     args = ("members", "replace", name, "--json", "--endpoints", cluster.endpoints())
 
     def done() -> str | None:

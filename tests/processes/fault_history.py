@@ -1,7 +1,7 @@
-"""Checks the lock histories that clients record under faults against the simulator's specification.
+"""Checks that the lock operations that clients recorded during a fault test are linearizable.
 
-These clients never acquire a lock that they already hold, so the specification is not reentrant and
-a second grant is a violation.
+It uses the simulator's specification of a lock. The clients never acquire a lock that they already
+hold, so a second grant to the same holder is a violation.
 """
 
 from __future__ import annotations

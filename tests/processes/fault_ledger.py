@@ -1,8 +1,8 @@
 """Records what happened to each message of an ordered queue, and checks the queue's guarantees.
 
-The ledger is built from the responses that the producer and the workers saw, so it misses any
-delivery whose response was lost. Each message carries its delivery count, which lets the checks
-allow for exactly those missing deliveries.
+The record is built from the responses that the producer and the workers received. A delivery whose
+response was lost is therefore missing. The checks detect such a delivery from the gap in the
+message's delivery counts, and allow for it.
 """
 
 from __future__ import annotations
@@ -96,10 +96,9 @@ class Ledger:
         return sum(self.sent[id].requested_s > since for id in self.done & self.sent.keys())
 
     def started_by_others(self, worker: str) -> set[str]:
-        """Return the IDs of the messages that no longer depend on the process `worker`.
+        """Return the IDs of messages that are finished, or begun by a process other than `worker`.
 
-        Either another process has started such a message, or any process has finished it. That
-        includes a message that `worker` finished but did not ack.
+        A message that `worker` processed but did not ack counts as finished.
         """
         found = list(self.deliveries.values())
         return self.done | {

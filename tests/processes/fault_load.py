@@ -226,8 +226,8 @@ class _Client:
     def _request(self, op: str, name: str, args: dict[str, Any]) -> tuple[int, Any]:
         """Send a request, and return the response's status and body.
 
-        If the outcome is unknown, retry when `self.retries` is set, and otherwise return UNKNOWN. A
-        503 is not an unknown outcome: it means that the request had no effect.
+        After an unknown outcome, retry if `self.retries` is set, and otherwise return the status
+        UNKNOWN. A 503 response is not an unknown outcome, because the request had no effect.
         """
         began, maybe_executed = time.monotonic(), False
         key = self.client.next_key() if self.retries else ""

@@ -57,7 +57,8 @@ class LockScenario:
     def heal_and_wait(self, title: str = "") -> None:
         """Heal all links, and wait until every node serves requests and reports ready.
 
-        Each wait times out after twice CONVERGED_S. With a `title`, report the recovery time.
+        Each of the two conditions has a timeout of 2 * CONVERGED_S seconds. If `title` is given,
+        add the recovery time to the fault report under that title.
         """
         began = time.monotonic()
         self.cluster.heal()

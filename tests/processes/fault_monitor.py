@@ -80,7 +80,7 @@ class AvailabilityMonitor:
         client.close()
 
     def grants_since(self, names: Sequence[str], since: float) -> int:
-        """Return the number of grants by the given nodes that were requested after `since`."""
+        """Count the acquire requests that started after `since` and that these nodes granted."""
         return sum(began > since for name in names for began, _ in list(self.grants[name]))
 
     def wait_until_serving(self, names: Sequence[str], since: float, timeout_s: float = 30) -> None:

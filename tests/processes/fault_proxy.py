@@ -41,7 +41,7 @@ class Rule:
 
 
 class Proxy:
-    """All listeners and connections, in the proxy's process."""
+    """The proxy server, with its fault rules and connections. It runs in a child process."""
 
     def __init__(self) -> None:
         self.rules: dict[tuple[str, str], Rule] = {}
@@ -92,7 +92,8 @@ async def _connect(far: _Pipe, port: int) -> None:
 class _Pipe(asyncio.Protocol):
     """One direction of a proxied connection, from the node `source` to the node `target`.
 
-    It reads from the socket to `source`. The opposite pipe, `other`, owns the socket to `target`.
+    This object owns the socket to `source` and reads from it. It forwards the bytes through the
+    socket of `other`, the pipe for the opposite direction.
     """
 
     def __init__(self, proxy: Proxy, source: str, target: str) -> None:

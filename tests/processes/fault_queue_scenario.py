@@ -39,9 +39,9 @@ class QueueWorkload:
     """An ordered queue with a producer and worker processes, which run until `finish`.
 
     Args:
-        kind: `worker` or `consumer`; see fault_worker.py.
-        healthy: the node to which the producer and the second process connect.
-        victim: the node to which the first process connects.
+        kind: which SDK API the workers use: `worker` (`Worker`) or `consumer` (`consume()`).
+        healthy: the node to which the producer and the second worker connect.
+        victim: the node to which the first worker connects.
     """
 
     def __init__(
@@ -98,7 +98,7 @@ class QueueWorkload:
             raise
 
     def _send_to_all_keys(self, number: int) -> None:
-        """Send one message per key, retrying until each is acknowledged or the test ends."""
+        """Send one message per ordering key. Retry until each send succeeds or the test ends."""
         began_s = time.monotonic()
         waiting = {}
         for key in (f"key-{n}" for n in range(KEYS)):
@@ -120,9 +120,9 @@ class QueueWorkload:
         self._until(lambda: self.read().done_since(since) > 3 * KEYS, "new messages are processed")
 
     def wait_for_takeover(self, name: str) -> None:
-        """Wait until other processes have taken over the messages that the named process held.
+        """Wait until each message that worker `name` held is redelivered or dead-lettered.
 
-        A message that the process rejected just before it stopped is a dead letter instead.
+        A message is dead-lettered if the worker rejected it just before stopping.
         """
         held = self.read().held_by(name)
 
@@ -216,7 +216,7 @@ class QueueScenario(NamedTuple):
             workload.wait_for_progress()
 
     def pause_first_workers(self) -> None:
-        """Send SIGSTOP to the first process of each workload while it holds messages."""
+        """Wait until each workload's first worker holds messages, and send it SIGSTOP."""
         for workload in self.workloads:
             workload.pause_while_busy(next(iter(workload.processes)))
 
@@ -226,10 +226,10 @@ class QueueScenario(NamedTuple):
             workload.processes[next(iter(workload.processes))].send_signal(number)
 
     def wait_for_takeover(self) -> None:
-        """Wait until other processes take over the messages of each workload's first worker.
+        """Wait until the messages held by each workload's first worker reach other workers.
 
-        The takeover must come from that worker's short leases expiring, so the timeout is far below
-        the queue's visibility timeout.
+        Workers hold messages under short leases. The timeout here is far below the queue's
+        visibility timeout, to prove that those short leases are what triggers the redelivery.
         """
         for workload in self.workloads:
             workload.wait_for_takeover(next(iter(workload.processes)))

@@ -8,7 +8,10 @@ from fault_cluster import FaultCluster
 
 
 def levels(cluster: FaultCluster) -> set[int]:
-    """Return the feature levels of all partitions. Ordered queues need the newest level."""
+    """Return the feature levels (data format versions) that the queue partitions use.
+
+    Tests wait for the newest level, because ordered queues require it.
+    """
     groups = (group for name in cluster.names("queue") for group in cluster.raft_groups(name))
     return {int(group["feature_level"]) for group in groups}
 

@@ -85,7 +85,7 @@ class Journal:
         return recording_call
 
     def _record_stale(self, results: list[Result]) -> None:
-        """Record the stale receipts, whose messages other processes may now hold."""
+        """Record each `stale_receipt` error, which means that this worker has lost the message."""
         for result in results:
             if result.error is not None and result.error.code == "stale_receipt":
                 self.record("stale", _receipt(result.item))
@@ -145,7 +145,7 @@ async def consume(name: str, work: Callable[[Message, bool], None]) -> None:
 
 
 async def _loop(queue: Queue, work: Callable[[Message, bool], None]) -> None:
-    """Consume messages until a poison message raises out of the `consume()` block."""
+    """Consume messages until a poison message raises an error that exits the `consume()` block."""
     try:
         async with queue.consume(prefetch=8) as messages:
             async for message in messages:

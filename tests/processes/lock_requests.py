@@ -44,7 +44,7 @@ def events(url: str, prefix: str, since: int, count: int) -> list[dict[str, Any]
 
 
 def newest(url: str) -> int:
-    """Open a lock event stream, and return its first event id, which marks the current position."""
+    """Return the id that the lock event stream at `url` has currently reached."""
     with event_stream(url) as stream:
         while not (line := stream.readline()).startswith(b"id: "):
             assert line, "the stream has ended"

@@ -2,9 +2,9 @@
 
     python near_reader.py URL BOARD KEYS SECONDS
 
-BOARD is a memory-mapped file that holds the last acknowledged value of each key. Every read must
-return that number or a higher one. The process prints the number of reads and of near cache hits,
-or exits with code 1 at the first stale value.
+BOARD is a memory-mapped file in which the writer records the last number that it successfully
+stored under each key. Every read must return that number or a higher one. The process exits with
+code 1 at the first stale value. Otherwise, it prints how many reads and near cache hits it had.
 """
 
 from __future__ import annotations

@@ -48,7 +48,7 @@ def build(folder, files):
 def wheel(folder: Path, name: str, version: str, metadata: list[str], files: dict[str, str]) -> str:
     """Write a wheel to `folder`, and return its file name.
 
-    `files` maps paths to their text. The special path `ENTRY` stands for entry_points.txt.
+    `files` maps each path in the wheel to its text. The key "ENTRY" means entry_points.txt.
     """
     plain = re.sub(r"[-_.]+", "_", name).lower()
     info = f"{plain}-{version}.dist-info"
@@ -83,7 +83,7 @@ def module_of(requirement: str) -> str:
 
 
 def make_index(folder: Path) -> list[str]:
-    """Write the wheels that `make install` needs. Return the modules that `make up` installs."""
+    """Write stub wheels to `folder`, and return the module names of DSS's required dependencies."""
     folder.mkdir()
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     modules = [module_of(each) for each in project["dependencies"]]

@@ -1,4 +1,4 @@
-"""A Django site that connects at import, as docs/guides/client.md shows."""
+"""A Django site that connects to DSS when it is imported, as in docs/guides/client.md."""
 
 import os
 import queue
@@ -53,7 +53,7 @@ def compute(request):
 
 
 def lose(request):
-    """End a held lock's session, and query the database from the resulting `on_lost` callback."""
+    """Lose a lock by ending its session, and run a database query in the `on_lost` callback."""
     results = queue.Queue()
     with (
         suppress(LockLost),

@@ -1,6 +1,6 @@
 """Convert Kubernetes objects into Helm templates.
 
-An object marks the places that Helm must fill in with these placeholders:
+The objects may contain these placeholders:
 
     name: $.Values.x      sets `name` to the value, or omits the key if the value is empty
     $more: $.Values.x     merges the value's entries into the enclosing mapping

@@ -171,9 +171,9 @@ def chart_values(container: Schema, pod: Schema, settings: dict[str, str]) -> tu
 
 
 def _groups(values: tuple[Value, ...]) -> dict[str, dict[str, Value]]:
-    """Index Helm values by the two parts of their `group.name` path: by group, then by name.
+    """Arrange Helm values in a two-level dict: the value `a.b` is at `result["a"]["b"]`.
 
-    A top-level value such as `x` has no second part, and is stored at `['x']['']`.
+    A top-level value `a` is at `result["a"][""]`.
     """
     found: dict[str, dict[str, Value]] = {}
     for value in values:

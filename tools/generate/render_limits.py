@@ -184,7 +184,8 @@ def _format_value(row: Row) -> str:
 def render_limits_page() -> str:
     """Return the text of docs/reference/limits.md.
 
-    Raise KeyError if a row should show its constant's docstring, and the constant has none.
+    The notes on each limit come from its constant's docstring in base/limits.py. Raise KeyError if
+    a required docstring is missing.
     """
     docstrings = reasons()
     parts = [_HEAD]

@@ -50,7 +50,7 @@ run. For your own Prometheus, either set `monitoring.prometheusRule` in the Helm
 
 
 class Metric(NamedTuple):
-    """A metric's description, under the name that `/metrics` gives it in its TYPE line."""
+    """One metric in the reference. `name` is spelled as in the `# TYPE` line of `/metrics`."""
 
     name: str
     kind: str

@@ -266,7 +266,7 @@ class Ledger:
         return response.status == 201
 
     def keep_alive(self) -> bool:
-        """Renew the session, which is a write through the lock leader. Return True on success."""
+        """Renew the lock session, which needs a working Raft leader. Return True on success."""
         try:
             path = f"/v1/sessions/{self.session}/keepalive"
             return self.cluster.api("POST", path, {}, timeout_s=10).status == 200

@@ -128,7 +128,7 @@ class AuditLog:
 
     @contextmanager
     def excluded(self) -> Iterator[None]:
-        """Exclude the requests that are made during the block from this reader's results."""
+        """Make this audit log reader skip the API requests made inside the `with` block."""
         begin = self.settle()._offset
         yield
         self._without.append((begin, self.settle()._offset))

@@ -1,4 +1,4 @@
-"""The objects of a DSSCluster, reduced to the fields that a reconcile must restore."""
+"""Extract the operator-managed fields of Kubernetes objects, so that tests can detect drift."""
 
 from __future__ import annotations
 

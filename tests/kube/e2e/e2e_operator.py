@@ -31,9 +31,10 @@ class Operator:
         self.kubectl, self._scratch, self.base = kubectl, scratch, base
 
     def folder(self) -> str:
-        """Return the directory for `kubectl -k`.
+        """Return the directory to pass to `kubectl -k`.
 
-        This is the manifests' directory or, for a custom operator image, an overlay that sets it.
+        By default, this is the manifests' directory. With a custom operator image, it is a
+        generated kustomize overlay that selects the image.
         """
         if OPERATOR_IMAGE == DEFAULT_OPERATOR_IMAGE:
             return self.base

@@ -125,7 +125,7 @@ class Events:
         self._lines = response.content
 
     async def next(self):
-        """Return (id, event, data) of the next event, skipping comments and bare ids."""
+        """Return (id, event type, data) of the next server-sent event that has data."""
         while True:
             block = {}
             while (line := (await self._lines.readline()).decode()) != "\n":

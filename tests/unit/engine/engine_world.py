@@ -20,10 +20,10 @@ CONFIGURATION = Configuration(tuple(Member(n, f"inc-{n}") for n in "abc"))
 
 
 class WaitingTally(Tally):
-    """A `Tally` test state machine whose commands can wait for their results, as acquires do.
+    """A test state machine whose commands can block, like an acquire request for a busy lock.
 
-    An `Add` command with `padding` waits. An `Add` without `padding` completes all waiting
-    commands.
+    An `Add` command blocks if its `padding` is not empty. Any other `Add` command unblocks all
+    blocked commands.
     """
 
     def __init__(self):

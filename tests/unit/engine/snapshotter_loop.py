@@ -1,4 +1,4 @@
-"""One engine whose background snapshot work the test runs step by step."""
+"""A Raft engine for tests, whose background snapshot jobs run only when the test runs them."""
 
 from __future__ import annotations
 
@@ -107,7 +107,7 @@ class Loop:
 
 
 class CountingMachine(LockMachine):
-    """A lock machine that counts its whole snapshots and its snapshot pieces."""
+    """A lock state machine that counts `snapshot()` calls and `snapshot_pieces()` chunks."""
 
     def __init__(self) -> None:
         super().__init__()

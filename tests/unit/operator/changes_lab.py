@@ -1,8 +1,8 @@
 """A test fixture for upgrades and scaling, with fake nodes that track their membership.
 
-Each node reports the version of its pod's image, and each membership change takes several rounds.
-Two invariants are checked throughout: no member loses its pod, and no pod is evicted while another
-pod of its role is down.
+Each node reports the version of its pod's image, and each membership change takes several
+reconciles. Two invariants are checked throughout: a node's pod is not scaled away while the node is
+still a member, and no pod is evicted while another pod of its role is down.
 """
 
 import functools
@@ -40,7 +40,10 @@ class Members(FakeNodes):
         """The token hashes that the kubelets have mounted into the pods so far."""
 
     def work(self):
-        """Advance one round: promote learners, move one partition, and refresh mounted files."""
+        """Advance the fake nodes by one step.
+
+        They promote Raft learners, move one queue partition, and see the latest auth Secret.
+        """
         self.locks = dict.fromkeys(self.locks, "voter")
         for at in [p for p in range(PARTITIONS) if self.copies[p] != self.table[p]][:1]:
             self.copies[at] = self.table[at]
@@ -150,10 +153,10 @@ class ChangesLab(Lab):
         self.stranded[self.uids("pods")[f"demo-{member}"]] = keep
 
     def die_after(self, writes):
-        """Make every operator process from now on crash after this many writes.
+        """Make the operator crash after `writes` API writes, and at every membership change.
 
-        Crashes at reads need no test: they leave the same state as a crash after the previous
-        write.
+        There is no need to crash at a read, which leaves the same state as crashing after the
+        preceding write.
         """
 
         def count(call):

@@ -5,8 +5,9 @@ field ownership and conflicts, merge patches, the status subresource, preconditi
 defaults, garbage collection by ownerReferences, and a StatefulSet controller that runs on demand.
 It is a `Transport` and needs no sockets; test_http.py puts it behind kmock's HTTP server.
 
-For fault injection, `faults` and `fault_by` fail chosen calls. `kill_at` simulates a crash of the
-operator: 2n - 1 crashes it just before its nth call, and 2n just after that call.
+For fault injection, `faults` and `fault_by` make chosen API calls fail, and `kill_at` simulates a
+crash of the operator. Set `kill_at` to 2n - 1 for a crash just before the nth API call, or to 2n
+for a crash just after it.
 """
 
 from __future__ import annotations
@@ -218,7 +219,7 @@ class FakeApi:
         return {"apiVersion": "v1", "kind": "Pod", "metadata": meta, "spec": template["spec"]}
 
     def _claim(self, live: Object, pod: str, namespace: str, *, bound: bool) -> None:
-        """Create a pod's PVC as the controller does: with the selector's labels, and only once."""
+        """Create a StatefulSet pod's PVC if it is missing. With `bound`, mark the PVC as Bound."""
         for template in live["spec"].get("volumeClaimTemplates") or []:
             key = ("persistentvolumeclaims", namespace, f"data-{pod}")
             if key not in self.objects:
@@ -556,7 +557,7 @@ def _keyed(items: list[Any]) -> str | None:
 
 
 def _leaves(obj: Object, path: Path = ()) -> dict[Path, Any]:
-    """Return the value of every field that a manager can own, by path."""
+    """Flatten `obj` to {path: value} for the fields whose ownership server-side apply tracks."""
     found: dict[Path, Any] = {}
     for name, value in obj.items():
         here = (*path, name)

@@ -104,7 +104,7 @@ class FakeNodes:
         }
 
     def _rows(self, role: str, left_out: set[str]) -> list[dict[str, Any]]:
-        """Return a role's membership as the lock nodes report it."""
+        """Return the fake member list for the nodes of `role`, without the nodes in `left_out`."""
         members = [f"{role}-{each}" for each in range(1, self.members[role] + 1)]
         return [
             {"node_id": member, "lost_disk": member in self.empty, "partitions": 2}
@@ -147,7 +147,7 @@ class FakeNodes:
 
 
 class Lab:
-    """An operator with its fake environment. Calling `process()` simulates a restart."""
+    """An operator with a fake API server, clock and nodes. `process()` restarts the operator."""
 
     def __init__(self, **spec: Any) -> None:
         self.api = FakeApi()
@@ -203,7 +203,10 @@ class Lab:
         await self.cluster.sample()
 
     async def settle(self, ticks: int = 12) -> int:
-        """Run the controllers and reconcile until nothing is written. Return the round count."""
+        """Reconcile until a round makes no API writes, and return the number of rounds.
+
+        Each round first runs the fake StatefulSet controller. Fail after `ticks` rounds.
+        """
         for number in range(1, ticks + 1):
             self.api.run_sets()
             before = len(self.api.writes)

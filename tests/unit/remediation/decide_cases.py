@@ -27,9 +27,9 @@ def uncertain(leaderless_ms: int = 60_000) -> Diagnosis:
 
 
 def ladder(*ages_s: float, **fields: Any) -> list[Attempt]:
-    """Return past remediation attempts: a backoff, a restart and an alert, in that order.
+    """Return a history of escalating attempts to fix a stuck election: backoff, restart, alert.
 
-    `ages_s` gives each attempt's age in seconds. With fewer ages, the later attempts are omitted.
+    There is one attempt for each value in `ages_s`, which says how many seconds ago it was made.
     """
     kinds = ("backoff", "restart", "alert")
     return [row(k, NOW - s, **fields) for k, s in zip(kinds, ages_s, strict=False)]

@@ -90,7 +90,10 @@ def without(pick: Callable[[Sample], bool]) -> Change:
 
 
 def silent(member: str, at: int = -1) -> Change:
-    """Return a change that turns the member's sample at index `at` into a failed poll."""
+    """Return a function that edits Raft status samples, so that one poll of `member` has failed.
+
+    `at` is the index of that poll. The default is the newest.
+    """
     return samples_of(only(member, at), reason="connection refused", boot_id="", groups=())
 
 
@@ -108,7 +111,7 @@ def same(scene: Scene) -> Scene:
 
 
 def diagnose_scene(scene: Scene, **options: Any) -> Diagnosis:
-    """Diagnose a scene, and return the diagnosis of group 1."""
+    """Run `diagnose` on the Raft status samples in `scene`, and return the result for group 1."""
     options = {"members": VOTERS, "policy": POLICY, "now_ms": NOW_MS, "groups": (1,)} | options
     [found] = diagnose(scene, **options)
     return found

@@ -69,7 +69,10 @@ class Writer:
         self.written = self.synced = 0
 
     def check(self, recovered: dict[int, GroupState]) -> State:
-        """Assert that a crash could have left the recovered state, and return that state."""
+        """Assert that `recovered` matches a prefix of the writes that includes all synced ones.
+
+        Return `recovered` in the model's format.
+        """
         found = plain(recovered)
         assert found in self.history[self.synced :], self.explain(found)
         return found
@@ -174,7 +177,7 @@ class Writer:
 def simulate(seed: int, steps: int, images: list[int]) -> None:
     """Run one seed of random WAL calls, with crashes both between and inside disk operations.
 
-    `images[0]` counts the crash images that were recovered and checked.
+    `images[0]` is an output counter: it is incremented for each post-crash disk state checked.
     """
     rng = Random(seed)
     writer = Writer(SimFiles(rng), rng)

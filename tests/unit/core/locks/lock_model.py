@@ -269,9 +269,9 @@ class Model:
     def new_wait(
         self, kind: str, names: tuple[str, ...], holder: HolderId, command: Any, request: Request
     ) -> Wait:
-        """Build a waiting request for the back of the wait queue.
+        """Build the wait queue entry for an acquire or upgrade request, positioned last.
 
-        If a position was reserved for this request, `try_then_wait` moves the request there.
+        If the request is a retry that kept its earlier position, `try_then_wait` restores that.
         """
         return Wait(
             self.ticket + 1,

@@ -1,13 +1,14 @@
 """Simulated clients (for cache_world.py) that cache a database row and increment a counter.
 
 The row is a number that only grows, cached under one key. A writer changes the row and then deletes
-the key. A reader works like `get_or_load`: it gets a load lease, reads the row some time later, and
-stores it later still, through any node. Some readers are too slow, some release the lease, and some
-disappear. Values have a long TTL, so that leases are also granted to refresh existing values.
+the key. A reader works like `get_or_load`: it gets a load lease (the right to fill the key), reads
+the row after a delay, and caches it after another delay, through any node. Some readers are too
+slow, some release the lease, and some crash. Values have a long TTL, so that leases are also
+granted to refresh existing values.
 
 The checks are:
 
-* A read is never older than the row was when the last acknowledged delete began.
+* Once a delete is acknowledged, no new read returns a row that was outdated when the delete began.
 * Each load lease stores at most one value.
 * Each increment returns a unique number, above all those returned before it began. The final value
   equals the number of increments. After a data loss, the counter may start again.
@@ -29,7 +30,7 @@ FAR_MS = 600_000
 
 
 class Loaders:
-    """All the simulated clients of the row and the counter, and the results that they have seen."""
+    """Simulated clients that cache a database row and increment a counter, with their results."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -122,7 +123,11 @@ class Loaders:
         node.request(lambda ref: fx.ReadOrLoad(ref, ROW, load_ms, wait_ms, stale_ms), done)
 
     def load(self, claim: int) -> None:
-        """Use a load lease after a random delay: store the row, release the lease, or vanish."""
+        """Simulate a client that missed the cache and was granted load lease `claim` to fill it.
+
+        After a random delay, the client usually caches the database row. Sometimes it releases the
+        lease instead, or crashes.
+        """
         self.loads += 1
         world, random = self.world, self.world.random
         fate = random.random()

@@ -1,11 +1,11 @@
 """Simulated clients with near caches, for cache_world.py.
 
-They run the SDK's real near cache against the node's real core (core/mesi/near.py). Each client has
-its own drifting clock and one stream to a random node. Messages on the stream are delayed but stay
-in order. Streams break, and the client may notice that late. Clients also pause, and read their
-copies first when they resume.
+The clients run the SDK's real near cache (an in-process cache) against the real server logic in
+core/mesi/near.py. Each client has its own drifting clock and one connection to a random node.
+Messages are delayed but stay in order. Connections break, and a client may notice that late.
+Clients also pause. On resuming, they read their near cache before they handle pending messages.
 
-After every step, each copy that a client could read must be current.
+After every step, no near cache may be able to return a stale value.
 """
 
 from __future__ import annotations
@@ -58,9 +58,10 @@ class NearReader:
         world.near_refs[self.ref] = self
 
     def transmit(self, direction: int, arrive: Callable[[], None]) -> None:
-        """Call `arrive` after a network delay, in order, unless the stream breaks first.
+        """Simulate one message between client and node, and call `arrive` when it is delivered.
 
-        `direction` is 0 for a message to the node and 1 for a message to the client.
+        `direction` is 0 towards the node and 1 towards the client. Messages are delayed but stay in
+        order, and are lost if the connection breaks.
         """
         world, stream = self.world, self.streams
         when = self.last[direction] = max(
@@ -81,16 +82,16 @@ class NearReader:
         world.at(when, deliver)
 
     def resume_later(self, on_response: Callable[[], None]) -> None:
-        """Run `on_response` after a short delay, as when a task that awaits a response resumes.
+        """Run `on_response` after a short delay, like an asyncio task that is woken by a response.
 
-        The client may process later invalidations before `on_response` runs.
+        An invalidation that arrives after the response may therefore be handled before it.
         """
         stream = self.streams
         self.woken = max(self.woken, self.world.now + self.world.random.choice([0, 0, 1]))
         self.world.at(self.woken, lambda: on_response() if self.streams == stream else None)
 
     def break_stream(self) -> None:
-        """Break the stream. The client notices after a delay, and reconnects."""
+        """Break the client's connection to its node. The client reconnects after a delay."""
         self.connected = False
         stream = self.streams
 
@@ -113,7 +114,7 @@ class NearReader:
         self.world.at(self.paused_until, self.check_copies)
 
     def check_copies(self) -> None:
-        """Assert that every copy that this client could read now is current."""
+        """Assert that this client's near cache would not return a stale value for any key."""
         world = self.world
         if world.now < self.paused_until:
             return

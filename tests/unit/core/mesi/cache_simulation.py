@@ -15,7 +15,7 @@ def simulate(seed: int, forgets: float = 0, stops: float = 0, loads: bool = Fals
     Args:
         forgets: the probability of a data loss in the backing store after each operation.
         stops: the probability of a graceful shutdown after each operation.
-        loads: if True, half of the operations come from cache_loaders.py.
+        loads: if True, half of the operations cache a database row or increment a counter.
     """
     older = 0.1 if stops and seed % 4 == 0 else 0
     world = World(seed, older, mixed_leases=stops > 0 and seed % 4 == 1, loads=loads)
@@ -40,7 +40,7 @@ def simulate(seed: int, forgets: float = 0, stops: float = 0, loads: bool = Fals
 def judge(world: World) -> None:
     """Assert that the run's history is linearizable and that all requests finished.
 
-    Also assert that every running node still serves the keys whose home it is.
+    Also assert that no running node has stopped serving the keys that it owns.
     """
     for key in world.keys:
         history = [op for op in world.history if op.key == key]

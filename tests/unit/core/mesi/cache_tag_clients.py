@@ -4,11 +4,11 @@ That code is written for asyncio, so it runs on an event loop that the simulated
 seed therefore determines the whole run.
 
 The property under test: once a tag's invalidation has returned, no new read returns a value that
-had the tag before the invalidation started. A value counts as having its tags as soon as its write
-returns, any client reads it, or its load lease is granted.
+was tagged before the invalidation started. A value counts as tagged from the earliest of these
+events: its write returns, a client reads it, or a client is granted the lease to load it.
 
-There is one exception, as in cache_world.py. If the backing store is restored from an older copy
-and no home node can detect that, the invalidations made since that copy are undone.
+There is one exception. If the backing store is restored from an older copy and the cache nodes
+cannot detect that, the invalidations made since that copy are undone.
 """
 
 from __future__ import annotations
@@ -69,9 +69,9 @@ class SimLoop(asyncio.AbstractEventLoop):
 
 
 class SimService(CacheService):
-    """The production CacheService, with a simulated node in place of its CacheProcess.
+    """The production `CacheService`, connected to a simulated cache node instead of a real one.
 
-    An instance works only until that node crashes. After that, its requests never complete.
+    Once that node crashes, this instance's requests never complete, even after a restart.
     """
 
     def __init__(self, node: SimNode, loop: SimLoop) -> None:
@@ -185,9 +185,9 @@ class TagClients:
         self.counts["invalidations"] += 1
 
     async def get(self, service: SimService) -> None:
-        """Read a tagged key from the node's own copies if possible, or else from the home nodes.
+        """Read a tagged key and check that the value is not stale.
 
-        A node serves reads on a WebSocket stream in the same way.
+        Like a real WebSocket read, this tries the node's local cache before asking other nodes.
         """
         cutoffs = dict(self._invalidated_at)
         read = operations.start_read(service, self._random.choice(TAGGED_KEYS))
@@ -202,7 +202,7 @@ class TagClients:
             self._check_read(outcome, cutoffs)
 
     async def increment(self, service: SimService) -> None:
-        """Increment a value, sometimes in a race with clients of all other nodes."""
+        """Increment a random key. Sometimes, also increment it through every node concurrently."""
         key = self._random.choice(TAGGED_KEYS)
         if self._random.random() < 0.3:
             for node in self._world.nodes.values():
@@ -224,8 +224,8 @@ class TagClients:
     async def check_recovery(self, service: SimService) -> None:
         """Check that storing, reading and invalidating all work once the faults have ended.
 
-        Early attempts may fail: a node may consider a key's home node unresponsive until it next
-        probes that home node.
+        The check is retried, because a node may still consider a recovered peer unresponsive until
+        it next probes that peer.
         """
         for _ in range(RECOVERY_ATTEMPTS - 1):
             with suppress(DssError):
@@ -265,10 +265,10 @@ class TagClients:
             self._check_value(outcome.value, cutoffs)
 
     def _check_value(self, value: bytes, cutoffs: dict[str, int]) -> None:
-        """Assert that no tag of `value` was invalidated between its tagging and this read.
+        """Assert that a read did not return a value that one of its tags had invalidated.
 
-        `cutoffs` maps each tag to the start time of its latest invalidation, among those that had
-        returned when the read began.
+        `cutoffs` maps each tag to the start time of its latest invalidation. Only invalidations
+        that finished before the read began are included.
         """
         tagged_at = self._record_tagged(value)
         for tag in self._tags_of[int(value) // ID_STEP]:

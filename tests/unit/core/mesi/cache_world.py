@@ -12,13 +12,16 @@ The backing store is `dss.memory.tables` on an in-memory SQLite database. The fa
 
 Optional clients cache a database row (cache_loaders.py) or keep near caches (cache_near.py).
 
-These invariants are checked after every step: a key has one exclusive copy or only shared ones, a
-key that a successor serves has no copies, and every readable copy has the store's version. After a
-data loss, all copies of a key must still have the same version.
+These invariants are checked after every step:
 
-Lost values may be missing, and a rollback may restore an evicted value, but clients only ever read
-the newest value and no version is used twice. There is one exception: a rolled-back value counts as
-current if the home exits before it notices the rollback, or is being replaced by a successor.
+* A key has either one exclusive copy or only shared copies.
+* A key that has failed over to a successor node has no cached copies.
+* Every readable copy has the store's version. After a data loss, the copies need only agree.
+
+After a data loss, a read may miss, and a rollback may restore an evicted value. Even so, a read
+never returns an overwritten value, and no version is used twice. The exception is a rollback that
+the key's home node (its owner) never notices, because that node exits first or is being replaced.
+The restored value then counts as current.
 """
 
 from __future__ import annotations
@@ -80,7 +83,7 @@ Rows = dict[str, list[tuple[Any, ...]]]
 
 
 class SimMemory:
-    """The simulated backing store: the real SQL, plus snapshots and rollbacks."""
+    """The simulated backing store: production SQL on a database that tests can roll back."""
 
     TABLES = ("slots", "floors", "lines")
 
@@ -103,8 +106,8 @@ class SimMemory:
     def apply(self, ledger: Ledger | None, stamp: Stamp, effect: Any) -> Any:
         """Execute a node's read or write in the backing store, and return the result event.
 
-        `ledger` is that node's record of its acknowledged writes. It is None if the node has
-        stopped waiting for the result.
+        A successful write is also recorded in the calling node's `ledger`. Pass None for `ledger`
+        if the request has already timed out at that node.
         """
         key, txn, database = effect.key, effect.txn, self.database
         if isinstance(effect, fx.ReadMemory):
@@ -142,7 +145,7 @@ class SimMemory:
         return numbers
 
     def row(self, slot: int) -> tuple[str, int] | None:
-        """Return the slot's owning process and sequence number, or None if it has no record."""
+        """Return a hash slot's owner process and last write sequence number, or None if unknown."""
         query = "SELECT owner, sequence FROM slots WHERE slot=?"
         row: tuple[str, int] | None = self.database.execute(query, (slot,)).fetchone()
         return row
@@ -250,7 +253,7 @@ class SimNode:
     def leave(self, away: int) -> None:
         """Shut down gracefully, and restart `away` ms after exiting.
 
-        The node first hands its keys over to a successor and finishes its pending requests.
+        Before it exits, the node hands its keys over to another node and finishes pending requests.
         """
         world, boots = self.world, self.boots
         assert self.core is not None
@@ -321,7 +324,7 @@ class SimNode:
             self.feed_waiting()
 
     def feed_waiting(self) -> None:
-        """Deliver the buffered events in order. If the node is paused, retry when it resumes."""
+        """Pass the buffered events to this node in order, now or as soon as it is unpaused."""
         if self.world.now < self.paused_until:
             self.world.at(self.paused_until, self.feed_waiting)
             return
@@ -379,9 +382,9 @@ class SimNode:
             self.memory_effect(effect)
 
     def probe_or_heartbeat(self, effect: fx.Heartbeat | fx.ProbeSlot) -> None:
-        """Write this node's heartbeat to the backing store, or read a peer's heartbeat there.
+        """Write this node's heartbeat to the backing store, or read a peer's heartbeat from it.
 
-        The store may execute the operation and then lose the reply.
+        As an injected fault, the store's reply is sometimes dropped.
         """
         world, boots, ledger = self.world, self.boots, self.ledger
         self.memory_free_at = max(self.memory_free_at, world.now) + world.random.randint(0, 5)
@@ -479,12 +482,12 @@ class World:
     """A simulated cluster with its clock, network, backing store and clients, driven by `seed`.
 
     Args:
-        older: the probability that a new process runs a legacy release without failover.
-        mixed_leases: if True, nodes use different lease lengths, as during a rolling change.
+        older: the probability that a node starts with an old release that has no failover.
+        mixed_leases: if True, nodes lease cached copies for different durations.
         loads: if True, some clients cache a database row.
         near: if True, some clients have near caches.
-        takeover_enabled: if True, nodes take over from failed peers, and faults last longer.
-        audit_ms: the interval between two audit rounds of a node.
+        takeover_enabled: if True, nodes take over the keys of failed peers, and faults last longer.
+        audit_ms: how often a node compares its cached copies with the nodes that own the keys.
     """
 
     def __init__(
@@ -548,7 +551,11 @@ class World:
         return self._homes[key]
 
     def slot_of(self, key: str) -> int:
-        """Return the key's slot. Keys `a` and `n` share a slot if they have the same home."""
+        """Return the key's hash slot.
+
+        Each test key has its own slot, except that the keys "a" and "n" share one if they are
+        assigned to the same node.
+        """
         shared = key == "n" and self._homes["a"] == self._homes["n"]
         return self.keys.index("a" if shared else key)
 
@@ -679,7 +686,7 @@ class World:
             assert known.setdefault(result.value, result.version) == result.version
 
     def disturb(self) -> None:
-        """Inject one random fault: a crash, a broken link, a store partition or a pause."""
+        """Crash or pause a random node, or cut it off from a peer or from the backing store."""
         node = self.random.choice(list(self.nodes.values()))
         pick = self.random.random()
         longer = 5 if self.takeover_enabled else 1
@@ -748,16 +755,20 @@ class World:
         self.history += [Operation(key, "delete", start=self.now, maybe=True) for key in hit]
 
     def accept_rollback(self, slot: int) -> None:
-        """Let clients read the old values that a backing store rollback restored in `slot`.
+        """Stop treating the values that a backing store rollback restored in `slot` as stale.
 
-        Call this once no node can detect the rollback any more.
+        A slot is a group of keys. Call this when the nodes can no longer detect the rollback.
         """
         for restored in self.unnoticed.pop(slot, []):
             self.history.append(restored)
             self.brought_back.add((restored.key, restored.arg))
 
     def may_be_read(self, key: str, version: int, value: bytes) -> bool:
-        """Return True if a copy with this version is current, allowing for data loss."""
+        """Return True if a client may read this cached version of `key`.
+
+        Normally, it must be the backing store's version. If the store has lost data, it may be the
+        last acknowledged version, a newer one, or a value that an undetected rollback restored.
+        """
         if not self.forgetful:
             return version == self.memory.version(key)
         return version >= self.memory.acknowledged.get(key, 0) or (key, value) in self.brought_back
@@ -767,8 +778,9 @@ class World:
     def check(self) -> None:
         """Assert that the nodes' cached copies of each key are coherent.
 
-        An Exclusive or Modified copy must be the only copy. Readable copies must have the backing
-        store's version or, in a run with data loss, the same version as each other.
+        An Exclusive or Modified copy must be the only copy. Every readable copy must have the same
+        version as the backing store. If the store has lost data, the copies need only match each
+        other.
         """
         for reader in self.readers:
             reader.check_copies()
@@ -790,7 +802,7 @@ class World:
                     assert not self.has_failover_home(key), (self.now, key, readable, "replaced")
 
     def has_failover_home(self, key: str) -> bool:
-        """Return True if a successor currently serves `key` in place of its home."""
+        """Return True if `key` has failed over from the node that normally owns it to another."""
         home, owner = self.home_of(key), self.memory.owner(self.slot_of(key))
         core = self.nodes[owner].core if owner else None
         return owner != home and core is not None and home in core.handover.replaced_homes
@@ -828,7 +840,10 @@ def linearizable(operations: list[Operation]) -> bool:
 
 
 def _outcomes(op: Operation, state: bytes | None) -> list[bytes | None]:
-    """Return the possible states after `op`, or [] if its result is impossible in `state`."""
+    """Return the values that a key may have after `op`, if its value was `state` before.
+
+    The list is empty if the recorded result of `op` is impossible.
+    """
     fits: bool
     after: bytes | None = op.arg
     failed = op.status in (404, 412)

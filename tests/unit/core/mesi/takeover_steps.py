@@ -36,11 +36,11 @@ def received(peer: str, message: Any) -> fx.Receive:
 
 
 def take_over(successor: CacheNode, numbers: list[int]) -> tuple[int, list[fx.Effect]]:
-    """Disconnect the home node `a` at 5,000 ms, and run `successor` until it takes over.
+    """Disconnect node `a` at 5,000 ms, and run `successor` until it starts to take over a's keys.
 
-    `successor` polls the backing store for the heartbeat sequence number of `a`, and gets `numbers`
-    in order. Return the time and the effects of the step that starts the takeover, or (0, []) if no
-    step does.
+    `successor` polls the backing store for the heartbeat counter of `a`. Each poll returns the next
+    of `numbers`. Return (time, effects) of the step that starts the takeover, or (0, []) if
+    `numbers` runs out first.
     """
     now_ms = 5_000
     successor.step([fx.LinkDown("a")], now_ms)

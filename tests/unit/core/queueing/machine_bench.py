@@ -20,9 +20,9 @@ from dss.core.queueing.machine import QueueMachine
 
 
 class Bench:
-    """A partition with one queue, `jobs`, and a log time that the test controls.
+    """A queue state machine with one queue, `jobs`. The test sets the time through `now_ms`.
 
-    Before every command, a second machine is restored from the first one's snapshot. Both must
+    Each command also runs on a copy that was just restored from the machine's snapshot. Both must
     produce the same result and the same state.
     """
 
