@@ -122,10 +122,10 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
         return client
 
     def _strict(self) -> DssCache:
-        """Return a copy of this backend without the `wait` and `on_error` options.
+        """Return a copy of this backend that never reports an outage as a cache miss.
 
-        The copy uses their defaults: it waits for a failed cache node to be replaced (a failover),
-        and never reports an outage as a cache miss.
+        The copy ignores the `wait` and `on_error` options. If a cache node fails, the copy waits
+        for another node to take over, and raises an error if none does in time.
         """
         strict = copy.copy(self)
         # Sentry and the debug toolbar replace an instance's methods with wrappers that call the
@@ -168,7 +168,10 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
     def get_or_set(
         self, key: Any, default: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> Any:
-        """Return the cached value. On a miss, one caller in the cluster computes `default`."""
+        """Return the cached value, or on a miss store and return `default`.
+
+        If `default` is callable and several processes miss at once, only one of them calls it.
+        """
         key = self._key(key, version)
 
         def load() -> int | bytes:
@@ -185,9 +188,10 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
         return value
 
     def _delete_unreadable(self, key: str) -> bool:
-        """Delete the key's value if it cannot be decoded, as when its signature is wrong.
+        """Delete the key if its value cannot be decoded, for example because of a wrong signature.
 
-        Returns True if the key is now empty, and False if it has a readable or newly written value.
+        Return True if the key was deleted or did not exist. Return False if its value is readable,
+        or if another client overwrote it in the meantime.
         """
         entry = self._cache.entry(key)
         if entry is None:
@@ -332,9 +336,9 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
 class SessionStore(cache_sessions.SessionStore):  # type: ignore[misc] # Django has no types
     """Django sessions in a `DssCache`, for `SESSION_ENGINE = "dss.django"`.
 
-    Django's own cache session engine treats any cache error as a missing session, and deletes the
-    visitor's cookie. This engine instead waits for a cache node's failover, and fails the request
-    if the outage lasts longer. Both engines store sessions under the same keys.
+    Django's own cache session engine treats any cache error as a missing session, which logs the
+    visitor out. If a cache node fails, this engine instead waits for another node to take over, and
+    fails the request if none does in time. Both engines store sessions under the same keys.
     """
 
     def __init__(self, session_key: str | None = None) -> None:
@@ -359,7 +363,7 @@ class SessionStore(cache_sessions.SessionStore):  # type: ignore[misc] # Django 
 
 
 def _warn_of_logouts() -> None:
-    """Log a warning if the settings would log visitors out during a cache node's failover."""
+    """Log a warning if Django is configured so that a cache node failure would log visitors out."""
     cache = settings.CACHES.get(settings.SESSION_CACHE_ALIAS, {})
     if cache_sessions.__name__ == settings.SESSION_ENGINE and "wait" in cache.get("OPTIONS", {}):
         _log.warning(

@@ -346,7 +346,7 @@ class Node:
         self._stop.set()
 
     def readiness(self) -> str | None:
-        """Return None if every service is ready, or else the first reason why one is not."""
+        """Return why this node is not ready to serve requests, or None if it is ready."""
         if self._stop.is_set():
             return "the node is shutting down"
         for service in self._services:
@@ -428,7 +428,7 @@ class Node:
 
 
 def main() -> int:
-    """Entry point for `python -m dss.node` (the images use `dss node`)."""
+    """Run a node for `python -m dss.node`. The container images run `dss node` instead."""
     import os
 
     try:

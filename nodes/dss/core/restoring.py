@@ -58,10 +58,10 @@ def _freed(machine: AnyMachine) -> Iterator[AnyMachine]:
 
 
 def initial_state(machine: AnyMachine, log_ms: int, origin: Origin) -> tuple[list[bytes], int]:
-    """Return the snapshot and the feature level with which a restored Raft group begins.
+    """Convert a Raft group's state from a backup into its first snapshot in the new cluster.
 
-    `machine` holds the state from the backup, and `log_ms` is the timestamp of the last entry in
-    that state. This call frees `machine`.
+    Return the snapshot's chunks and its feature level. `machine` holds the state from the backup,
+    and is freed by this call. `log_ms` is the timestamp of the last log entry that it had applied.
     """
     with _freed(machine):
         if machine.level < RESTORED_LEVEL:

@@ -26,9 +26,9 @@ class Applier:
     """Applies committed entries and delivers their results, for all Raft groups of a node.
 
     Attributes:
-        sinks: the response destinations, such as client streams, that need a flush, in order.
-        submissions_completed: the number of submitted batches (for example stream messages) applied
-            since the current group commit began.
+        sinks: the destinations, such as client streams, that have buffered responses to flush.
+        submissions_completed: how many batches of client requests have been applied since the
+            current group commit began.
     """
 
     def __init__(self, engine: Engine) -> None:
@@ -45,12 +45,15 @@ class Applier:
             sink.flush()
 
     def apply(self, group: Group) -> None:
-        """Apply a bounded amount of the group's committed entries, and schedule the rest.
+        """Apply the group's committed entries, with pauses so that heartbeats stay on time.
 
-        So that heartbeats are not delayed, the method yields to the event loop when it reaches one
-        of three limits: BATCH_ITEMS_MAX commands, APPLY_STEP_BYTES of payload, or APPLY_STEP_EFFORT
-        queue messages leased or acknowledged. It resumes on the next loop iteration, even while a
-        thread is syncing the WAL.
+        The method pauses at the first of these limits:
+
+        * BATCH_ITEMS_MAX commands
+        * APPLY_STEP_BYTES of payload
+        * APPLY_STEP_EFFORT queue messages leased or acknowledged
+
+        It continues on the next event loop iteration, even while a thread is syncing the WAL.
         """
         if group.encoding_snapshot:
             return  # The snapshotter resumes applying when it has finished.
@@ -215,7 +218,7 @@ class Applier:
             done(None, False)
 
     def role_changed(self, group: Group, effect: fx.RoleChanged) -> None:
-        """Handle a Raft role change: fail reads unless this node leads, and call the role hook.
+        """Report a Raft role change to the host. If this node is not leader, fail pending reads.
 
         A deposed leader does not fail its proposals yet, because the next leader usually commits
         them. A proposal gets its result when this node applies an entry with the proposal's index
@@ -247,8 +250,8 @@ class Applier:
     def on_leaderless_timeout(self, group: Group, now_ms: int) -> None:
         """Fail the proposals of a Raft group that has had no leader for too long.
 
-        Blocked requests, such as lock waits, are already committed and can wait longer. They fail
-        only once the group has had no leader for WAITS_LEADERLESS_MS.
+        Requests that are committed but still waiting, for example for a lock, have a longer
+        timeout. They fail only once the group has had no leader for WAITS_LEADERLESS_MS.
         """
         self.fail_from(group, 0)
         if not group.waits or self.leaderless_deadline_ms(group) <= now_ms:
@@ -257,14 +260,18 @@ class Applier:
             self._engine.hooks.wake()
 
     def fail_from(self, group: Group, index: int) -> None:
-        """Fail the proposals and configuration changes at `index` and later as indeterminate."""
+        """Report an unknown outcome for the proposals and member changes from log `index` on."""
         for at in [at for at in group.proposals if at >= index]:
             self._fail_indeterminate(group.proposals.pop(at))
         for at in [at for at in group.changes if at >= index]:
             group.changes.pop(at)[1]("indeterminate")
 
     def fail_in_flight(self, group: Group) -> None:
-        """Fail all of the group's appended proposals and blocked requests as indeterminate."""
+        """Report an unknown outcome for the Raft group's unfinished requests.
+
+        These are the proposals that are in the log but not applied, and the requests that are still
+        waiting, for example for a lock.
+        """
         group.leaderless_since_ms = None
         self.fail_from(group, 0)
         self._fail_waits(group)

@@ -135,13 +135,13 @@ class Engine:
         self.start_logged(GroupState(gid, configuration, 0, None, 0, 0, 0, []), machine)
 
     def start_logged(self, state: GroupState, machine: Machine) -> None:
-        """Start a new group whose initial records have just been added to the WAL."""
+        """Start a new Raft group. The caller must already have added its `state` to the WAL."""
         self.unsynced = True
         self._start(state, machine)
         self.hooks.wake()
 
     def open_group(self, gid: int, machine: Machine) -> bool:
-        """Start a group from its recovered log and snapshot. Return False if there are none."""
+        """Start a Raft group from its log and snapshot on disk. Return False if it has no data."""
         state = self.recovered.pop(gid, None)
         if state is None:
             return False
@@ -174,8 +174,9 @@ class Engine:
             left_at: a committed index at which this node was not a member.
 
         Returns:
-            False if the group is busy. The caller should retry, preferably through
-            `between_cycles`.
+            False, without discarding anything, if a WAL write, a snapshot or the applying of
+            entries is in progress. The caller should retry, preferably from a `between_cycles`
+            callback.
         """
         old = self.groups[gid]
         if not self._is_idle:
@@ -317,7 +318,7 @@ class Engine:
     def _propose_in_parts(
         self, gid: int, rids: Sequence[int], items: bytes, commands: Sequence[Any], sink: Sink
     ) -> None:
-        """Split a batch of commands that is too large for one log entry, and propose each part.
+        """Split a batch that has too many commands for one log entry, and propose each part.
 
         The commands are not encoded again: each part reuses their bytes from `items`.
         """
@@ -350,7 +351,8 @@ class Engine:
     ) -> None:
         """Add `member` as a learner, or remove it, and call `done` with the outcome.
 
-        `feature_level` is the highest level that a new member supports.
+        When adding, `feature_level` is the highest feature level (state machine version) that
+        `member` supports.
         """
         ref = self._register_change(gid, done)
         self.post_event(gid, fx.ChangeMembers(ref, member, remove, feature_level))
@@ -400,9 +402,9 @@ class Engine:
         self.applier.abandon()
 
     def groups_in_flight(self) -> list[int]:
-        """Return the groups with proposals that have not been applied yet.
+        """Return the ids of the Raft groups with proposals that have not been applied yet.
 
-        Requests that are blocked inside a state machine do not count.
+        A request that has been applied and is now waiting, for example for a lock, does not count.
         """
         return [
             gid
@@ -417,9 +419,9 @@ class Engine:
         return bool(self._dirty or self.unsynced)
 
     def begin(self) -> bool:
-        """Start a group commit: run each Raft core that has events, send messages, write the WAL.
+        """Start a group commit: process all pending Raft events, send messages and write the WAL.
 
-        Return True if the caller must call `sync` before `finish`.
+        Return True if the WAL needs an fsync. The caller must then call `sync` before `finish`.
         """
         self.cycles += 1
         self.applier.submissions_completed = 0
@@ -476,11 +478,10 @@ class Engine:
             self.hooks.wake()
 
     def _report_synced(self, group: Group, event: fx.Synced) -> None:
-        """Tell the group's Raft core that its appended entries are durable.
+        """Notify the group's Raft core that its appended entries are on disk.
 
-        If the quorum needs other nodes, nothing can commit until one of them responds. In that case
-        `event` is delayed and delivered together with that response, which saves one call into the
-        Raft core.
+        If a commit needs other nodes too, the notification is not urgent. It is then delivered with
+        the core's next event, usually a follower's response, which saves one call into the core.
         """
         if group.raft.membership.quorum > 1:
             group.defer(event)

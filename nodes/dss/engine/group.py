@@ -17,7 +17,7 @@ from dss.storage.snapshots import SnapshotReceiver
 
 
 class Proposal(msgspec.Struct):
-    """The commands that share one log entry, tracked until the entry is applied or lost."""
+    """A batch of commands for one Raft log entry, kept until the commands have their responses."""
 
     rids: list[int]
     sinks: list[tuple[int, Sink]]
@@ -53,20 +53,20 @@ class EngineHooks(Protocol):
         """Send all buffered messages now."""
 
     def wake(self) -> None:
-        """Schedule a run of the engine (`begin`, `sync`, `finish`), because work is pending."""
+        """Schedule a group commit (`Engine.begin`, `sync` and `finish`) to process pending work."""
 
     def soon(self, step: Callable[[], None]) -> None:
         """Run `step` on the next event loop iteration, even if a thread is syncing the WAL."""
 
     def refused(self, group: int, proposal: Proposal, code: str, leader: str | None) -> None:
-        """Handle a proposal that the Raft core refused. It is not in any log, so retry is safe."""
+        """Handle a proposal that the Raft core refused to append. Retrying the proposal is safe."""
 
     def role_changed(
         self, group: int, role: str, term: int, leader: str | None, reason: str
     ) -> None: ...
 
     def applied(self, group: int) -> None:
-        """Report that entries of `group` have just been applied to its state machine."""
+        """Handle the notification that `group` has just applied entries to its state machine."""
 
     def offload(self, work: Callable[[], None], done: Callable[[], None]) -> None:
         """Run the blocking `work` in a thread, then call `done` on the event loop."""
@@ -101,10 +101,13 @@ refusal code.
 class Group:
     """One Raft group on this node: its Raft core, state machine and outstanding requests.
 
-    A proposal moves from `pending` (not yet given to the core) to `proposals_by_ref` (given to the
-    core) to `proposals` (appended, by log index). A configuration change likewise moves from
-    `changes_by_ref` to `changes`, and a read from `reads` to `read_waiters` (confirmed, but waiting
-    for entries to be applied).
+    Each request moves through these attributes:
+
+    * A proposal starts in `pending`. It moves to `proposals_by_ref` when it is passed to the Raft
+      core, and to `proposals` (keyed by log index) when the core has appended it.
+    * A configuration change moves from `changes_by_ref` to `changes` when it is appended.
+    * A read moves from `reads` to `read_waiters` when a quorum has confirmed this node's
+      leadership. It waits there until the state machine has caught up.
     """
 
     __slots__ = (

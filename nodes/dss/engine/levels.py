@@ -22,11 +22,11 @@ from dss.storage.wal import GroupState
 
 
 def check_recovered(recovered: Mapping[int, GroupState], supported: int) -> None:
-    """Check at startup that this release and configuration can read all data found on disk.
+    """Check at startup that this node can read all the Raft data found on disk.
 
     Raises:
-        ConfigProblem: a Raft group has a feature level above `supported`, or a log entry of an
-            unknown kind.
+        ConfigProblem: a Raft group's feature level (state machine version) is above `supported`, or
+            its log has an entry of an unknown kind.
     """
     for gid, state in sorted(recovered.items()):
         check_level(gid, state.configuration.feature_level, supported)
@@ -86,7 +86,10 @@ def is_too_new(status: int, body: Any) -> bool:
 
 
 def refusal(gid: int, level: int, need: int) -> dict[str, Any]:
-    """Return the body of a 409 `feature_level` response for a command that needs level `need`."""
+    """Return the body of the 409 response to a command that is too new for its Raft group.
+
+    The command requires feature level `need`, but the group is only at `level`.
+    """
     return {
         "code": "feature_level",
         "message": f"this needs feature level {need} ({LEVELS.get(need, 'of a newer release')}), "

@@ -1,17 +1,18 @@
 """One memory limit for the Raft logs of all groups of a node.
 
-A group keeps two kinds of applied entries in memory: those since its last snapshot, and a tail from
-before the snapshot, which saves a slow follower a snapshot transfer. When all logs together exceed
-the budget, the node frees memory in this order, cheapest first:
+A group keeps two kinds of applied entries in memory: those since its last snapshot, and some from
+before the snapshot, called the *tail*. The tail lets a slow follower catch up without a snapshot
+transfer. When all logs together exceed the limit (the budget), the node frees memory in this order,
+cheapest first:
 
 1. It drops the tails that no follower needs.
 2. It drops tails that followers need, until the remaining tails take at most half of the budget.
 3. It snapshots the groups with the most entries since their last snapshot. Those entries then
    become a tail, which the next budget check drops.
 
-While a snapshot is being sent to a follower, the entries after that snapshot are not dropped,
-because the follower might otherwise never catch up. Admission control counts those entries, so
-new queue messages are refused before the node runs out of memory.
+While a snapshot is being sent to a follower, the entries after that snapshot are kept, because the
+follower might otherwise never catch up. They count as used memory when the node decides whether to
+accept new queue messages, so it refuses messages before it runs out of memory.
 
 WAL segments on disk are freed oldest first, so one old entry of an idle group prevents all later
 segments from being freed. The budget check therefore also limits the size of the WAL, by
@@ -78,9 +79,9 @@ class LogBudget:
     def _bound_wal(self, limit: int) -> None:
         """If the WAL exceeds its size limit, snapshot the groups that keep it from shrinking.
 
-        The WAL's size limit is a multiple of `limit`, the log memory budget, plus the total size of
-        all snapshots. The WAL must therefore grow by more than the snapshots' size before they are
-        rewritten, so the rewrite costs no more I/O than the WAL writes did.
+        The WAL may hold a multiple of `limit` (the memory limit for Raft logs) plus the total size
+        of all snapshots. Including the snapshots' size bounds the extra I/O: the new snapshots
+        write no more bytes than the WAL has already written.
         """
         wal, groups = self._engine.wal, self._engine.groups
         snapshots = (group.raft.log.snapshot for group in groups.values())
@@ -94,8 +95,8 @@ class LogBudget:
     def _trim_tails(self, needed_max: int) -> int:
         """Drop from memory the log entries that snapshots already cover.
 
-        Keep at most `needed_max` bytes of them for lagging followers. Return the number of bytes
-        that no longer count against the memory budget.
+        Up to `needed_max` bytes of those entries are kept if lagging followers still need them.
+        Return the number of bytes to subtract from the logs' memory usage.
         """
         freed = needed = 0
         for group in sorted(self._engine.groups.values(), key=_needed_tail):
@@ -139,7 +140,10 @@ def _snapshot_index(log: RaftLog) -> int:
 
 
 def _unneeded_index(group: Group) -> int:
-    """Return the last index that the snapshot covers and no follower still needs."""
+    """Return the index up to which log entries can be dropped without affecting any follower.
+
+    Only entries that the group's snapshot covers can be dropped.
+    """
     log = group.raft.log
     return max(log.base_index, min(_snapshot_index(log), group.raft.replicated_index))
 

@@ -26,14 +26,17 @@ class Sink(Protocol):
     """A destination for responses, such as a client stream, HTTP handlers or a peer link."""
 
     def respond(self, request_id: int, status: int, body: Any) -> None:
-        """Accept the response to one request. Called once per request; must not block or raise."""
+        """Send or buffer the response to a request. Called once per request.
+
+        This method must not block or raise.
+        """
 
     def flush(self) -> None:
         """Send buffered responses. Called after each batch of `respond` calls."""
 
 
 class Seeds(Protocol):
-    """This node's copy of the backup from which a restored cluster is bootstrapped."""
+    """Creates this node's Raft groups from its local copy of a backup, to restore a cluster."""
 
     backup: str
     """The name of the backup, or "" once the copy has been discarded."""
@@ -69,8 +72,9 @@ class Consensus(Protocol):
         """Propose validated commands, and deliver one response per request id to `sink`.
 
         Args:
-            items: the concatenated msgpack items `[request_id, op, args]`, without an array header.
-            commands: the decoded args of the same items, in the same order.
+            items: the encoded commands: one msgpack `[request_id, op, args]` each, concatenated
+                without an enclosing array header.
+            commands: the same commands in decoded form, in the same order.
         """
 
     def call(self, group: int, command: msgspec.Struct) -> Awaitable[tuple[int, Any]]:
@@ -97,10 +101,10 @@ class Consensus(Protocol):
         ...
 
     def log_ms(self, group: int) -> int:
-        """Return the log time of `group`: the clock whose readings leaders store in log entries.
+        """Return the Raft group's log time, the clock with which leaders timestamp log entries.
 
-        On the leader, this is the clock's current reading. On any other node, it is the timestamp
-        of the last applied entry.
+        A leader returns the current time on that clock. Any other node returns the timestamp of the
+        last entry that it has applied.
         """
         ...
 
@@ -112,17 +116,17 @@ class Consensus(Protocol):
         ...
 
     def members(self, group: int) -> Configuration:
-        """Return the latest configuration of `group` in this node's log.
+        """Return the latest membership of the Raft group in this node's log.
 
-        It is empty if the node has left the group, or has joined and not yet received the log.
-        Raise KeyError if there is no such group.
+        It lists no members if this node has left the group, or has just joined and has not yet
+        received the log. Raise KeyError if there is no such group.
         """
         ...
 
     def non_member_at(self, group: int, node_id: str) -> int:
-        """Return a committed log index at which `node_id` is not a member of the Raft group.
+        """Return a committed log index as of which `node_id` is known not to be in the Raft group.
 
-        Return 0 if the node may be a member.
+        Return 0 if this node's log does not prove that `node_id` is outside the group.
         """
         ...
 
@@ -131,9 +135,9 @@ class Consensus(Protocol):
     ) -> Awaitable[str]:
         """Add or remove a member of a group that this node leads.
 
-        `feature_level` is the highest level that a new member supports. Return "" once the change
-        is committed, `indeterminate` if the outcome is unknown, or else the Raft core's refusal
-        code.
+        When adding, `feature_level` is the highest feature level (state machine version) that
+        `member` supports. Return "" once the change is committed, `indeterminate` if the outcome is
+        unknown, or an error code such as `not_leader` if the change is refused.
         """
         ...
 
@@ -145,24 +149,30 @@ class Consensus(Protocol):
         """Call `action` as soon as no WAL write is in progress, which may be immediately."""
 
     def leave_group(self, group: int, machine: Any, log_end: tuple[int, int], left_at: int) -> bool:
-        """Discard the data of a group that this node has left. Call it via `between_cycles`.
+        """Discard this node's data for a Raft group that it has been removed from.
+
+        Call this from a `between_cycles` callback, so that no WAL write is in progress.
 
         Args:
             machine: an empty state machine that replaces the current one.
-            log_end: the end of this node's log when its removal was confirmed.
-            left_at: a committed index at which this node was not a member.
+            log_end: the (index, term) of this node's last log entry when its removal was confirmed.
+            left_at: a committed log index at which this node was not a member.
 
         Returns:
-            False if the group is busy, or if its log has changed since `log_end`.
+            False, without discarding anything, if the group is busy (for example with a snapshot)
+            or its log no longer ends at `log_end`.
         """
         ...
 
     def open_group(self, group: int, machine: Any) -> bool:
-        """Start `group` from its recovered state. Return False if nothing was recovered."""
+        """Start a Raft group from its data on disk. Return False if it has no data there."""
         ...
 
     def recovered_groups(self) -> dict[int, Any]:
-        """Return the GroupState of each recovered group that is not open yet, by group id."""
+        """Return the Raft groups found in the WAL at startup and not yet opened, by group id.
+
+        Each value is a `GroupState`, which holds the group's log, term and vote.
+        """
         ...
 
     def on_role(self, listener: Callable[[int, str, int, str | None], None]) -> None:
@@ -200,10 +210,13 @@ class StreamSink(Sink, Protocol):
     """A client's stream connection, which limits its requests in flight (api/stream.py)."""
 
     def take(self, request_ids: Sequence[int]) -> int:
-        """Register the requests in one client message as in flight. Call this before responding.
+        """Mark the requests of one client message as in flight, up to the connection's limit.
+
+        Call this before responding to any of them.
 
         Returns:
-            How many of the leading requests may proceed. The caller must refuse the rest with 429.
+            How many requests were admitted, counting from the first. The caller must respond to the
+            rest with 429.
 
         Raises:
             Invalid: an id is 0 or is already in flight. The stream must be closed.

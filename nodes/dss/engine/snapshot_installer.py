@@ -64,10 +64,10 @@ class SnapshotInstaller:
         self._store = store
 
     def withhold_chunk(self, group: Group, peer: str, chunk: SnapshotChunk) -> bool:
-        """Return True if the caller must not pass the snapshot chunk to the Raft core.
+        """Return True if a snapshot chunk from the leader must be kept from the Raft core for now.
 
-        That is the case while a thread decodes a snapshot that this group has received. If `chunk`
-        completes a snapshot, this call starts that thread.
+        Chunks are withheld while a thread decodes a fully received snapshot of this group. If
+        `chunk` is a snapshot's last chunk, this call starts that thread.
         """
         if group.incoming is not None:
             return True  # A snapshot is being prepared. The sender will resend this chunk.
@@ -141,7 +141,7 @@ class SnapshotInstaller:
         return incoming is not None and incoming.chunk is chunk
 
     def swap_in(self, group: Group) -> None:
-        """Replace the machine's state with the prepared snapshot."""
+        """Replace the state machine's contents with the decoded snapshot from the leader."""
         incoming = group.incoming
         assert incoming is not None
         assert incoming.replace is not None
@@ -149,9 +149,10 @@ class SnapshotInstaller:
         self._drop(group, incoming)
 
     def _drop(self, group: Group, incoming: IncomingSnapshot) -> None:
-        """Free a received snapshot's state or, if it was installed, the state that it replaced.
+        """Free the state that is left over after a snapshot from the leader has been handled.
 
-        This runs in a thread, because freeing many objects would block the event loop.
+        If the snapshot was installed, that is the machine's old state. Otherwise it is the decoded
+        snapshot. A thread does the work, because freeing many objects would block the event loop.
         """
         group.incoming = None
 

@@ -70,12 +70,13 @@ class Snapshotter:
     """Manages the snapshots of all groups of one engine.
 
     Args:
-        every_entries, every_bytes: a group's next snapshot is due once it has applied this many
-        entries or bytes.
+        every_entries: a group takes a snapshot after applying this many log entries.
+        every_bytes: a group also takes one after applying this many bytes of log entries.
 
     Attributes:
         chunk_bytes: the size of the chunks sent to followers.
-        inline_rows: states with more rows than this are encoded in a thread.
+        inline_rows: a state machine with more items than this, such as messages, is encoded in a
+            thread instead of on the event loop.
         refused: the number of snapshots that were too large to save.
     """
 
@@ -118,7 +119,11 @@ class Snapshotter:
             self.take(group)
 
     def can_take(self, group: Group) -> bool:
-        """Check whether a snapshot of the group would shorten its log, and may be attempted."""
+        """Return True if the Raft group may start a snapshot now.
+
+        It must have applied entries since its last snapshot, and must not be taking one already.
+        After a snapshot that was too large to save, it must also wait until a retry is due.
+        """
         return (
             not group.snapshot_busy
             and group.applied_index > group.snapshot_index
@@ -140,14 +145,15 @@ class Snapshotter:
                 taken += SMALL_SHARE if self.take(group) else 1
 
     def take(self, group: Group) -> bool:
-        """Start a snapshot so that the log can be compacted.
+        """Start a snapshot of the Raft group so that its log can be compacted.
 
-        Return True only if a snapshot was started and is smaller than SMALL_BYTES.
+        Return True if a snapshot was started and was cheap, meaning smaller than SMALL_BYTES.
 
-        A snapshot must record the group's members, so none is taken on a newly joined node that has
-        not yet applied a configuration (consensus/bootstrap.py). Only one large state machine is
-        copied in memory at a time. If this group's state is large and another is being copied, this
-        call does nothing, and a later call retries.
+        The call does nothing in two cases, and a later call retries:
+
+        * This node has just joined and does not yet know the group's members, which a snapshot must
+          record (consensus/bootstrap.py).
+        * The group's state is large, and another large state is already being copied in memory.
         """
         machine = self._large(group.machine)
         if not group.configuration.voters or (machine is not None and self._slot.busy):
@@ -169,7 +175,7 @@ class Snapshotter:
         return len(state) < SMALL_BYTES
 
     def _large(self, machine: Machine) -> PiecewiseMachine | None:
-        """Return the machine if its state is too large to encode on the event loop."""
+        """Return `machine` if its state is large enough to be encoded in a thread, or else None."""
         if isinstance(machine, PiecewiseMachine) and machine.snapshot_rows() > self.inline_rows:
             return machine
         return None
@@ -179,10 +185,10 @@ class Snapshotter:
         self._slot.release()
 
     def _encode_in_thread(self, group: Group, mark: SnapshotMark, pieces: Iterator[bytes]) -> None:
-        """Encode a large state in a thread, then save it.
+        """Encode a snapshot of a large state machine in a thread, then save the snapshot.
 
-        Meanwhile the group keeps appending, acknowledging and sending heartbeats, but applies
-        nothing. Clients see a short delay, but the leader keeps its leadership.
+        Meanwhile the Raft group applies no entries, so clients see a short delay. Log replication
+        and heartbeats continue, so the leader keeps its leadership.
         """
         group.encoding_snapshot = True
         encoded: list[bytes] = []
@@ -276,7 +282,7 @@ class Snapshotter:
         self._engine.hooks.offload(work, done)
 
     def _refuse(self, group: Group, index: int, size: int) -> None:
-        """Skip a snapshot that is too large, log an error, and retry when the next one is due.
+        """Log an error for a snapshot that is too large to save, and schedule a later attempt.
 
         The group keeps running and its log keeps growing. Stopping the node would not help, because
         the state would be just as large after a restart.
@@ -299,7 +305,8 @@ class Snapshotter:
         """Free the WAL segments and snapshot files that are no longer needed.
 
         Args:
-            early: True if the call was triggered by the volume of writes rather than by the timer.
+            early: True if heavy writing triggered this call ahead of the periodic one. Such a call
+                starts snapshots only if the WAL has grown enough.
         """
         wal = self._engine.wal
         wal.reclaim()
@@ -345,9 +352,9 @@ class Snapshotter:
         self._installer.discard_if_rejected(group)
 
     def withhold_chunk(self, group: Group, peer: str, chunk: SnapshotChunk) -> bool:
-        """Return True if the caller must not pass the snapshot chunk to the Raft core.
+        """Return True if a snapshot chunk from the leader must be kept from the Raft core for now.
 
-        That is the case while a thread decodes a snapshot that this group has received.
+        Chunks are withheld while a thread decodes a fully received snapshot of this group.
         """
         return self._installer.withhold_chunk(group, peer, chunk)
 

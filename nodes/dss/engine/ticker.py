@@ -1,4 +1,4 @@
-"""Drives the timers of all Raft groups: Raft's own, the state machines' and node heartbeats.
+"""Fires the timers of all Raft groups: elections, heartbeats and state machine deadlines.
 
 The code that runs the engine provides the clock, and calls `tick` at the time that `next_tick_ms`
 returns.
@@ -58,10 +58,11 @@ class Ticker:
             self._engine.hooks.wake()
 
     def _check_quiescent_peers(self, now_ms: int) -> None:
-        """Check the peers of idle Raft groups, whose own heartbeats are suspended.
+        """Send node-level heartbeats on behalf of idle Raft groups, and detect silent peers.
 
-        Send each such peer one heartbeat on behalf of all those groups. If a peer has been silent
-        for too long, resume the heartbeats and timers of the groups that depend on it.
+        An idle group suspends its Raft heartbeats. Instead, each peer node gets one heartbeat that
+        covers all idle groups. If a peer has been silent for too long, the idle groups that depend
+        on that peer resume their Raft heartbeats and election timers.
         """
         every_ms = self._engine.settings.heartbeat_ms
         self._node_heartbeat_due_ms = now_ms - now_ms % every_ms + every_ms
@@ -105,9 +106,8 @@ class Ticker:
     def next_tick_ms(self) -> int:
         """Return the monotonic time at which `tick` should run next, at most a second from now.
 
-        This is called after every group commit, which usually affects one Raft group out of many.
-        It therefore examines only the groups that have changed. The first call after a `tick`
-        examines all groups.
+        This runs after every group commit, so it must be cheap. Only the first call after a `tick`
+        examines all Raft groups. Later calls examine just the groups that have changed.
         """
         now_ms = self._engine.hooks.now_ms()
         groups: Iterable[Group] = self.changed_groups

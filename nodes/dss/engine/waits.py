@@ -1,9 +1,9 @@
 """Tracks requests that are blocked inside a state machine, such as acquires of a held lock.
 
-Such a request is called a wait, and is identified by the log index and position of its command.
-Every member applies the whole log, so each node can respond to the waits of its own clients
-regardless of which node leads by then. For a forwarded request, the leader reports the index and
-position to the forwarding node.
+Such a request is called a wait. It is identified by the index of its log entry and the position of
+its command within that entry. Every member applies the whole log, so each node sees when a wait
+ends and responds to its own client, even after a leader change. If a node has forwarded the request
+to the leader, the leader sends that node the index and position.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ in flight.
 
 
 class Relay:
-    """A destination for the responses to requests that another node has forwarded to this one.
+    """Sends responses back to a node that has forwarded its clients' requests to this node.
 
-    That node is also notified when one of its requests blocks, for example on a held lock.
+    It also notifies the forwarding node when a request blocks, for example on a held lock.
     """
 
     __slots__ = ()
@@ -61,9 +61,10 @@ class Waits:
             sink.report_blocked(request_id, command_id)
 
     def adopt(self, command_id: CommandId, sink: Sink, request_id: int) -> None:
-        """Register a request that this node forwarded to the leader, and that has blocked there.
+        """Track a request that this node forwarded and that the leader reports as blocked.
 
-        If this node has already applied the entry that unblocks the request, respond immediately.
+        An example is an acquire of a held lock. If this node has already applied the log entry that
+        unblocks the request, respond immediately.
         """
         self.add(command_id, sink, request_id)
         wake = self._unmatched.pop(command_id, None)
@@ -72,9 +73,9 @@ class Waits:
             sink.respond(request_id, wake.status, wake.body)
 
     def resolve(self, wake: Wake) -> tuple[Sink, int] | None:
-        """Remove the request that `wake` unblocks. `wake` holds that request's final result.
+        """Stop tracking the blocked request, such as a lock wait, whose result is in `wake`.
 
-        Return its (response destination, request id), or None if no such request is registered.
+        Return the request's (response destination, request id), or None if it is not tracked here.
         """
         command_id = (wake.index, wake.position)
         waiting = self._open.pop(command_id, None)
@@ -86,7 +87,7 @@ class Waits:
         return waiting
 
     def remove(self, command_id: CommandId) -> bool:
-        """Remove a blocked request. Return False if it has already received its response."""
+        """Stop tracking a blocked request, such as a lock wait. Return False if it is unknown."""
         return self._open.pop(command_id, None) is not None
 
     def local(self) -> list[CommandId]:

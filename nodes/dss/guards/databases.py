@@ -60,7 +60,10 @@ def _database_of_driver(obj: object) -> Database | None:
 
 
 def in_transaction(cursor: Cursor) -> bool | None:
-    """Return whether a transaction is open after a write on `cursor`, or None if unknown."""
+    """Return whether `cursor` is in a transaction, or None if the driver does not reveal that.
+
+    Call this after a write, because some drivers begin a transaction only at the first write.
+    """
     database = database_of(cursor)
     if database is Database.SQLITE:
         return bool(cursor.connection.in_transaction)  # type: ignore[attr-defined]

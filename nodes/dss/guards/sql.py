@@ -36,12 +36,13 @@ class SqlGuard:
     waits for an older holder's writes to finish, and no older holder can write afterwards.
 
     Args:
-        table: the table that stores the tokens; `create` creates it. The default is `dss_fences`,
-            or `dss_shared_fences` with `shared`.
+        table: the name of the table that stores the tokens. Call `create` to create the table. The
+            default is `dss_fences`, or `dss_shared_fences` if `shared` is True.
         paramstyle: the driver's parameter style: `qmark` (sqlite3), `format` or `pyformat`
             (psycopg, PyMySQL).
-        shared: True to support readers, which check with `mode="shared"`. All guards of one lock
-            must use the same setting. Readers of one lock wait for each other's transactions.
+        shared: True to also accept the tokens of shared (read) locks, with `mode="shared"`. All
+            guards of one lock must use the same setting. Each check locks the row, so even readers'
+            transactions run one at a time.
 
     Example:
         database = sqlite3.connect(":memory:")

@@ -74,10 +74,12 @@ class MemoryFences:
         self._mutex = threading.Lock()
 
     def check(self, name: str, token: int, mode: str = "exclusive") -> None:
-        """Record `token` for the lock `name`, or raise StaleToken if a newer token excludes it.
+        """Record the fencing token of lock `name`, or raise StaleToken if the token is outdated.
 
         Args:
-            mode: `exclusive` for a writer, or `shared` for a reader.
+            mode: `exclusive` for a writer, whose token is outdated once any larger token has been
+                seen. `shared` for a reader, whose token is outdated only by a writer's larger
+                token.
         """
         shared = check_mode(mode)
         with self._mutex:

@@ -136,10 +136,13 @@ class DataDir:
         return counts
 
     def check_counts(self, lock: int, queue: int, cache: int) -> None:
-        """Check that the node counts match the existing data. Adding queue nodes is allowed.
+        """Check that the requested numbers of nodes match those that the cluster was created with.
+
+        Only the number of queue nodes may differ, and only by increasing.
 
         Raises:
-            ConfigProblem: the counts differ. The message suggests the saved counts.
+            ConfigProblem: the numbers do not match. The message suggests a command with the right
+                ones.
         """
         old, new = self.saved_counts(), NodeCounts(lock, queue, cache)
         if old is not None and (lock, cache) == (old.lock, old.cache) and queue > old.queue:

@@ -11,7 +11,10 @@ from dss.topology.model import BASE_PORT
 
 
 class UpOptions(msgspec.Struct, frozen=True, kw_only=True):
-    """The options of `dss up`. `program` is the executable's name in suggested commands."""
+    """The options of `dss up`.
+
+    `program` is the name of the executable, for error messages that suggest a command to run.
+    """
 
     program: str = "dss"
     lock: int = 3

@@ -10,10 +10,10 @@ from typing import Any
 
 
 def summarize_partitions(name: str, groups: Sequence[Mapping[str, Any]]) -> str:
-    """Return how many of its partitions the queue node `name` leads, as text.
+    """Return a summary for the queue node `name`, such as "leads 3 of 8 partitions".
 
-    `groups` holds the status of the node's Raft groups, one per partition. A group that the node
-    has left lists no voters, and is ignored.
+    `groups` holds the status of the node's Raft groups, one per partition. Groups that the node has
+    left are not counted; their status has an empty `voters` list.
     """
     hosted = [group for group in groups if group.get("voters", True)]
     if not hosted:

@@ -19,9 +19,9 @@ from collections.abc import Iterator, Mapping
 
 @contextlib.contextmanager
 def own_foreground(environ: Mapping[str, str]) -> Iterator[None]:
-    """Under `make`, have Ctrl-C reach only this process for the duration of the `with` block.
+    """If `make` started this process, keep Ctrl-C from reaching `make` during the `with` block.
 
-    To do so, this process starts its own process group and puts it in the terminal's foreground.
+    This process moves to a new process group, which becomes the terminal's foreground group.
     """
     if "MAKELEVEL" not in environ or not sys.stdin.isatty():
         yield

@@ -1,7 +1,7 @@
 """The operation queue that the Redis and SQLite backing stores share.
 
-The queue batches operations and completes their futures. To each operation, it attaches the data
-with which the store checks that this process owns the key's hash slot (`ledger.Stamp`).
+The queue batches operations and completes their futures. It sends this process's identity with each
+operation (`ledger.Stamp`), so that the store can check that the process owns the key's hash slot.
 """
 
 from __future__ import annotations
@@ -65,16 +65,15 @@ cannot write, so it is retried as a FENCE operation, which restores the record a
 
 
 def retention_ms(ttl_ms: int) -> int:
-    """Return how long the backing store should keep a value that has `ttl_ms` left.
+    """Return the TTL to set in the backing store for a value that expires in `ttl_ms`.
 
-    The cache node responsible for the key expires the value by its own clock, and the store must
-    not remove the value before then. The store is given a duration rather than a time, so an offset
-    between the two clocks does not matter. The result adds 0.1% for clock drift, and one second for
-    network delay.
+    The result is slightly longer, so that the store does not delete the value before the cache node
+    considers it expired. It adds 0.1% for clock drift and one second for network delay. It is a
+    duration rather than a time, so an offset between the two clocks does not matter.
 
-    Correctness does not depend on the store keeping an expired value. A delayed write of an older
-    value is still rejected, because the store tracks the newest version per hash slot. If the store
-    has dropped a value, it is fetched from a node that has it cached.
+    Deleting the value too early would still be safe. The store tracks the newest version per hash
+    slot, so it would still reject a delayed write of an older value. The value itself would be
+    fetched from a node that has it cached.
     """
     return max(ttl_ms, 0) * (DRIFT_PARTS + 1) // DRIFT_PARTS + EXPIRED_RETENTION_MS
 
@@ -144,9 +143,10 @@ class Operation:
             self.future.set_exception(error)
 
     def abandon(self, reason: str, *, begun: bool) -> None:
-        """Fail an operation that got no reply.
+        """Fail an operation that got no reply from the backing store.
 
-        If it was already sent (`begun`), a write or delete has an unknown outcome.
+        A write or delete that was already sent (`begun`) fails with MemoryUnknown, because it may
+        have been applied. Any other operation fails with MemoryUnavailable.
         """
         if begun and self.kind in (WRITE, DELETE):
             self.fail(MemoryUnknown(reason))
@@ -192,8 +192,8 @@ class OperationQueue:
         """Complete an operation with the backing store's reply.
 
         Args:
-            renewed: True if the store had lost the ownership record of the key's hash slot, and
-                this operation restored it.
+            renewed: True if the store had lost data for the key's hash slot, and this operation
+                registered this process as the slot's owner again.
         """
         if renewed:
             self._record_loss()

@@ -166,8 +166,8 @@ class EmbeddedMemory(OperationQueue):
     def _execute(self, batch: list[Operation]) -> tuple[list[Any], str, bool]:
         """Execute a batch in one transaction.
 
-        Return the outcomes, an error message or "", and whether a failed batch may have been
-        committed.
+        Return (the operations' results, "", False) on success. On failure, return ([], the error
+        message, whether the transaction may have been committed anyway).
         """
         committing = False
         try:

@@ -67,10 +67,11 @@ NO_RENEWAL: Final = -1
 
 
 class Stamp(msgspec.Struct, frozen=True, gc=False):
-    """The data attached to a backing store operation to detect lost data or a change of owner.
+    """What this process knows about a key's hash slot, sent with each backing store operation.
 
-    It names the sending process, and gives the version numbers of that process's writes to the
-    key's hash slot. The store compares this data with its own record of the slot.
+    It holds this process's name and the version numbers of its writes to the slot. The store
+    compares them with its own record, to detect that it has lost data or that another process now
+    owns the slot.
     """
 
     slot: int
@@ -107,9 +108,10 @@ class Ledger:
     def on_acquired(
         self, owner: str, epoch: int, numbers: dict[int, int], *, is_failover: bool = False
     ) -> None:
-        """Record that `owner` has acquired hash slots in the backing store.
+        """Record that this process, named `owner`, now owns some hash slots in the backing store.
 
-        `numbers` maps each slot to its sequence number. New writes must use higher version numbers.
+        `numbers` maps each slot to its highest version number so far. New writes to the slot must
+        use higher versions.
         """
         self._owner, self._epoch = owner, epoch
         self._acquired.update(dict.fromkeys(numbers, NO_RENEWAL) if is_failover else numbers)
@@ -117,18 +119,19 @@ class Ledger:
         self._sent.update(numbers)
 
     def renounce(self) -> None:
-        """Prepare to hand this process's hash slots over to another node.
+        """Prepare for another node to take over this process's hash slots.
 
-        Normally, if the backing store loses the record of who owns a slot, this process writes that
-        record again. From now on it does not, because that could take the slot from its new owner.
+        If the backing store loses a slot's ownership record, this process normally registers itself
+        as the owner again. This call turns that off, so that the new owner cannot lose the slot to
+        this process.
         """
         self._acquired = dict.fromkeys(self._acquired, NO_RENEWAL)
 
     def stamp(self, slot: int, version: int = 0) -> Stamp:
-        """Return the data that lets the store detect data loss or a new owner of hash slot `slot`.
+        """Return this process's name and write versions for a hash slot, to send with an operation.
 
-        Call this when an operation on the slot is sent. The call also records `version`, the
-        version number of the value being written, as sent.
+        The backing store uses them to detect data loss or a new owner of the slot. Call this at the
+        moment of sending. For a write, pass its `version`, which is then recorded as sent.
         """
         sent = self._sent[slot]
         if version > sent:

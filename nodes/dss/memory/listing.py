@@ -29,7 +29,7 @@ class KeyQuery(msgspec.Struct, frozen=True, gc=False):
 
 
 class ScannedLine(msgspec.Struct, frozen=True, gc=False):
-    """The metadata of a value found by a key scan, which may still turn out expired or stale."""
+    """A key found by a scan of the backing store. Its value may be expired or stale."""
 
     key: str
     version: int
@@ -40,10 +40,11 @@ class ScannedLine(msgspec.Struct, frozen=True, gc=False):
 def page(
     found: Iterable[ScannedLine], floors: Mapping[int, int], now_unix_ms: int, after: str
 ) -> KeyPage:
-    """Return a page with the keys in `found` whose value is neither expired nor possibly stale.
+    """Build a page of a key listing from `found`, leaving out expired and possibly stale values.
 
-    `floors` maps each hash slot to the version up to which its values count as missing, because the
-    store may have lost newer writes. If a slot is not in `floors`, all its values count as missing.
+    After the backing store has lost data, its remaining values may be stale. `floors` maps each
+    hash slot to the highest value version that may be stale. If a slot is not in `floors`, all its
+    keys are left out.
     """
     names = {}  # a dict, because Redis may return a key twice
     for line in found:

@@ -30,7 +30,7 @@ class MemoryUnavailable(Unavailable):
 
 
 class MemoryFull(MemoryUnavailable):
-    """The backing store is full and may not evict. Reads and deletes still work."""
+    """The backing store is full and is not allowed to evict keys. Reads and deletes still work."""
 
     code = "memory_full"
 
@@ -67,7 +67,7 @@ class ListedKey(msgspec.Struct, frozen=True, gc=False):
 
 
 class Owner(msgspec.Struct, frozen=True, gc=False):
-    """The process that owns a hash slot ("" if none), and the slot's highest write version."""
+    """A hash slot's owning process ("" if none), and the version of the slot's newest write."""
 
     name: str
     sequence: int
@@ -115,15 +115,16 @@ class Memory(Protocol):
         ...
 
     def renounce(self) -> None:
-        """Prepare to hand this process's hash slots over to another node.
+        """Prepare for another node to take over this process's hash slots.
 
-        Normally, if the backing store loses the record of who owns a slot, this process writes that
-        record again. From now on it does not, because that could take the slot from its new owner.
+        If the backing store loses a slot's ownership record, this process normally registers itself
+        as the owner again. This call turns that off, so that the new owner cannot lose the slot to
+        this process.
         """
         ...
 
     def unix_ms(self) -> int:
-        """Return the current Unix time on the store's clock, which all expiry times refer to."""
+        """Return the Unix time on the backing store's clock. All expiry times use this clock."""
         ...
 
     def read(self, slot: int, key: str) -> Future[Stored | None]:
@@ -133,8 +134,8 @@ class Memory(Protocol):
     def write(self, slot: int, key: str, stored: Stored) -> Future[bool]:
         """Store a value. Return True if the key already had one.
 
-        `stored.version` must be above every version that this process has used in the key's hash
-        slot. Raises MemoryUnavailable, MemoryUnknown or OwnershipLost.
+        `stored.version` must be higher than the version of every earlier write by this process to
+        `slot`, the key's hash slot. Raises MemoryUnavailable, MemoryUnknown or OwnershipLost.
         """
         ...
 
@@ -143,10 +144,11 @@ class Memory(Protocol):
         ...
 
     def fence(self, slot: int, key: str, version: int) -> Future[Stored | None]:
-        """Make the store reject late writes, and read the key in the same atomic step.
+        """Read a key, and atomically ensure that no earlier write can still take effect.
 
-        From then on, every write to the hash slot with a version up to `version` is rejected.
-        Raises MemoryUnavailable or OwnershipLost.
+        Use this after a write with an unknown outcome. From then on, the store rejects every write
+        to the key's hash slot whose version is `version` or lower. Raises MemoryUnavailable or
+        OwnershipLost.
         """
         ...
 
@@ -155,12 +157,11 @@ class Memory(Protocol):
         ...
 
     def keys(self, prefix: str, after: str, limit: int) -> Future[KeyPage]:
-        """Return the next page of keys that start with `prefix`, across all slots.
+        """Return up to `limit` keys that start with `prefix`, continuing from the cursor `after`.
 
-        The work per page is bounded, so a page may have fewer than `limit` keys, or none, without
-        being the last. Redis may also return a few more, or repeat a key. A key that has a value
-        throughout the listing is always returned. A key that is created or deleted meanwhile may or
-        may not be returned.
+        As with Redis SCAN, a short or empty page is not necessarily the last. With Redis, a page
+        may also exceed `limit` slightly or repeat a key. A key that exists throughout the listing
+        is always returned. A key that is created or deleted meanwhile may or may not be returned.
 
         Raises:
             MemoryUnavailable: the store is down, or the Redis user may not run SCAN.

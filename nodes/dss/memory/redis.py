@@ -205,9 +205,9 @@ class RedisMemory(OperationQueue):
         self._warnings = warnings_of(settings)
 
     async def _read_clock(self, connection: Connection) -> bool:
-        """Measure the offset to the server's clock.
+        """Measure the offset between this machine's clock and the Redis server's, and return True.
 
-        If the TIME command is not allowed, use this machine's clock and return False.
+        If Redis refuses the TIME command, assume that the clocks agree and return False.
         """
         self._clock_read_at = time.monotonic()
         sent_ms = boottime_ms()

@@ -119,5 +119,5 @@ SCRIPTS: Final = {
 
 
 def without_flags(script: str) -> str:
-    """Return the script without its first line, whose flags Redis 6 does not support."""
+    """Remove a Lua script's first line, which declares script flags that only Redis 7+ supports."""
     return script.split("\n", 1)[1]

@@ -44,10 +44,11 @@ def warnings() -> list[str]:
 
 
 def has_reset_bug(version: tuple[int, ...], source_id: str) -> bool:
-    """Return True if this SQLite build certainly has the WAL-reset bug.
+    """Return True if this SQLite build is known to have the "WAL-reset" data corruption bug.
 
-    Linux distributions backport fixes without changing the version number. The source hash of such
-    a build ends in "alt1" or similar, and whether it has the fix is unknown.
+    Linux distributions backport fixes without changing the version number. For such a patched
+    build, whose `source_id` ends in "alt1" or similar, the answer is unknown and this returns
+    False.
     """
     if version >= _RESET_BUG_FIXED_IN or _AS_RELEASED.search(source_id) is None:
         return False

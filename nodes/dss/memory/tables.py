@@ -77,8 +77,7 @@ def apply(
 ) -> Outcome | dict[int, int] | KeyPage | Owner | None:
     """Execute one backing store operation, and return its result.
 
-    For ACQUIRE, the result is the sequence number of each acquired hash slot, or None if the
-    acquisition was refused.
+    An ACQUIRE operation, which takes ownership of hash slots, has the result of `acquire_slots`.
     """
     if operation.kind == batching.ACQUIRE:
         now_us = time.time_ns() // 1_000
@@ -109,15 +108,16 @@ def acquire_slots(
     at_least: int,
     predecessor: str = "",
 ) -> dict[int, int] | None:
-    """Make `owner` the owner of these hash slots, and return their new sequence numbers.
+    """Make `owner` the owner of these hash slots, and return each slot's new sequence number.
 
-    `epoch` is the version of the caller's hash ring. Return None if a slot was already acquired
-    with a newer epoch. If `predecessor` (the previous owner) is given, skip the slots that neither
-    `predecessor` nor `owner` owns.
+    Later writes to a slot must have a version above its sequence number.
 
-    Each write to a slot must have a version above the slot's sequence number. `at_least` is the
-    minimum for that number. It is the Unix time in microseconds, which keeps the versions of writes
-    from repeating after a data loss (ledger.py).
+    Args:
+        epoch: the version of the caller's hash ring. If a slot was already acquired with a newer
+            one, the result is None.
+        at_least: the minimum sequence number. The caller passes the Unix time in microseconds, so
+            that versions do not repeat even after a data loss (ledger.py).
+        predecessor: if set, only the slots that `predecessor` or `owner` owns are acquired.
     """
     numbers = {}
     for slot in slots:
@@ -218,15 +218,15 @@ def sweep(database: sqlite3.Connection, now_unix_ms: int) -> bool:
 
 
 def evict_oldest(database: sqlite3.Connection, written: Iterable[str], bytes_max: int) -> None:
-    """Evict the least recently written values until the used pages fit in `bytes_max`.
+    """Evict the least recently written values until the database's data fits in `bytes_max`.
 
-    The work is bounded, so check `excess_bytes` to see whether more remains. The hash slots'
-    records (the tables `slots` and `floors`) are never evicted, so late writes are still rejected
-    and failover still works.
+    One call evicts a limited number, so check `excess_bytes` to see whether more must go. The
+    tables `slots` and `floors` are never evicted from, because failover and the rejection of
+    delayed writes depend on them.
 
     Args:
-        written: the keys written in this transaction. Eviction goes by rowid, which an overwrite
-            does not change, so these rows are moved to the end first.
+        written: the keys written in this transaction. Rows are evicted in rowid order, and an
+            overwrite keeps its old rowid, so these rows first get new, highest rowids.
     """
     database.executemany(
         "UPDATE lines SET rowid = (SELECT max(rowid) FROM lines) + 1 WHERE key=?",
@@ -258,10 +258,11 @@ def excess_bytes(database: sqlite3.Connection, bytes_max: int) -> int:
 
 
 def _check(database: sqlite3.Connection, stamp: Stamp) -> tuple[int, int, int]:
-    """Check that the sender in `stamp` owns the hash slot, and that the slot has lost no data.
+    """Check that the calling process still owns its hash slot, and that the slot has lost no data.
 
-    Return (status, sequence, floor). The status is OK, NOT_OWNER or DATA_LOST. `sequence` is the
-    newest version used in the slot, and values with a version up to `floor` count as missing.
+    `stamp` names the process and the slot. Return (status, sequence, floor). The status is OK,
+    NOT_OWNER or DATA_LOST. `sequence` is the version of the slot's newest write. Values with a
+    version up to `floor` may be stale, and must be treated as missing.
     """
     row = database.execute(
         "SELECT owner, epoch, sequence, floor FROM slots LEFT JOIN floors USING (slot)"
@@ -282,10 +283,13 @@ def _check(database: sqlite3.Connection, stamp: Stamp) -> tuple[int, int, int]:
 
 
 def _check_and_renew(database: sqlite3.Connection, stamp: Stamp) -> tuple[int, bool, int, int]:
-    """Check that the sender in `stamp` owns the hash slot, and restore the slot's record if lost.
+    """Check that the calling process still owns its hash slot, and recover from any data loss.
 
-    Return (OK or NOT_OWNER, whether the record was restored, sequence, floor). `sequence` is the
-    newest version used in the slot, and values with a version up to `floor` count as missing.
+    `stamp` names the process and the slot. After a data loss, the process is registered as the
+    owner again, and all of the slot's stored values are treated as missing.
+
+    Return (OK or NOT_OWNER, whether data was lost, the version of the slot's newest write, the
+    version up to which values are treated as missing).
     """
     status, sequence, floor = _check(database, stamp)
     if status != batching.DATA_LOST:

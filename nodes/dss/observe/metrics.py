@@ -75,7 +75,7 @@ class Histogram:
 
 
 class _Family:
-    """All time series of one metric name: one per set of labels, or read from a callback."""
+    """One named metric, with a value per label combination. A callback may supply the values."""
 
     def __init__(
         self,

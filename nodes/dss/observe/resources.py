@@ -99,11 +99,11 @@ def _trim_heap() -> None:
 
 
 class ResourceMonitor:
-    """Keeps `resources` current, and returns freed memory to the kernel when memory is scarce.
+    """Samples this process's memory and disk usage periodically, into `resources`.
 
-    Python allocates large objects on the C heap, and small objects in separate arenas. Memory that
-    is freed when a backlog of large messages drains therefore cannot be reused for small messages,
-    unless `malloc_trim` returns it to the kernel.
+    When memory is scarce, it also calls `malloc_trim` to return freed memory to the kernel. Python
+    allocates large objects on the C heap, and small objects elsewhere. Without the trim, the memory
+    freed by a backlog of large messages could not be reused for small messages.
     """
 
     def __init__(self, data_dir: str, limit: int) -> None:

@@ -75,8 +75,9 @@ class DeadLetters(Partition):
     def _expire_message(self, queue: Queue, record: Record) -> None:
         """Remove a message whose TTL has expired while it was not leased.
 
-        If a consumer has already failed to process the message, it becomes a dead letter, so that
-        the failure is not lost. Otherwise it is deleted.
+        The message is normally deleted. If a consumer has already failed to process it, it becomes
+        a dead letter instead, so that the failure is not lost (from feature level BACKLOG_LEVEL
+        on).
         """
         if record.tries and self.level >= BACKLOG_LEVEL:
             self._dead_letter(queue, record, TTL, TTL_REASON)
@@ -125,10 +126,10 @@ class DeadLetters(Partition):
     def _redrivable_records(
         self, queue: Queue, command: Redrive, target: Queue | None
     ) -> Iterator[Record]:
-        """Yield the messages in a dead-letter queue that `command` can move to another queue.
+        """Yield the messages that `command` can move out of the dead-letter queue `queue`.
 
-        Leased messages are skipped. If there is no `target` queue, messages whose original queue no
-        longer exists are skipped too.
+        Leased messages are skipped. If `target` is None, each message returns to its original
+        queue, so a message is also skipped if that queue has been deleted.
         """
         if target is queue:
             return iter(())

@@ -67,7 +67,7 @@ def sequences_of(record: Record | RecordBatch) -> Iterable[int]:
 
 
 def _check_metadata(queue: Queue, context: str) -> None:
-    """Recompute the size of keys, headers and failure reasons, and assert the queue's totals."""
+    """Assert that the queue's size totals for keys, headers and failure reasons match a recount."""
     counted = Queue(queue.name, queue.incarnation, queue.version, queue.settings)
     for record in queue.distinct():
         if isinstance(record, Record):
@@ -79,7 +79,7 @@ def _check_metadata(queue: Queue, context: str) -> None:
 
 
 def _check_batches(queue: Queue, context: str) -> None:
-    """Assert that `queue.records` maps a batch's sequence numbers, and no others, to that batch."""
+    """Assert that `queue.records` lists each batch under exactly its messages' sequence numbers."""
     for sequence, batch in queue.records.items():
         if isinstance(batch, RecordBatch):
             assert queue.key_queues is None, context
@@ -91,8 +91,9 @@ def _check_batches(queue: Queue, context: str) -> None:
 
 
 def _check_indexes(queue: Queue, context: str) -> None:
-    """Assert that each visible or blocked message is in exactly one of the queue's indexes.
+    """Assert that the queue's indexes list each message that awaits delivery exactly once.
 
+    This covers visible messages, and messages that wait behind an earlier one with the same key.
     Also check the queue's count of tombstones (removed messages that are still in an index).
     """
     fresh = [record.sequence for record in queue.fresh]

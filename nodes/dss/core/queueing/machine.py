@@ -116,10 +116,16 @@ class QueueMachine(Sends, Receives, Settlements):
         return []
 
     def leader_changed(self, index: int, log_ms: int) -> None:
-        """Do nothing. The partition's clock stops while it has no leader, so timers stay valid."""
+        """Do nothing.
+
+        Leases need no extension, because the clock that times them stops while there is no leader.
+        """
 
     def set_level(self, index: int, log_ms: int, level: int) -> None:
-        """Raise the feature level. See core.machine.Machine.set_level."""
+        """Switch to a newer feature level, the version of the state machine's behaviour.
+
+        See core.machine.Machine.set_level.
+        """
         if self.level < QUEUES_LEVEL <= level:
             for queue in self._queues.values():
                 # Older dead letters have no timestamp, and a restored replica has them in sequence
@@ -183,11 +189,11 @@ class QueueMachine(Sends, Receives, Settlements):
 
     @property
     def counter_max(self) -> int:
-        """The highest fencing token or sequence number that has been issued to clients."""
+        """The newest fencing token or the newest message sequence number, whichever is larger."""
         return max(self._token, self._sequence)
 
     def reset_for_restore(self, log_ms: int, floor: int) -> None:
-        """Prepare state from a backup for a new cluster.
+        """Adapt this partition, just loaded from a backup, for use in a new cluster.
 
         All leased messages become visible again. New sequence numbers and fencing tokens will be
         greater than `floor`, so that they cannot collide with those that the old cluster issued
@@ -285,7 +291,10 @@ class QueueMachine(Sends, Receives, Settlements):
         return len(found.dedup_ids) if found else 0
 
     def shrink(self) -> None:
-        """Free the dict memory left over from drained queues. Replicated state is unchanged."""
+        """Free the memory of dicts that grew during a backlog and are now mostly empty.
+
+        This does not change the replicated state.
+        """
         if self._shrunk_at_ms != self._log_ms:
             self._shrunk_at_ms = self._log_ms
             for queue in self._queues.values():
@@ -314,9 +323,10 @@ class QueueMachine(Sends, Receives, Settlements):
         return {queue.name: (queue.incarnation, queue.version) for queue in self._queues.values()}
 
     def configured(self, queue: str) -> tuple[int, int] | None:
-        """Return the (incarnation, settings version) of `queue`, or None if it is unknown here.
+        """Return two numbers that identify the queue's configuration, or None for an unknown queue.
 
-        The incarnation is a number that changes when a queue is deleted and created again.
+        The first (the incarnation) changes when the queue is deleted and created again. The second
+        is the version of its settings.
         """
         found = self._queues.get(queue)
         return (found.incarnation, found.version) if found else None

@@ -49,9 +49,9 @@ class Partition:
     """The queues, totals and timers of one partition. The base class of the command handlers.
 
     Args:
-        prioritized: collects the names of queues that have had a visible message with a priority.
-            All partitions of a node share this collection. It only helps a receive to choose which
-            partition to try first, and does not affect replicated state.
+        prioritized: a set that all partitions of this node share. A queue's name is added when a
+            message with a priority becomes visible in it. The node uses the set only to choose
+            which partition to receive from first, so it does not affect replicated state.
     """
 
     def __init__(self, partition: int, prioritized: dict[str, None]) -> None:
@@ -130,9 +130,10 @@ class Partition:
         self._timer_records = sum(len(entry[3]) for entry in kept)
 
     def _set_state(self, queue: Queue, record: Record, state: int) -> None:
-        """Mark `record` as visible or blocked (`state`), and start its TTL timer if it has a TTL.
+        """Put a message into `state`, and start its TTL timer if it has a TTL.
 
-        The caller decrements `queue.counts` for the record's previous state.
+        `state` is READY, or BEHIND (waiting for an earlier message with the same key). The caller
+        must decrement the previous state's message count in `queue.counts`.
         """
         queue.counts[state] += 1
         expires_ms = record.options.expires_ms if record.options is not None else 0
@@ -142,7 +143,10 @@ class Partition:
             record.state, record.due_ms = state, 0
 
     def _make_ready(self, queue: Queue, record: Record) -> None:
-        """Make `record` visible. The caller decrements `queue.counts` for its previous state."""
+        """Make a message visible to consumers.
+
+        The caller must decrement the previous state's message count in `queue.counts`.
+        """
         self._set_state(queue, record, READY)
         priority = record.options.priority if record.options is not None else 0
         if priority:
@@ -153,9 +157,9 @@ class Partition:
         self._became_ready[queue.name] = None
 
     def _delay(self, queue: Queue, record: Record, until_ms: int) -> None:
-        """Hide `record` until `until_ms`, or until its TTL expires if that is sooner.
+        """Hide a message until `until_ms`, or until its TTL expires if that is sooner.
 
-        The caller decrements `queue.counts` for the record's previous state.
+        The caller must decrement the previous state's message count in `queue.counts`.
         """
         queue.counts[DELAYED] += 1
         expires_ms = record.options.expires_ms if record.options is not None else 0
@@ -164,7 +168,10 @@ class Partition:
     # --- adding and removing messages ----------------------------------------------------
 
     def _enqueue(self, queue: Queue, record: Record) -> None:
-        """Add `record` to the queue. In an ordered queue, it waits behind others with its key."""
+        """Add a message to the queue.
+
+        In an ordered queue, the message waits while an older or leased message has the same key.
+        """
         queue.records[record.sequence] = record
         if record.options is not None and record.options.moved:
             queue.index_moved(record)
@@ -190,9 +197,9 @@ class Partition:
     def _demote_head(self, queue: Queue, blocked: list[tuple[int, Record]], first: Record) -> None:
         """Make the message `first` wait behind an older message that has the same ordering key.
 
-        This happens in an ordered queue when the older message returns from the dead letters (a
-        redrive). Until then, `first` was the next message to deliver for its key. The caller must
-        ensure that `first` is not leased. If `first` is delayed, it keeps the rest of its delay.
+        `first` was the next message to deliver for its key, until the older message was requeued
+        from the dead letters. `first` must not be leased. If it is delayed, it keeps the rest of
+        its delay.
         """
         options = first.options
         if first.state == DELAYED:
@@ -213,7 +220,7 @@ class Partition:
     def _activate(self, queue: Queue, record: Record) -> None:
         """Make a message visible to consumers, or hide it until its delivery delay has ended.
 
-        In an ordered queue, the message must be the first one with its key.
+        In an ordered queue, call this only for the message that is next in line for its key.
         """
         not_before_ms = record.options.not_before_ms if record.options is not None else 0
         if not_before_ms > self._log_ms:

@@ -36,7 +36,8 @@ def parse_id(text: str) -> tuple[int, int]:
 def receipt(partition: int, sequence: int, deliveries: int) -> str:
     """Format a receipt, the string with which a consumer acknowledges one delivery of a message.
 
-    Clients that request compact responses build receipts themselves, in this same format.
+    A client can ask for responses that omit receipts. It then builds them itself, so it depends on
+    this format.
     """
     return f"{partition}-{sequence}-{deliveries}"
 
@@ -72,7 +73,7 @@ def parse_receipts(texts: Sequence[str]) -> tuple[int, tuple[tuple[int, int], ..
 
 
 def receipt_ranges(texts: Sequence[str]) -> tuple[int, tuple[tuple[int, int], ...]] | None:
-    """Compress receipts into (partition, [(first sequence number, count), ...]) for `AckRanges`.
+    """Compress delivery receipts into (partition, [(first sequence number, count), ...]).
 
     Return None unless all the messages are in one partition, have been delivered only once, and
     have mostly consecutive sequence numbers.
@@ -98,10 +99,10 @@ def receipt_ranges(texts: Sequence[str]) -> tuple[int, tuple[tuple[int, int], ..
 
 
 def _consecutive_count(texts: Sequence[str], at: int, partition: int, first: int) -> int:
-    """Count the consecutive receipts from `texts[at]` on: sequence `first`, `first + 1` and so on.
+    """Count the receipts, starting at `texts[at]`, whose sequence numbers count up from `first`.
 
-    A binary search finds the likely end of that range. Every receipt in the range is then checked,
-    and the result is 0 if one is out of sequence.
+    A binary search guesses where the consecutive numbers end. If a full check of that range then
+    finds a receipt that does not belong, the result is 0.
     """
 
     def breaks(step: int) -> bool:

@@ -26,8 +26,8 @@ in progress, and most of them are never applied.
 class Receives(DeadLetters, RecordBatches):
     """Applies receive commands, which lease messages to consumers.
 
-    It also tracks the receive commands that this node has stopped waiting for, so that the messages
-    that they lease can be released.
+    A command may be applied after this node has stopped waiting for its result. No consumer gets
+    the messages that such a command leases, so this class collects them for release.
     """
 
     def _receive(self, command: Receive) -> Result:
@@ -94,10 +94,10 @@ class Receives(DeadLetters, RecordBatches):
             del self._abandoned[next(iter(self._abandoned))]
 
     def take_orphaned(self) -> list[tuple[str, list[Delivered]]]:
-        """Return and forget the messages leased by receive commands that this node had abandoned.
+        """Return the messages that were leased but have no consumer, and clear that list.
 
-        No consumer will get these messages, so the caller should release them. Each item is (queue,
-        messages).
+        This happens when a receive command is applied after this node has stopped waiting for its
+        result. The caller should release the messages. Each item is (queue name, messages).
         """
         orphaned, self._orphaned = self._orphaned, []
         return orphaned
@@ -105,8 +105,8 @@ class Receives(DeadLetters, RecordBatches):
     def _take(self, queue: Queue, count: int, bytes_left: int) -> list[Record | RecordBatch]:
         """Take up to `count` visible messages in delivery order, totalling at most `bytes_left`.
 
-        The first message is taken whatever its size. Along the way, index entries of removed
-        messages are discarded, and messages whose TTL has passed are expired.
+        The first message is taken even if it alone exceeds `bytes_left`. Messages that were already
+        removed are skipped. A message whose TTL has passed is expired instead of taken.
         """
         taken: list[Record | RecordBatch] = []
         record: Record | RecordBatch
@@ -146,7 +146,10 @@ class Receives(DeadLetters, RecordBatches):
         return taken
 
     def _take_fresh(self, queue: Queue, count: int, bytes_left: int) -> list[Record | RecordBatch]:
-        """Take messages in FIFO order: the fast path if no message is requeued or prioritized."""
+        """Take up to `count` never-delivered messages from the front of the queue.
+
+        This is the fast path of `_take`, for a queue with no requeued or prioritized messages.
+        """
         fresh = queue.fresh
         taken: list[Record | RecordBatch] = []
         while count and fresh:
@@ -171,9 +174,10 @@ class Receives(DeadLetters, RecordBatches):
         bytes_left: int,
         taken: list[Record | RecordBatch],
     ) -> tuple[int, int]:
-        """Append messages from the front of `batch` to `taken`, within `count` and `bytes_left`.
+        """Move up to `count` messages from the front of `batch` to the list `taken`.
 
-        Return what remains of `count` and `bytes_left`.
+        Their bodies must fit in `bytes_left`, except that an empty `taken` always gets one message.
+        Return `count` and `bytes_left`, each reduced by what was taken.
         """
         fit = min(count, len(batch.bodies))
         if batch.size > bytes_left:
@@ -202,9 +206,10 @@ class Receives(DeadLetters, RecordBatches):
         return count - fit, bytes_left - part.size
 
     def _size(self, message: Message) -> int:
-        """Return how much of a receive request's `bytes_max` limit `message` uses.
+        """Return the bytes that `message` counts towards a receive request's size limit.
 
-        This is the size of its body, key and headers. Below feature level 3, only the body counts.
+        The body, key and headers all count. A partition below feature level 3 (an older version of
+        the state machine) counts only the body.
         """
         size = len(message.body)
         if self.level < QUEUES_LEVEL or (message.headers is None and message.key is None):

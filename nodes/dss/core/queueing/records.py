@@ -100,7 +100,10 @@ class DeliveryOptions(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 def options_for(priority: int, moved: bool) -> DeliveryOptions | None:
-    """Return the options of a message without a delay or TTL, or None if all are defaults."""
+    """Return `DeliveryOptions` with just these two fields, or None if neither is set.
+
+    `moved` is True for a message that has been moved to a dead-letter queue.
+    """
     return DeliveryOptions(priority=priority, moved=moved) if priority or moved else None
 
 
@@ -128,8 +131,8 @@ class Record(msgspec.Struct, gc=False):
     def __lt__(self, other: Record | RecordBatch) -> bool:
         """Treat all records as equal, so that a tie in a heap does not raise TypeError.
 
-        A tie occurs when a dead letter is requeued while the heap still holds its old record, which
-        has the same sequence number.
+        Heaps are ordered by sequence number. A tie occurs when a dead letter is requeued while the
+        same message's earlier record, marked as removed, is still in the heap.
         """
         return False
 
@@ -137,7 +140,8 @@ class Record(msgspec.Struct, gc=False):
 class RecordBatch(msgspec.Struct, gc=False):
     """Consecutive messages without a key, headers or options, stored as one record.
 
-    They are either all READY and never delivered, or all LEASED for the first time. See batches.py.
+    All its messages have the same state: either they have never been delivered (READY), or they are
+    on their first delivery (LEASED). See batches.py.
     """
 
     sequence: int
@@ -289,12 +293,15 @@ class Queue:
         """False once the queue is deleted. Its remaining timers are then ignored."""
 
     def expanded(self, newest: bool = False) -> Iterator[Record]:
-        """Yield a read-only record per message, in insertion order or, if `newest`, in reverse."""
+        """Yield a `Record` for every message, including those stored in batches. Do not modify it.
+
+        The order is insertion order, or the reverse if `newest` is set.
+        """
         for sequence, one in reversed(self.records.items()) if newest else self.records.items():
             yield one.record(sequence) if isinstance(one, RecordBatch) else one
 
     def distinct(self) -> Iterator[Record | RecordBatch]:
-        """Yield each value of `records` once. That dict lists a batch once per message."""
+        """Yield each record or batch once, although `records` has a key per batched message."""
         return (one for sequence, one in self.records.items() if one.sequence == sequence)
 
     def count_metadata(self, item: Record | DeadLetter, sign: int) -> int:
@@ -320,7 +327,7 @@ class Queue:
             self.key_queues, self.key_heads = _shrunk(self.key_queues), _shrunk(self.key_heads)
 
     def free(self) -> None:
-        """Free a deleted queue's messages, which pending timers would otherwise keep in memory."""
+        """Free a deleted queue's messages now, even though pending timers still refer to them."""
         for record in self.distinct():
             if isinstance(record, RecordBatch):
                 record.bodies = []
@@ -337,13 +344,15 @@ class Queue:
         self.key_queues, self.dead, self.moved, self.dedup_ids = None, {}, {}, {}
 
     def index_moved(self, record: Record) -> None:
-        """Add a message of this dead-letter queue to `moved`, an index by original queue name."""
+        """Index a message that was dead-lettered into this queue by its original queue's name."""
         self.moved.setdefault(origin_of(record.message), {})[record.sequence] = record
 
     def unindex_moved(self, record: Record) -> None:
-        """Remove a record from the index of messages moved here from other queues, if present.
+        """Remove a message from `moved`, the index of messages dead-lettered into this queue.
 
-        Call this before clearing `record.message`, whose headers name the original queue.
+        Do nothing if the message did not arrive that way. Call this before clearing
+        `record.message`, because the index key (the original queue's name) is read from the
+        message's headers.
         """
         if record.options is not None and record.options.moved:
             origin = origin_of(record.message)
@@ -352,10 +361,10 @@ class Queue:
                 del self.moved[origin]
 
     def drop_tombstones(self) -> None:
-        """Pop tombstones (entries of removed messages) from the front of the delivery indexes.
+        """Pop removed messages (tombstones) from the front of `fresh` and `requeued`.
 
-        If messages are removed in delivery order, this keeps tombstones from accumulating, so the
-        indexes never need a rebuild.
+        Those two indexes give the delivery order. As long as messages are removed in that order,
+        this is enough to clear all tombstones without a rebuild.
         """
         while self.fresh and self.fresh[0].state == GONE:
             self.fresh.popleft()

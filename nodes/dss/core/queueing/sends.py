@@ -1,9 +1,8 @@
 """The commands that add messages to a partition, and those that withdraw or purge them.
 
 Duplicates are detected with the deduplication ids in `Queue.dedup_ids`. Expired ids are removed in
-bulk, and not at the same moment on every replica. For example, a replica that was restored from a
-snapshot may hold fewer expired ids. The replicas still agree on what is a duplicate, because a
-lookup ignores any id that is older than the deduplication window.
+bulk, so replicas can differ in which expired ids they still hold, for example after one has loaded
+a snapshot. They still agree on what is a duplicate, because a lookup ignores expired ids.
 """
 
 from __future__ import annotations
@@ -115,10 +114,11 @@ class Sends(RecordBatches):
         return fits and self._fits(size, queue.bytes, self._bytes, PARTITION_BYTES_MAX)
 
     def _fits(self, added: int, in_queue: int, in_partition: int, limit: int) -> bool:
-        """Return True if `added` more messages, bytes or dedup ids fit the partition's `limit`.
+        """Return True if the partition has capacity for `added` more messages, bytes or dedup ids.
 
-        A queue that uses only a small share of the limit may take the partition slightly over it.
-        Otherwise one queue's backlog could fill the partition and block sends to all other queues.
+        `in_queue` and `in_partition` are the amounts already used. From feature level BACKLOG_LEVEL
+        on, a queue that uses little may exceed the partition's `limit` slightly. This keeps one
+        queue's backlog from blocking sends to all other queues.
         """
         return in_partition + added <= limit or (
             self.level >= BACKLOG_LEVEL
@@ -191,10 +191,10 @@ class Sends(RecordBatches):
         return Record(sequence, item.message, now_ms, options=options)
 
     def _wrong_incarnation(self, command: Send | SendWithOptions) -> Result:
-        """Return the error for a send command that does not match this partition's queue.
+        """Return the error for a send command whose target queue does not exist in this partition.
 
-        Either the partition has not learned of the queue yet (503), or the queue has since been
-        deleted and created again (404).
+        The status is 503 if the partition has not learned of the queue yet. It is 404 if the queue
+        was deleted and another one was created under the same name.
         """
         queue = self._queues.get(command.queue)
         if queue is None or queue.incarnation < command.incarnation:
@@ -227,7 +227,7 @@ class Sends(RecordBatches):
         return found[0]
 
     def _has_dedup_capacity(self, queue: Queue, count: int) -> bool:
-        """Check whether the partition may remember `count` more dedup ids for `queue`."""
+        """Return True if the partition can store `count` more deduplication ids for `queue`."""
         if self._dedup_id_count + count > DEDUP_IDS_MAX:
             self._expire_ids()
         return self._fits(count, len(queue.dedup_ids), self._dedup_id_count, DEDUP_IDS_MAX)
@@ -245,9 +245,9 @@ class Sends(RecordBatches):
     def _schedule_ids(self, queue: Queue) -> None:
         """Schedule the removal of the queue's expired deduplication ids.
 
-        The removal runs some time after the oldest id expires, so that it removes many ids at once.
-        It needs its own timer and cannot be left to the next send, because a node whose memory is
-        full of deduplication ids refuses all sends.
+        The timer is set for a while after the oldest id expires, so that many ids are removed at
+        once. Removing ids only during sends would not work: a node whose memory is full of ids
+        refuses all sends, so it would never remove any.
         """
         oldest = next(iter(queue.dedup_ids.values()), None)
         if oldest is not None:

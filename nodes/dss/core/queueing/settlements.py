@@ -67,8 +67,8 @@ class Settlements(DeadLetters, RecordBatches):
     def _ack_ranges(self, command: AckRanges) -> Result:
         """Acknowledge ranges of messages that have consecutive sequence numbers.
 
-        Messages that are stored together in a leased `RecordBatch` are removed in bulk. From the
-        first message that is not, the rest of the command is passed to `_ack`.
+        Messages that are stored together in a leased `RecordBatch` are removed in bulk. As soon as
+        a message is not in such a batch, `_ack` handles it and all remaining messages one by one.
         """
         queue = self._queues.get(command.queue)
         if queue is None:
@@ -153,12 +153,12 @@ class Settlements(DeadLetters, RecordBatches):
     # --- timers --------------------------------------------------------------------------
 
     def _fire_timers(self) -> None:
-        """Fire the timers that are due, stopping after about DUE_ITEMS_MAX messages.
+        """Fire the due lease, delay and TTL timers, stopping after about DUE_ITEMS_MAX messages.
 
         All timers of the same millisecond fire together, in order of the messages' sequence
-        numbers. This keeps replicas identical. One entry of the timer heap can cover several
-        messages, and which messages share an entry depends on whether the replica loaded a snapshot
-        or replayed the log. The firing order must therefore not follow the heap entries.
+        numbers, so that every replica fires them in the same order. The timer heap's own order
+        would not do: it differs between a replica that loaded a snapshot and one that replayed the
+        log.
         """
         fired = 0
         while self._timers and self._timers[0][0] <= self._log_ms and fired < DUE_ITEMS_MAX:
@@ -198,7 +198,7 @@ class Settlements(DeadLetters, RecordBatches):
     def _requeue(
         self, queue: Queue, record: Record, delay_ms: int, cause: int, reason: str
     ) -> None:
-        """Requeue a leased or delayed message, or dead-letter it if it has no attempts left."""
+        """Requeue a message, or dead-letter it if it has used all its delivery attempts."""
         if record.tries >= queue.settings.max_deliveries:
             self._dead_letter(queue, record, cause, reason)
             return

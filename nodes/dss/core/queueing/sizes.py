@@ -77,7 +77,7 @@ def metadata_size(message: Message, *, ordered: bool) -> tuple[int, int]:
 
 
 def bodies_memory(bodies: list[bytes]) -> int:
-    """Estimate the memory that messages without options would occupy."""
+    """Estimate the memory of messages that consist of only a body: no key, headers or options."""
     return sum(map(len, bodies)) + len(bodies) * MESSAGE_BYTES
 
 

@@ -1,4 +1,4 @@
-"""Encoding and decoding of partition snapshots, in the format of each feature level."""
+"""Encodes and decodes the snapshots of a queue partition, in the current and older formats."""
 
 from __future__ import annotations
 
@@ -64,12 +64,17 @@ class QueueState(msgspec.Struct, frozen=True, array_like=True):
 
 
 class PartitionState(msgspec.Struct, frozen=True, array_like=True):
-    """The top-level structure of a snapshot in format 3.
+    """The top-level structure of a partition snapshot, in the current snapshot format (3).
 
-    Structs are encoded as arrays, and older formats omit trailing fields. Format 2 omits a record's
-    fields from `tries` on, the counters from `released` on, a queue's fields from `ids` on, and
-    this struct's fields from `token` on. Format 1 also omits `level`. A new field must go last and
-    have a default.
+    Structs are encoded as arrays, so a new field must go last and have a default. Older formats
+    have shorter arrays. Format 2 omits these fields and all that follow them:
+
+    * `RecordState.tries`
+    * `Counters.released`
+    * `QueueState.ids`
+    * `PartitionState.token`
+
+    Format 1 also omits `PartitionState.level`.
     """
 
     format: int
@@ -114,7 +119,10 @@ def decode_state(data: SnapshotData) -> PartitionState:
 
 
 def _begin(fields: Collection[Any], more: int) -> bytes:
-    """Encode the start of a msgpack array: `fields`, to which the caller appends `more` items."""
+    """Encode the header and the first items (`fields`) of a msgpack array.
+
+    `more` is the number of further items, which the caller must append.
+    """
     return array_header(len(fields) + more) + b"".join(map(_encode, fields))
 
 
@@ -143,7 +151,7 @@ def _messages(
 
 
 def _queue_pieces(queue: Queue, log_ms: int) -> Iterator[bytes]:
-    """Yield one encoded `QueueState` in chunks."""
+    """Encode a queue for a snapshot, as a `QueueState`, and yield the bytes in chunks."""
     yield _begin((queue.name, queue.incarnation, queue.version, queue.settings, queue.counters), 3)
     yield from _messages(len(queue.records), queue.distinct(), _record_row)
     yield from _messages(len(queue.dead), queue.dead.values(), _letter_row)

@@ -97,10 +97,10 @@ class RaftBase:
         return self.log.last_index
 
     def log_ms(self, now_ms: int) -> int:
-        """Return the log time, the clock whose readings leaders store in Raft log entries.
+        """Return the log time, the clock with which Raft leaders timestamp log entries.
 
-        On the leader, this is the clock's current reading. On any other node, it is the timestamp
-        of the last applied entry.
+        A leader returns the current time on that clock. Any other node returns the timestamp of the
+        last entry that it has applied.
         """
         if self._leading is not None:
             return self._leading.log_ms(now_ms)
@@ -182,11 +182,11 @@ class RaftBase:
         self._leading = None
 
     def _reset_randomized_timeout(self) -> None:
-        """Pick a new random election timeout and restart the timer. A sole voter does not wait.
+        """Pick a new random election timeout and restart the timer.
 
-        After an election without a winner, the range of timeouts is divided among the voters in
-        order of node id, and each voter picks from its own part. This keeps the same two candidates
-        from campaigning simultaneously again.
+        A group's only voter uses a timeout of 0. After an election without a winner, the range of
+        timeouts is split into one part per voter, in order of node id. Each voter picks from its
+        own part, so that two candidates do not campaign simultaneously again.
         """
         low, high = self.settings.election_min_ms, self.settings.election_max_ms + 1
         voters = list(self.membership.voters)
@@ -200,13 +200,14 @@ class RaftBase:
         self._restart_timer()
 
     def _restart_timer(self) -> None:
-        """Restart the election timer. It cannot fire during the wait set by a `Backoff` event."""
+        """Restart the election timer. It runs at least until any current backoff has ended."""
         self._election_ms = max(self.now_ms + self._timeout_ms, self._backoff_until_ms)
 
     def has_live_leader(self) -> bool:
         """Return True if this node is the leader, or believes that the leader is alive.
 
-        This node then refuses to vote, except in a leader transfer (§4.2.3, §9.6).
+        While this is True, the node refuses its vote to any candidate, except one to which the
+        leader is transferring leadership (Raft thesis §4.2.3, §9.6).
         """
         if self.role == LEADER or self.quiescent:
             return True

@@ -85,10 +85,10 @@ class ChangeMembers(msgspec.Struct, frozen=True, gc=False):
 class RaiseLevel(msgspec.Struct, frozen=True, gc=False):
     """Raise the Raft group's feature level, the version of its state machine's behaviour.
 
-    `members` lists the members that the caller has checked: each is connected and supports `level`.
-    The request is refused if the membership has changed since that check. The Raft core responds
-    with ChangeProposed or ChangeRefused. Each replica's state machine switches to `level` when it
-    applies the resulting log entry, even if the leader has changed by then.
+    The caller must have checked that every node in `members` is connected and supports `level`. The
+    Raft core responds with ChangeProposed, or with ChangeRefused, for example if `members` is no
+    longer the group's membership. Each replica switches to `level` when it applies the resulting
+    log entry.
     """
 
     ref: int
@@ -97,10 +97,10 @@ class RaiseLevel(msgspec.Struct, frozen=True, gc=False):
 
 
 class Backoff(msgspec.Struct, frozen=True, gc=False):
-    """Abandon any candidacy and do not campaign for `wait_ms`, to break a repeated split vote.
+    """Tells the Raft core to stop campaigning for `wait_ms`, so that another candidate can win.
 
-    The event is ignored by a leader and by a node that knows a live leader. The backoff ends early
-    when a leader makes contact.
+    This resolves repeated split votes. A node ignores the event if it is the leader or has recently
+    heard from one. The wait ends early if a leader contacts the node.
     """
 
     wait_ms: int
@@ -109,8 +109,8 @@ class Backoff(msgspec.Struct, frozen=True, gc=False):
 class Unquiesce(msgspec.Struct, frozen=True, gc=False):
     """Resume an idle Raft group's suspended heartbeats and timers, because a peer is silent.
 
-    A follower gets this event when nothing has arrived from the leader's node for
-    `election_min_ms`. A leader gets it when any one member's node has been silent that long.
+    A follower gets this event when the leader's node has been silent for `election_min_ms`. A
+    leader gets it when the node of any other member has been silent that long.
     """
 
 
@@ -134,7 +134,7 @@ class SnapshotTaken(msgspec.Struct, frozen=True, gc=False):
 
 
 class TrimLog(msgspec.Struct, frozen=True, gc=False):
-    """Drop the log entries up to `index` from memory, but only those that the snapshot covers."""
+    """Free the in-memory log entries up to `index`, except any newer than the latest snapshot."""
 
     index: int
 
@@ -178,7 +178,7 @@ class SaveState(msgspec.Struct, frozen=True, gc=False):
 
 
 class Append(msgspec.Struct, frozen=True, gc=False):
-    """Persist consecutive `entries`, replacing all stored entries from the first one's index on."""
+    """Write `entries` to the WAL. They replace any stored entries from `entries[0].index` on."""
 
     entries: tuple[Entry, ...]
 
@@ -198,7 +198,11 @@ class SendAfterSync(msgspec.Struct, frozen=True, gc=False):
 
 
 class SendSnapshot(msgspec.Struct, frozen=True, gc=False):
-    """Send the chunk at `offset` of the snapshot at `index` to `peer` in term `term`."""
+    """Send one chunk of a snapshot to `peer`.
+
+    `index` is the snapshot's log index, `offset` is the chunk's byte offset, and `term` is the
+    leader's current term.
+    """
 
     peer: str
     term: int
@@ -209,8 +213,8 @@ class SendSnapshot(msgspec.Struct, frozen=True, gc=False):
 class StoreChunk(msgspec.Struct, frozen=True, gc=False):
     """Store a snapshot chunk received from `peer`.
 
-    If it completes the snapshot, install the snapshot. Otherwise send a SnapshotResponse after the
-    next sync.
+    After the last chunk, the caller must install the snapshot. After any other chunk, it must
+    acknowledge the chunk with a SnapshotResponse, sent after the next WAL fsync.
     """
 
     peer: str
@@ -263,10 +267,10 @@ class ChangeRefused(msgspec.Struct, frozen=True, gc=False):
 
 
 class MembersChanged(msgspec.Struct, frozen=True):
-    """The Raft log now specifies different members or a different feature level.
+    """A new log entry has changed the group's members or feature level (state machine version).
 
-    A log truncation may still undo the change. The node must stop if it does not support the new
-    feature level.
+    The entry may be uncommitted, so the change can still be undone. The node must stop if it does
+    not support the new feature level.
     """
 
     configuration: Configuration

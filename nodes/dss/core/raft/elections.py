@@ -33,7 +33,7 @@ class Elections(RaftBase):
 
     @property
     def backoff_ms(self) -> int:
-        """How much longer this node must not campaign, measured from the latest `step` call."""
+        """The time left until this node may campaign again after a `Backoff` event, or 0."""
         return max(0, self._backoff_until_ms - self.now_ms)
 
     def _on_tick(self, event: fx.Tick) -> None:
@@ -120,9 +120,10 @@ class Elections(RaftBase):
         return request.last_index >= self.log.last_index
 
     def _on_vote_request(self, peer: str, request: msg.VoteRequest) -> None:
-        """Respond to a vote or pre-vote request, even as a learner and even from a non-member.
+        """Respond to a vote or pre-vote request, regardless of the membership in this node's log.
 
-        The candidate's log may hold a newer configuration in which both nodes are voters, so the
+        This node responds even if it is a learner, or if it does not know the candidate as a
+        member. The candidate may have a newer configuration in which both nodes are voters, so the
         candidate decides which votes count (§4.1).
         """
         up_to_date = self._is_up_to_date(request)
@@ -155,11 +156,12 @@ class Elections(RaftBase):
         self._send_after_sync(peer, response)
 
     def _campaign_early(self) -> None:
-        """Campaign early, because a node with a less up-to-date log has requested a pre-vote.
+        """Shorten the election timeout after a pre-vote request from a node whose log is behind.
 
-        A lagging log is normal, because a leader sends entries late to the voters that it does not
-        need for a quorum. If the lagging candidate needs this node's vote, it cannot win. Waiting
-        for this node's full election timeout would then only prolong the time without a leader.
+        The request suggests that the leader has failed. This node refuses to vote for a log that is
+        behind its own, so the candidate may be unable to win. Waiting for the full timeout would
+        then only prolong the outage. The case is common, because a leader delays entries for the
+        voters that it does not need for a quorum.
         """
         if self.role != FOLLOWER or not self.may_campaign or self.backoff_ms:
             return
@@ -180,11 +182,11 @@ class Elections(RaftBase):
         return commit if certain and peer not in membership.members else 0
 
     def _on_removal_notice(self, peer: str, index: int) -> None:
-        """Stop campaigning, because `peer` reports that this node is not a member as of `index`.
+        """Stop campaigning, because `peer` reports that this node was removed by log index `index`.
 
-        This happens when this node never received the log entry that removed it (§4.2.3). It is
-        safe not to campaign until a leader makes contact. The Raft group no longer needs this node,
-        and if a leader adds the node again, that leader will send it entries.
+        This node may never have received the entry that removed it (§4.2.3). It now waits until a
+        leader contacts it. That is safe: the Raft group can elect a leader without this node, and a
+        leader that adds this node again will contact it.
         """
         snapshot = self.log.snapshot
         known = max(self.membership.index, snapshot.index if snapshot is not None else 0)

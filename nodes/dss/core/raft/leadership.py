@@ -49,10 +49,11 @@ class Leadership(Replication):
         self.noop_index = self._append(msg.NOOP, b"", self._log_ms_base)
 
     def log_ms(self, now_ms: int) -> int:
-        """Return the timestamp for a new log entry, from a clock called the log time.
+        """Return the timestamp for a new log entry.
 
-        That clock resumes from the timestamp of the previous leader's last entry. It does not
-        advance until this term's no-op entry is applied.
+        Timestamps come from a clock that stops while the group has no leader. A new leader
+        continues from the timestamp of the last entry in its log. The clock starts running again
+        once the leader has applied the no-op entry that begins its term.
         """
         # Time without a leader does not count, because clients cannot renew leases during it.
         # Otherwise a healthy lock holder could lose its lock to a slow election.
@@ -108,7 +109,11 @@ class Leadership(Replication):
         self._commit_dirty = True
 
     def _quorum_value(self, own: int, others: dict[str, int]) -> int:
-        """Return the largest value, such as a log index, that a quorum of voters has reached."""
+        """Return the highest value that a quorum of voters has reached or exceeded.
+
+        Each voter has one value, such as its last acknowledged log index. `own` is the leader's,
+        and `others` holds the rest by node id.
+        """
         raft = self._raft
         reached = [others[v] if v != raft.node_id else own for v in raft.membership.voters]
         reached.sort(reverse=True)
@@ -214,7 +219,11 @@ class Leadership(Replication):
         return "not_ready" if any(not p.has_responded for p in recent) else "breaks_quorum"
 
     def _promote_learners(self) -> None:
-        """Promote a learner that completed a catch-up round in one election timeout (§4.2.1)."""
+        """Promote a learner to voter if it has caught up with the leader's log (§4.2.1).
+
+        The learner must reach a target index within one election timeout. If it takes longer, it
+        tries again with the current end of the log as its target.
+        """
         raft = self._raft
         if not raft.membership.learners or not self._settings.promote_learners:
             return
@@ -309,11 +318,11 @@ class Leadership(Replication):
         )
 
     def unquiesce(self) -> None:
-        """Resume an idle group's heartbeats now, and give the followers time to respond.
+        """Resume the heartbeats that were suspended while the Raft group was idle.
 
-        Each follower's last contact time is set to half an election timeout ago. That is recent
-        enough that the leader does not step down for lack of a quorum. It is also old enough that
-        heartbeats cannot be suspended again until every follower has actually responded.
+        Each follower is treated as if it had last responded half an election timeout ago. With an
+        older time, the leader could step down for lack of a quorum before the followers can
+        respond. With a newer time, it could suspend heartbeats again before they have responded.
         """
         now = self.heartbeat_due_ms = self._raft.now_ms
         for progress in self.peers.values():

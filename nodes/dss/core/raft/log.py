@@ -38,7 +38,7 @@ def _cost(entry: Entry) -> int:
 
 
 class RaftLog:
-    """The entries from `base_index + 1` to `last_index`.
+    """The in-memory part of a Raft log: the entries from `base_index + 1` to `last_index`.
 
     `_bytes[i]` is the cumulative size of the entries up to and including `_entries[i]`, so byte
     limits can be found by binary search.
@@ -79,10 +79,11 @@ class RaftLog:
         self.base_index, self.base_term, self.base_log_ms = index, term, log_ms
 
     def _reconcile_with_snapshot(self, held: list[Entry], snapshot: SnapshotMeta) -> list[Entry]:
-        """Return the recovered entries that are consistent with `snapshot`, and set `base_index`.
+        """Return the entries in `held` that agree with `snapshot`, and set `base_index`.
 
-        Entries that the snapshot covers are kept only if the recovered log contains the snapshot's
-        last entry, with the same index and term.
+        `held` is the log as read from disk. Entries from before the snapshot's index may belong to
+        a log that the snapshot replaced. They are therefore kept only if `held` has an entry with
+        the snapshot's index and term.
         """
         if not held or held[0].index > snapshot.index:
             return held
@@ -158,9 +159,9 @@ class RaftLog:
     def last_with_term_at_most(self, index: int, term: int) -> int:
         """Return the largest index <= `index` whose term is <= `term`.
 
-        This is the last index at which the leader's and a follower's logs can match. If even the
-        last compacted entry (`base_index`) has a later term, return `base_index - 1`; the follower
-        then needs a snapshot.
+        The leader and a follower use this to find where their logs may still match. If the answer
+        lies among the compacted entries, the result is below `base_index`, and the follower needs a
+        snapshot.
         """
         index = min(index, self.last_index)
         if index < self.base_index:
@@ -223,8 +224,8 @@ class RaftLog:
     ) -> None:
         """Record a new snapshot and drop the entries that it covers.
 
-        For slow followers, the last `tail_entries` covered entries are kept, and so are all entries
-        after index `keep_after`.
+        Some covered entries are kept so that slow followers can catch up: the last `tail_entries`,
+        and, if `keep_after` is given, all entries after that index.
         """
         assert self.term_at(snapshot.index) == snapshot.term, "the snapshot conflicts with the log"
         self.snapshot = snapshot
@@ -250,7 +251,10 @@ class RaftLog:
         self.last_index = snapshot.index
 
     def check_invariants(self) -> None:
-        """Check only the newest entries, so that the simulator can afford a check on every step."""
+        """Assert that indexes are consecutive, and that terms and timestamps never decrease.
+
+        Only the newest entries are checked, because the simulator calls this on every step.
+        """
         entries = self._entries
         assert len(entries) == len(self._bytes) == self.last_index - self.base_index
         if self.snapshot is not None:

@@ -55,8 +55,8 @@ class Membership:
     def __init__(self, configuration: Configuration, entries: Sequence[Entry], me: Member) -> None:
         """Start from `configuration`, and apply the configuration changes in `entries`.
 
-        `me` is this node. If its data directory id (incarnation) is empty, only its node id is
-        compared with the members.
+        `me` identifies this node by its node id and its data directory's id (`incarnation`). An
+        empty `incarnation` matches any data directory.
         """
         self._me = me
         self._history = [(0, configuration)]
@@ -94,7 +94,7 @@ class Membership:
         return True
 
     def compact(self, index: int) -> None:
-        """Forget the configurations that were superseded at or before the committed `index`."""
+        """Forget the configurations older than the one in effect at the committed log `index`."""
         history = self._history
         while len(history) > 1 and history[1][0] <= index:
             del history[0]
@@ -129,12 +129,12 @@ def apply_change(configuration: Configuration, entry: Entry) -> Configuration:
 def effective_configuration(
     before: Configuration, index: int, found: Configuration
 ) -> Configuration:
-    """Return the configuration to use after reading the configuration `found` at log `index`.
+    """Return the membership to use after reading the configuration `found` at log `index`.
 
-    That is normally `found`. The exception is a node that left the Raft group at index
-    `before.left_at`, was added again and is now replaying the log. Up to `before.left_at`, such a
-    node ignores the members in `found` and takes only the feature level. An old member list could
-    otherwise make the node a voter while its log is incomplete.
+    That is normally `found`. The exception is a node that was removed from the Raft group, was
+    added again, and is now replaying the log. Entries from before its removal (`before.left_at`)
+    may list it as a voter, but it must not act as one while its log is incomplete. From those
+    entries it therefore takes only the feature level, and keeps the members of `before`.
     """
     if index <= before.left_at:
         return replace(before, feature_level=found.feature_level)

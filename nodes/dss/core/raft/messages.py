@@ -58,8 +58,9 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True):
 class VoteRequest(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
     """A RequestVote (§3.4) or, if `pre` is set, a PreVote (§9.6).
 
-    In a PreVote, `term` is the term in which the sender would campaign. `transfer` marks a campaign
-    started by TimeoutNow, which overrides leader stickiness (§4.2.3).
+    In a PreVote, `term` is the term in which the sender would campaign. `transfer` is True if the
+    leader asked the sender to take over. A node may then grant its vote even though it has recently
+    heard from the leader (§4.2.3).
     """
 
     group: int
@@ -101,9 +102,11 @@ class AppendRequest(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=Fals
 class AppendResponse(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
     """The response to an AppendRequest.
 
-    If `ok`, the follower's log durably matches the leader's up to `index`. Otherwise `index` is the
-    rejected `prev_index`, and `hint_index` and `hint_term` tell the leader where to retry: at the
-    follower's largest index <= `prev_index` whose term is <= the request's `prev_term`.
+    If `ok`, the follower's log matches the leader's up to `index`, and is on disk.
+
+    Otherwise `index` is the rejected request's `prev_index`. `hint_index` and `hint_term` then
+    identify the follower's last entry that could still match the leader's log. That is its last
+    entry with an index <= `prev_index` and a term <= the request's `prev_term`.
     """
 
     group: int
@@ -118,11 +121,12 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
     """The leader's periodic message to a follower.
 
     Attributes:
-        commit: the leader's commit index, capped at the follower's match index.
-        context: the number of the ReadIndex round to confirm, or 0.
-        quiesce: True if the group is idle and this is the last heartbeat. A follower whose log ends
-            at `commit` suspends its election timer for as long as the leader's node stays in
-            contact.
+        commit: the leader's commit index, capped at the last index that the follower has
+            acknowledged.
+        context: a number that the follower echoes to confirm linearizable reads (ReadIndex), or 0.
+        quiesce: True if the group is idle and the leader now suspends its heartbeats. A follower
+            that is up to date (its log ends at `commit`) then suspends its election timer. The
+            timer resumes if the leader's node goes silent.
     """
 
     group: int

@@ -79,7 +79,10 @@ class Progress:
         self.has_responded = True
 
     def begin_round(self, target: int, now_ms: int) -> None:
-        """Start a catch-up round: a learner that reaches index `target` in time is promoted."""
+        """Start timing how long a learner takes to replicate the log up to index `target`.
+
+        If it takes at most one election timeout, the leader promotes the learner to voter.
+        """
         self.round_target = target
         self.round_began_ms = now_ms
 
@@ -88,14 +91,20 @@ class Progress:
         self.inflight_bytes = 0
 
     def become_probe(self, next_index: int) -> None:
-        """Enter PROBE, to search for the point where the logs match, starting at `next_index`."""
+        """Enter the PROBE state, in which the leader searches for where the follower's log matches.
+
+        The search starts at `next_index`, and sends one append request at a time.
+        """
         self.state = PROBE
         self.probe_sent = False
         self.next = max(next_index, self.match + 1)
         self._clear_window()
 
     def become_replicate(self) -> None:
-        """Enter REPLICATE, to pipeline all entries after `match`."""
+        """Enter the REPLICATE state, in which the leader sends entries without awaiting responses.
+
+        Sending resumes after `match`, the last index that the follower has acknowledged.
+        """
         self.state = REPLICATE
         self.probe_sent = False
         self.next = self.match + 1

@@ -100,10 +100,10 @@ class Raft(Follower):
 
     @property
     def replicated_index(self) -> int:
-        """The index up to which no follower still needs log entries from this node.
+        """The index up to which log entries can be dropped without affecting any follower.
 
-        On the leader, this is the slowest follower's match index, ignoring followers that already
-        need a snapshot. On any other node, it is the end of the log.
+        On the leader, this is the last index that the slowest follower has acknowledged. Followers
+        that need a snapshot anyway are ignored. On any other node, it is the last index of the log.
         """
         if self._leading is None:
             return self.log.last_index
@@ -265,7 +265,10 @@ class Raft(Follower):
         return True
 
     def _reject_stale_term(self, peer: str, message: msg.RaftMessage) -> None:
-        """Reply to a deposed leader with the current term. Drop responses from earlier terms."""
+        """Handle a message from an earlier term.
+
+        If a deposed leader sent it, reply with the current term. Otherwise ignore it.
+        """
         if isinstance(message, msg.Heartbeat):
             self._send_after_sync(peer, msg.HeartbeatResponse(self.group, self.term))
         elif isinstance(message, msg.AppendRequest):
@@ -308,9 +311,10 @@ class Raft(Follower):
             self.log.compact(snapshot, 0, event.index)
 
     def needed_by_transfers(self) -> int | None:
-        """Return the index after which log entries are kept for a follower receiving a snapshot.
+        """Return the index of the oldest snapshot being sent, if later log entries must be kept.
 
-        Return None if no entries are kept for that purpose.
+        The follower needs those entries once it has installed the snapshot. Return None if no
+        snapshot is being sent, or if the entries are already gone or too large to keep.
         """
         index = self.snapshot_in_transfer
         if index is None or index < self.log.base_index:
@@ -404,6 +408,6 @@ class Raft(Follower):
 
 
 def _keeps_quiescent(message: msg.RaftMessage) -> bool:
-    """Return True if `message` does not restart the suspended timers of an idle Raft group."""
+    """Return True if an idle Raft group stays idle, with its timers stopped, after `message`."""
     kind = type(message)
     return kind is msg.HeartbeatResponse or (isinstance(message, msg.Heartbeat) and message.quiesce)

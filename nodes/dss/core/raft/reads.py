@@ -1,8 +1,8 @@
 """Batches ReadIndex requests: reads that arrive together share a heartbeat round (thesis §6.4).
 
-Each round has a number, its context, that is unique within the leader's term. A follower's response
-to one round also confirms all earlier rounds, because that round's heartbeat was sent after the
-earlier rounds began.
+Each round's heartbeats carry a number (`context`) that increases within the leader's term. A
+follower's response to one round also counts for all earlier rounds, because it shows that the
+follower still accepted this leader after those rounds began.
 """
 
 from __future__ import annotations
@@ -11,10 +11,11 @@ from collections import deque
 
 
 class ReadRounds:
-    """The leader's linearizable reads that wait for a ReadIndex heartbeat round to confirm them.
+    """The linearizable reads that wait until a quorum confirms that this node is still the leader.
 
-    `waiting` holds the ids of the reads whose heartbeat round has not started yet. `rounds` holds a
-    tuple (round number, commit index, read ids) for each round that is started but unconfirmed.
+    The leader gets that confirmation by sending a round of heartbeats (ReadIndex). `waiting` holds
+    the ids of the reads for the next round. `rounds` holds (round number, commit index, read ids)
+    for each round that has been sent but not yet confirmed.
     """
 
     __slots__ = ("context", "count", "rounds", "waiting")
@@ -40,9 +41,9 @@ class ReadRounds:
         return self.context
 
     def confirmed(self, context: int) -> list[tuple[int, list[int]]]:
-        """Remove the heartbeat rounds numbered up to `context`, which a quorum has confirmed.
+        """Record that a quorum has acknowledged the ReadIndex heartbeat round numbered `context`.
 
-        Return (commit index, read ids) for each of them.
+        Remove that round and all earlier ones, and return (commit index, read ids) for each.
         """
         done: list[tuple[int, list[int]]] = []
         rounds = self.rounds

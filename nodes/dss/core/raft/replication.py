@@ -46,7 +46,7 @@ class Replication:
         self.sync_peers()
 
     def sync_peers(self) -> None:
-        """Update `peers` to hold one Progress per other member, keeping the existing ones."""
+        """Update `peers` after a membership change: track new followers, and drop removed ones."""
         raft, old = self._raft, self.peers
         self.peers = {
             peer: old.get(peer) or Progress(peer, raft.last_index + 1, raft.now_ms)
@@ -63,7 +63,8 @@ class Replication:
         Followers that need the same entries share one request object, so it is encoded only once.
 
         Args:
-            written: the entries appended in this step. Most requests carry exactly these.
+            written: the entries that the leader has just appended. Most followers need exactly
+                these.
         """
         if self._removed and self._raft.commit_index >= self._raft.membership.index:
             self._notify_removed()
@@ -83,10 +84,11 @@ class Replication:
     def _notify_removed(self) -> None:
         """Send removed members their remaining entries, so that they learn of their removal.
 
-        This is best effort. It must wait until the removal is committed, because until then the
-        member may still be needed. Suppose that one of two voters received its removal entry early,
-        and the leader crashed before syncing that entry. The removed voter would not campaign, and
-        would not vote for the old leader's shorter log, so no leader could be elected.
+        This is best effort, and must wait until the removal is committed. Suppose that a group has
+        two voters, and the follower learns of its removal early. The leader then crashes before it
+        has synced the removal entry, so it still needs the follower's vote. The follower would
+        refuse, because its own log is longer. It would not campaign either, so no leader could be
+        elected.
         """
         removed, self._removed = self._removed, []
         for progress in removed:
@@ -122,7 +124,10 @@ class Replication:
         self._raft.send(progress.node_id, self._request(first, last, shared, written))
 
     def _send_empty_append(self, progress: Progress) -> None:
-        """Send an empty append request, to find out whether the pipelined requests arrived."""
+        """Check whether earlier append requests arrived, by sending one without entries.
+
+        The follower rejects this request if it has missed any entries.
+        """
         first = progress.next
         if first > self._log.base_index:
             self._raft.send(progress.node_id, self._request(first, first - 1, {}, ()))
@@ -171,7 +176,10 @@ class Replication:
             self._raft.send(peer, msg.TimeoutNow(self._raft.group, self._raft.term))
 
     def _backtrack(self, progress: Progress, response: msg.AppendResponse) -> None:
-        """Handle a rejected append: probe where the logs may match, skipping whole terms (§3.5)."""
+        """Handle a rejected append request by retrying from an earlier index (Raft thesis §3.5).
+
+        The follower's hint lets the leader go back by whole terms instead of one entry at a time.
+        """
         if progress.state == SNAPSHOT or progress.is_stale_rejection(response.index):
             return
         hint = min(response.hint_index, response.index - 1)

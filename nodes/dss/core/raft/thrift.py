@@ -4,13 +4,14 @@ Those voters are called *eager*. For the other, *lazy* voters the leader defers 
 them in one batch, after `lazy_ms` or once `lazy_bytes` have accumulated. The commit rule does not
 change.
 
-* The eager voters are those whose acknowledgements first formed a quorum. They stay eager as long
-  as they respond.
-* The selection is reset, so that all voters get every entry immediately, after an election, a
-  membership change or the start of a leader transfer. It is also reset when an eager voter's link
-  breaks or its log does not match the leader's. The same happens if, when a deferred batch is due,
-  an eager voter has not yet acknowledged that batch's first entry. After a reset, the next commit
-  selects the eager voters again.
+* The eager voters are the first ones to acknowledge an entry, as many as a quorum needs. They stay
+  eager until the selection is reset.
+* After a reset, all voters get every entry immediately, and the next commit selects the eager
+  voters again.
+* An election, a membership change or the start of a leader transfer resets the selection.
+* So does trouble with an eager voter: its link breaks, its log does not match the leader's, or it
+  is slow. It is slow if a deferred batch is due and it has not acknowledged the batch's first
+  entry.
 * The selection is also reset every RESELECT_MS, because another voter may have become faster.
 * Entries for learners are never deferred, because learners need to catch up.
 
@@ -34,12 +35,15 @@ RESELECT_MS: Final = 2_000
 
 
 class ThriftyPolicy:
-    """Decides which voters get entries immediately and which get them in deferred batches.
+    """Decides to which voters the leader sends new log entries immediately.
+
+    A commit needs only a quorum, so the other voters get their entries later, in batches.
 
     Attributes:
-        eager: the voters that get every entry immediately. If it is empty, all voters do.
-        due_ms: when the deferred entries must be sent, or NEVER_MS if there are none.
-        reselect_ms: when to select the eager voters again.
+        eager: the voters that get entries immediately. Empty means that all voters do.
+        due_ms: when the next batch must be sent to the other voters, or NEVER_MS if none is
+            waiting.
+        reselect_ms: when to choose `eager` again.
     """
 
     __slots__ = ("_deferred_from", "_lazy", "_settings", "due_ms", "eager", "reselect_ms")
@@ -55,12 +59,12 @@ class ThriftyPolicy:
         return peer in self._lazy
 
     def reset(self) -> None:
-        """Send entries to all voters without delay, until a commit shows which are the fastest."""
+        """Stop holding back log entries from slower voters, until the next `choose` call."""
         self.eager = self._lazy = ()
         self.reselect_ms = NEVER_MS
 
     def choose(self, raft: RaftBase, peers: dict[str, Progress]) -> None:
-        """Select the voters that get new entries immediately: those that just formed a quorum."""
+        """Select the fastest voters that form a quorum. Only they get new entries immediately."""
         needed = raft.membership.quorum - 1
         voters = raft.membership.voters
         if not self._settings.lazy_ms or needed == len(voters) - 1:
@@ -101,9 +105,9 @@ class ThriftyPolicy:
         return deferred
 
     def _release_deferred(self, last_index: int) -> tuple[str, ...]:
-        """Stop holding back the entries up to `last_index` from any voter.
+        """Let the leader send the held-back log entries, up to `last_index`, to all voters.
 
-        Return the voters whose entries are still held back, which is always an empty tuple.
+        Always return an empty tuple, which `deferred_peers` uses as its result.
         """
         self._deferred_from = last_index + 1
         self.due_ms = NEVER_MS

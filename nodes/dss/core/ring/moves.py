@@ -34,12 +34,16 @@ def next_step(
     leader: str,
     is_reachable: Callable[[Member], bool],
 ) -> Step | None:
-    """Return the next change towards the `desired` voters, or None if there is nothing to do now.
+    """Return the next Raft membership change towards the `desired` voters, or None for now.
 
-    A member that has lost its disk is removed first. It cannot vote, and its node cannot rejoin
-    with a new disk until that removal. Then new members are added one by one. Surplus members are
-    removed only once all new members are voters, so a move never reduces the number of replicas. An
-    unreachable learner is removed if a reachable node is waiting to be added.
+    Changes are made in this order:
+
+    1. Remove a member whose node has lost its disk. It cannot vote, and the node cannot rejoin with
+       a new disk until then.
+    2. Add the missing members, one at a time. If the one being added is unreachable while a
+       reachable one is waiting, remove the unreachable one again.
+    3. Remove the members that are not in `desired`. This waits until all new members are voters, so
+       the number of replicas never drops.
     """
     listed = {member.node_id: member for member in current.voters + current.learners}
     for member in desired:

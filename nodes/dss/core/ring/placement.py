@@ -69,8 +69,8 @@ def rebalance(table: Table, nodes: Iterable[str], replication_factor: int) -> Ta
 def _even_out(table: Table, rows: list[list[str]], load: dict[str, int]) -> bool:
     """Move one replica from a node to another node that has at least two fewer replicas.
 
-    Return False if the load is already even. Newly assigned replicas are moved first. Their data
-    has not been copied yet, so reassigning them is free.
+    Return False if no replica can move. Replicas that this rebalance has only just assigned are
+    preferred. Their data has not been copied yet, so reassigning them costs nothing.
     """
     new: dict[str, list[list[str]]] = {node: [] for node in load}
     for before, row in zip(table, rows, strict=True):
@@ -90,13 +90,15 @@ def _even_out(table: Table, rows: list[list[str]], load: dict[str, int]) -> bool
 
 
 def _move_new(new: dict[str, list[list[str]]], source: str, target: str) -> bool:
-    """Shift one newly assigned replica from `source` to `target`. Return False if impossible.
+    """Give `source` one replica fewer and `target` one more, without copying any extra data.
 
-    If no replica can move directly, a breadth-first search looks for a chain of nodes. Each
-    intermediate node in the chain receives one newly assigned replica and gives up another.
+    Only replicas that this rebalance has just assigned may move, because they hold no data yet. If
+    none can move directly, a breadth-first search looks for a chain of moves through other nodes.
+    Return False if there is no such chain.
 
     Args:
-        new: maps each node to the partitions newly assigned to it, each as its list of nodes.
+        new: maps each node to the partitions just assigned to it. A partition is represented by the
+            list of its nodes.
     """
     parents: dict[str, tuple[str, list[str]]] = {}
     reached = [source]
@@ -130,7 +132,8 @@ def _move_any(rows: list[list[str]], source: str, target: str) -> bool:
 def _with_leaders(rows: list[list[str]], names: Sequence[str]) -> Table:
     """Choose each partition's preferred leader, and list it first among the partition's nodes.
 
-    The current leader stays unless another replica's node leads at least two fewer partitions.
+    To even out the load, leadership moves to another of the partition's nodes if that node leads at
+    least two fewer partitions than the current leader does.
     """
     leads = dict.fromkeys(names, 0)
     for row in rows:
@@ -150,10 +153,10 @@ def _with_leaders(rows: list[list[str]], names: Sequence[str]) -> Table:
 
 
 def _pick(walk: Sequence[str], count: int, load: dict[str, int], bound: int) -> list[str]:
-    """Choose the first `count` nodes of `walk` whose load is below `bound`, and add to their load.
+    """Choose `count` nodes for one partition's replicas, and increment their counts in `load`.
 
-    If too few nodes are below the bound, the least loaded of the others are added. Every partition
-    thus gets all its replicas, and the bound is exceeded minimally.
+    `walk` lists the nodes in ring order. The first nodes with fewer than `bound` replicas are
+    chosen. If there are too few of those, the least loaded other nodes make up the difference.
     """
     chosen = [node for node in walk if load[node] < bound][:count]
     if len(chosen) < count:

@@ -1,8 +1,8 @@
-"""The consistent-hash ring, which assigns each slot of the key space to a node.
+"""The consistent-hash ring, which assigns the hash slots of cache keys to nodes.
 
-Each node has 128 virtual nodes on a 64-bit circle (BLAKE2b-64). Load is bounded at 1.25 times the
-mean: when a node is full, further slots go to its successor. The same set of nodes produces the
-same ring in every process, in whatever order they are listed.
+Each node has 128 virtual nodes on a 64-bit circle (BLAKE2b-64). No node gets more than 1.25 times
+the mean number of slots: further slots go to the next node on the ring. The same set of nodes
+produces the same ring in every process, in whatever order the nodes are listed.
 
 Sources: Karger et al. 1997, consistent hashing; Mirrokni, Thorup, Zadimoghaddam 2016, consistent
 hashing with bounded loads. Here the bound is applied to a fixed set of slots, in slot order, so
