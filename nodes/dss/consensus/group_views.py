@@ -25,7 +25,10 @@ CHANGE_TIMEOUT_MS: Final = 5_000
 
 
 class GroupViews:
-    """The methods of `ports.Consensus` that only read state or queue an event for a group."""
+    """The base class of `Host`, with the simple per-group methods of `ports.Consensus`.
+
+    Each method reads a Raft group's state, or passes a request on to the Raft engine.
+    """
 
     engine: Engine
     forwarder: Forwarder
@@ -183,9 +186,10 @@ class GroupViews:
         ]
 
     def caught_up(self, group: int) -> bool:
-        """Return True if this node has applied the entries that were committed before it started.
+        """Return True if this node has applied the entries committed before its process started.
 
-        The target is the first commit index that this node received from a leader of `group`.
+        It counts as caught up once it has applied the first commit index that a leader of `group`
+        sent to it.
         """
         local = self.engine.groups[group]
         return local.applied_index >= (local.first_leader_commit or 0)

@@ -289,7 +289,7 @@ class Host(GroupViews):
         self._calls.close(f"{self.node_id} is stopping: the write may or may not take effect")
 
     def _arm(self) -> None:
-        """Make sure that the timer fires no later than the Raft engine's next deadline."""
+        """Schedule a call to `_tick` for no later than the Raft engine's next deadline."""
         at_ms = self.engine.next_tick_ms()
         if self._timer is not None:
             if self._timer_at_ms <= at_ms:
@@ -336,7 +336,10 @@ class Host(GroupViews):
         self._ensure_spare_segment()  # The reclaim may already have recycled a segment.
 
     def _ensure_spare_segment(self) -> None:
-        """Prepare a spare WAL segment if needed, in a thread: zero-filling takes tens of ms."""
+        """Prepare the WAL's next segment file in advance, unless one is ready or being prepared.
+
+        The work runs in a thread, because filling the file with zeros takes tens of milliseconds.
+        """
         self._spare_at_bytes = self._wal.bytes_written + SPARE_EVERY_BYTES
         if not self._wal.prepared and not self._preparing:
             self._preparing = True

@@ -44,7 +44,10 @@ class IsolationMonitor(Monitor):
         self._isolated = False
 
     def refusal(self) -> NoQuorum | None:
-        """Return a "retry on another node" error if this node is isolated, and None otherwise."""
+        """Return a "retry on another node" error if this node can reach no leader and no quorum.
+
+        Otherwise return None.
+        """
         if not self._isolated:
             return None
         return NoQuorum(

@@ -88,7 +88,7 @@ class LinkMonitor:
             self._arm()
 
     def link_changed(self, node_id: str) -> None:
-        """Reset the peer's state, because its link is down or has just passed a handshake."""
+        """Forget the ping results for `node_id`, because its link went down or has just come up."""
         self._watched.pop(node_id, None)
         self._unreachable.pop(node_id, None)
 

@@ -45,7 +45,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class _Step(msgspec.Struct, frozen=True, array_like=True):
-    """One Raft group's part of a request to list, add or remove members. Its leader executes it."""
+    """A request to one Raft group's leader to list the group's members, or add or remove one."""
 
     op: str
     group: int

@@ -79,9 +79,10 @@ def origin_at(manifest: Manifest, now_us: int) -> Origin | None:
 def recover_interrupted_restore(
     seed: Seed, wal: Wal, recovered: dict[int, GroupState], snapshots: SnapshotStore
 ) -> None:
-    """Complete or undo a restore that a crash interrupted, in both the WAL and `recovered`.
+    """Complete or undo a restore from backup that a crash interrupted.
 
-    Call this before the engine starts.
+    `recovered` holds the Raft groups' states as read from the WAL, and is updated along with the
+    WAL. Call this before the Raft engine starts.
     """
     begun = bool(recovered)
     for part in seed.manifest.parts:

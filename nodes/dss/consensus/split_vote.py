@@ -65,8 +65,9 @@ class SplitVote:
     def bootstrap_delay_s(self) -> float:
         """Return the seconds to wait before bootstrapping the Raft groups.
 
-        The wait ends at a fixed point of the election period on the wall clock, so that all nodes
-        start their first election at the same time.
+        In this test mode, elections start at each multiple of `period_ms` on the wall clock. The
+        wait ends at a fixed offset from such a multiple, so that all nodes start their first
+        election at the same time.
         """
         phase_ms = self.wall_ms() % self.period_ms
         return (BOOTSTRAP_PHASE * self.period_ms - phase_ms) % self.period_ms / 1_000

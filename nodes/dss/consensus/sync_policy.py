@@ -36,7 +36,7 @@ class SyncPolicy:
         self._sum_ns = 0
 
     def record(self, ns: int) -> None:
-        """Record the duration of one fsync, and periodically decide whether to use a thread."""
+        """Record the duration of one fsync, and periodically decide if fsyncs run in a thread."""
         self._seen += 1
         if self.threaded:
             if self._seen == SYNC_WINDOW * THREADED_WINDOWS:

@@ -87,10 +87,10 @@ class Machine(Protocol):
         ...
 
     def set_level(self, index: int, log_ms: int, level: int) -> None:
-        """Switch to feature level `level`, as the log entry at `index` requires.
+        """Enable the behaviour of newer releases, up to feature level `level`.
 
-        The feature level never decreases. If the new one needs a different state layout, convert
-        the state here, as deterministically as in `apply`.
+        The log entry at `index` orders the change. The level never decreases. If the new level
+        needs a different state layout, convert the state here, as deterministically as in `apply`.
         """
         ...
 
@@ -183,8 +183,8 @@ DECODE_ERRORS: Final = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 class CommandCodec:
     """Encodes, decodes and validates the commands of one state machine.
 
-    A command that was introduced with a feature level declares that level, and is refused until its
-    group has reached the level:
+    A Raft group raises its *feature level* once all its members support a newer release. A newer
+    command declares the level that it needs, and is refused until its group has reached that level:
 
         since_level: ClassVar[int] = 2                         the whole command
         field_levels: ClassVar[dict[str, int]] = {"fair": 2}   a field, when it is not its default
@@ -216,7 +216,10 @@ class CommandCodec:
             )
 
     def level_of(self, command: msgspec.Struct) -> int:
-        """Return the lowest feature level at which `command` may be proposed."""
+        """Return the lowest feature level that a Raft group needs before it accepts `command`.
+
+        A group raises its feature level once all its members support a newer release.
+        """
         since, fields = self._since[type(command)]
         for (parent, field), (default, level) in fields.items():
             held = getattr(command, parent) if parent else command
@@ -240,7 +243,7 @@ class CommandCodec:
             raise Invalid(f"a message must be [[request_id, op, args], …]: {error}") from error
 
     def decode_args(self, op: str, args: bytes | msgspec.Raw) -> Any:
-        """Decode and validate the args of one item.
+        """Decode and validate the arguments of one command, and return the command's struct.
 
         Raises:
             Invalid: the op is unknown, or a field is missing, of the wrong type or out of bounds.
@@ -273,10 +276,11 @@ _Levels = dict[tuple[str, str], tuple[Any, int]]
 
 @cache
 def _levels_of(kind: type[msgspec.Struct]) -> tuple[int, _Levels]:
-    """Return the minimum feature level for a command type, and the minimum levels for its fields.
+    """Return the minimum feature levels that a command type and each of its fields require.
 
-    The result is cached because evaluating annotations is slow, and a node builds a codec for each
-    queue partition that it opens or restores.
+    A Raft group raises its feature level once all its members support a newer release. The result
+    is cached because evaluating annotations is slow, and a node builds a codec for each queue
+    partition that it opens or restores.
     """
     found = _field_levels(kind, "")
     for each in msgspec.structs.fields(kind):
@@ -292,10 +296,10 @@ def _field_levels(kind: type[msgspec.Struct], parent: str) -> _Levels:
 
 
 def join_items(count: int, items: Sequence[bytes]) -> bytes:
-    """Build a batch payload by concatenating encoded items behind a msgpack array header.
+    """Build a log entry's payload: a msgpack array of commands that are already encoded.
 
     Args:
-        count: the total number of items. One element of `items` may contain several.
+        count: the total number of commands. One element of `items` may contain several.
     """
     return b"\xdd" + count.to_bytes(4, "big") + b"".join(items)
 

@@ -252,9 +252,9 @@ class ExpireSessions(_Command, frozen=True):
 
 
 class ExpireWaits(_Command, frozen=True):
-    """Time out lock waits and reserved wait queue positions whose deadlines have passed.
+    """Time out waiting lock requests, and the wait queue positions reserved for clients' retries.
 
-    `tickets` lists the serial numbers of those waits and reserved positions.
+    `tickets` lists the serial numbers of the requests and positions whose deadlines have passed.
     """
 
     tickets: list[int]
@@ -384,8 +384,8 @@ KEYED_CODEC: Final = CommandCodec(_WRITES | {"break": Break})
 class LogCodec(CommandCodec):
     """The codec for the lock commands in the Raft log.
 
-    A `Keyed` command wraps another command to give it an idempotency key. This codec allows it only
-    if the cluster's feature level also supports the wrapped command.
+    A `Keyed` command wraps another command to give it an idempotency key. It therefore requires at
+    least the feature level (the cluster-wide version of enabled features) of the wrapped command.
     """
 
     def level_of(self, command: msgspec.Struct) -> int:

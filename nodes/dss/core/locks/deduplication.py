@@ -51,9 +51,10 @@ class LockDeduplication(LockWaitQueues):
         position: int,
         handler: Callable[[SequencedCommand, Session, int], Result],
     ) -> Result:
-        """Run `handler` for a new sequence number, or return the stored result for a duplicate.
+        """Execute `command` with `handler`, or return its stored result if the command is a retry.
 
-        A result is kept until the client acknowledges it. When the limit on stored results is
+        A retry has the same `seq` as an earlier command of the session. A result is stored until a
+        later command's `ack` shows that the client received it. When the limit on stored results is
         reached, new commands are rejected; old results are never evicted.
         """
         stored = session.results
@@ -122,9 +123,9 @@ class LockDeduplication(LockWaitQueues):
         return self._attach_request(waiter, position)
 
     def _supersede(self, waiter: Waiter, position: int) -> Result:
-        """Make the current request the only one that will receive the result of `waiter`.
+        """Make the command being applied the only request that gets the result of `waiter`.
 
-        The requests that were waiting for that result fail with the error `superseded`.
+        Earlier requests that were waiting for that result fail with the error `superseded`.
         """
         self._wake_requests(waiter, rejections.superseded(waiter.names))
         waiter.duplicates = None

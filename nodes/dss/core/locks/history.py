@@ -77,7 +77,7 @@ class History:
         return len(self._ended)
 
     def compact(self) -> None:
-        """Trim the history to HISTORY_MAX records once it has twice that many.
+        """Trim the list of past lock holders to at most HISTORY_MAX, once it is twice that long.
 
         Call this after each log entry.
         """

@@ -193,7 +193,7 @@ class LockMachine(LockRevocations):
 
     @property
     def counter_max(self) -> int:
-        """The largest fencing token or event number issued so far."""
+        """The larger of the last fencing token issued and the number of the last lock event."""
         return max(self._token, self.journal.newest)
 
     def reset_for_restore(self, log_ms: int, floor: int) -> None:
@@ -365,7 +365,8 @@ class LockMachine(LockRevocations):
         """Return the expiry commands that the leader should propose at `log_ms`.
 
         The list has at most one ExpireSessions, one ExpireWaits and one ExpireGrants command. A
-        proposal can be lost, so an item that still exists after EXPIRY_RETRY_MS is proposed again.
+        proposal can be lost, so an expiry that has not taken effect after EXPIRY_RETRY_MS is
+        proposed again.
         """
         heap = self._due
         sessions: list[tuple[str, int]] = []

@@ -1,8 +1,8 @@
 """Commands that end a wait without granting the lock, or take a lock away from its holder.
 
-They cover cancellation, node shutdown, an administrator's forced release, wait timeouts, and the
-expiry of reserved wait queue positions and of grants that the client did not confirm. Session
-expiry is in machine.py.
+They cover cancellation, node shutdown, an administrator's forced release and wait timeouts. They
+also expire wait queue positions that were reserved for a retry that never came, and locks whose
+client never confirmed receiving them. Session expiry is in machine.py.
 """
 
 from __future__ import annotations

@@ -1,4 +1,6 @@
-"""Size estimates for stored results and waiters, used to enforce the memory limits.
+"""Size estimates that enforce the memory limits of the lock state machine.
+
+They cover waiting lock requests, and the results that are stored to answer retries.
 
 The estimates decide whether a command is rejected, so they must be the same on every node. They are
 cheap to compute (nothing is encoded) and never far below the size in a snapshot.
@@ -28,12 +30,18 @@ def size_of(result: Result) -> int:
 
 
 def size_of_pending_result(names: Iterable[str]) -> int:
-    """Return the bytes to reserve for the future result of an acquire that waits for `names`."""
+    """Return the bytes to reserve for the result of an acquire that waits for the locks `names`.
+
+    The result is stored when the wait ends, so that a retry gets the same result.
+    """
     return RESULT_BYTES + sum(RESULT_ITEM_BYTES + _text_size(name) for name in names)
 
 
 def size_of_waiter(names: tuple[str, ...], owner: str) -> int:
-    """Return the estimated memory use of a waiter or its reserved queue position, in bytes."""
+    """Return the estimated memory use, in bytes, of a request that waits for the locks `names`.
+
+    A wait queue position that is reserved for a retry of the request counts as the same size.
+    """
     size = WAITER_BYTES + _text_size(owner)
     for name in names:
         size += WAITER_ITEM_BYTES + _text_size(name)

@@ -87,7 +87,11 @@ class _WaiterRow(msgspec.Struct, array_like=True, frozen=True):
 
 
 class _State(msgspec.Struct, array_like=True, frozen=True):
-    """The fields of a lock snapshot in format version 3. Format version 2 lacks `level`.
+    """The top-level fields of a lock snapshot in format version 3.
+
+    `token`, `ticket` and `events` are the counters for fencing tokens, waiters and lock events.
+    `floor_ms` is the time of the last leader change, and `keys` holds the idempotency keys. `level`
+    is the feature level (base/levels.py), which format version 2 lacks.
 
     A new field must go last and have a default.
     """
@@ -136,8 +140,8 @@ def encode(state: LockState) -> bytes:
 def pieces(state: LockState) -> Iterator[bytes]:
     """Encode `state` incrementally, with at most SNAPSHOT_PIECE_ROWS rows per piece.
 
-    The state must not be modified until the last piece has been produced. Replacing it entirely
-    with `install` is safe, but the caller must then discard the output.
+    `state` must not be modified until the last piece has been produced. Calling `install` on
+    `state` in the meantime is safe, but the caller must then discard the pieces.
     """
     has_level = state.level > BASE_LEVEL
     version = SNAPSHOT_VERSION if has_level else _VERSION_WITHOUT_LEVEL

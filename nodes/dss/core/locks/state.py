@@ -200,7 +200,7 @@ class LockState:
         self.waits_bytes -= waiter.size
 
     def _add_reservation(self, reservation: Reservation, session: Session) -> None:
-        """Store a reserved queue position, and schedule its expiry if it has one."""
+        """Store a wait queue position reserved for a client's retry, and schedule any expiry."""
         if session.reservations is None:
             session.reservations = {}
         session.reservations[reservation.owner, reservation.names] = reservation
@@ -253,7 +253,10 @@ class LockState:
         self._due = entries
 
     def _deadline_of(self, item: Expiring) -> int | None:
-        """Return the deadline of an expiry heap item, or None if the item no longer exists."""
+        """Return when a session, waiter, reserved queue position or unconfirmed grant expires.
+
+        Return None if `item` has ended, or no longer has a deadline.
+        """
         if isinstance(item, Session):
             alive = self._sessions.get(item.id) is item
             return self.session_deadline_ms(item) if alive else None
@@ -370,6 +373,9 @@ def is_compatible(lock: Lock, mode: str, permits: int, limit: int) -> bool:
 
 
 def format_label(session_id: str, session_name: str, owner: str) -> str:
-    """Format a display name, such as `worker-7`, `worker-7/task 3` or `session 0123abcd…`."""
+    """Format the display name of a lock's holder or waiter.
+
+    Examples are `worker-7`, `worker-7/task 3` and, for an unnamed session, `session 0123abcd…`.
+    """
     name = session_name or f"session {short_id(session_id)}…"
     return name if owner == session_id else f"{name}/{owner}"

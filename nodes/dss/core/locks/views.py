@@ -20,6 +20,7 @@ from dss.core.locks.waiters import Waiter, queue_index
 def describe(state: LockState, name: str, log_ms: int) -> dict[str, Any]:
     """Describe one lock as `{name, state, mode?, token?, holders, waiters, waiting}`.
 
+    `waiters` lists at most WAITERS_SHOWN_MAX waiting requests, and `waiting` counts all of them.
     Durations are in milliseconds. Any name without a holder is reported as `free`.
     """
     lock = state.find_lock(name)
@@ -125,7 +126,7 @@ def list_in_steps(
 
 
 def describe_session(state: LockState, session_id: str, log_ms: int) -> dict[str, Any] | None:
-    """Describe a session's TTL, its locks and its reserved wait queue positions.
+    """Describe a session's TTL, its locks, and the wait queue positions kept for its retries.
 
     Return None if the session does not exist.
     """

@@ -138,9 +138,10 @@ class LockWaitQueues(LockState):
         return result
 
     def _end_hold(self, hold: Hold, session: Session, reason: str) -> Lock:
-        """Remove a holder from its lock, record `reason` in the history, and return the lock.
+        """Remove a holder from its lock, and return the lock.
 
-        The caller must then call `_serve_queue`, to grant the lock to the next waiters.
+        The history of past holders records `reason` as the cause. The caller must then call
+        `_serve_queue`, to grant the lock to the next waiters.
         """
         lock = self._locks[hold.name]
         del session.holds[hold.token]
@@ -160,9 +161,9 @@ class LockWaitQueues(LockState):
         return lock
 
     def _clear_confirm_deadline(self, hold: Hold) -> None:
-        """Cancel the deadline by which the client must confirm this grant, if there is one.
+        """Cancel the deadline, if any, by which the client must confirm that it received the lock.
 
-        Call this when the lock is released or revoked, or when the client confirms or upgrades it.
+        Call this when the client confirms, or when the lock is released, revoked or upgraded.
         """
         if hold.confirm_by_ms:
             hold.confirm_by_ms = 0
@@ -279,7 +280,7 @@ class LockWaitQueues(LockState):
             )
 
     def _abort_wait(self, waiter: Waiter, result: Result) -> None:
-        """Fail a waiting request with `result`, then serve the wait queues that it was in."""
+        """Fail a waiting request with `result`, then grant its locks to any waiters it blocked."""
         self._end_wait(waiter, self._sessions[waiter.session], result)
         for name in waiter.names:
             lock = self._locks.get(name)

@@ -281,7 +281,7 @@ class Agent:
     def stop_parking(self, now_ms: int) -> None:
         """Stop holding requests back for unavailable home nodes, and retry those that are held now.
 
-        This node calls it when closing its cache, for example because the list of cache nodes has
+        Call this when the node closes its cache, for example because the list of cache nodes has
         changed. Waiting would be useless, because the keys' new home nodes start serving only after
         this node has closed its cache.
         """
@@ -305,7 +305,10 @@ class Agent:
         self._begin(line, RequestBatch(op, now_ms), now_ms)
 
     def on_message(self, event: Receive, now_ms: int) -> None:
-        """Handle a Grant, Refuse, Invalidate, Downgrade or LeaseGrant. Drop it if it is stale."""
+        """Handle a message from a home node: a response, or an order to give up a cached copy.
+
+        The message is a Grant, Refuse, LeaseGrant, Invalidate or Downgrade. Drop it if it is stale.
+        """
         message: Any = event.message
         if message.epoch != self.epoch or message.home_boot != self.routes.boots.get(event.peer):
             return
@@ -528,9 +531,10 @@ class Agent:
     def _refused(self, line: Line, refuse: Refuse, now_ms: int) -> None:
         """Fail the cache line's pending request, or resend it if the home node asks for a retry.
 
-        The line normally moves to state I (invalid). However, a write that is refused with 412 or
-        422 has not changed the value. If the line still has a valid copy from before that write, it
-        keeps the copy and returns to its previous state.
+        The line normally moves to state I (invalid). However, a write that is refused with 412
+        (precondition failed) or 422 (invalid increment) has not changed the value. If the line
+        still has a valid copy from before that write, it keeps the copy and returns to its previous
+        state.
         """
         pending = self._close_request(line)
         waited_ms = now_ms - pending.batch.since_ms
@@ -668,7 +672,7 @@ class Agent:
         self._send(node, message)
 
     def _redirect(self, line: Line, pending: PendingRequest, now_ms: int) -> None:
-        """Reroute a request after the node that received it replied that it does not serve the key.
+        """Reroute a request that was refused because its receiver does not serve the key.
 
         If the routing table now names another node, resend the request there. Otherwise hold the
         request back until some node serves the key.

@@ -71,7 +71,10 @@ class Audit:
             self._out.append(Send(home, AuditRequest(agent.epoch, boot, tuple(copies))))
 
     def on_copies(self, peer: str, message: AuditRequest) -> None:
-        """Reply to `peer` with those of its sampled cache copies that this node does not track."""
+        """Check a sample of the cached copies that `peer` holds of this node's keys.
+
+        If this node has no record of some of those copies, report them to `peer`.
+        """
         own = self._own
         if message.home_boot != own.boot or own.withdrawal_reason:
             return

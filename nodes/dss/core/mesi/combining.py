@@ -71,7 +71,10 @@ class RequestBatch:
         return results
 
     def split(self, now_ms: int) -> list[RequestBatch]:
-        """Split merged increments into one batch each, to retry them after the sum was refused."""
+        """Split a batch of merged increments into one batch per increment.
+
+        If the combined increment is refused, for example for an overflow, each is retried alone.
+        """
         op = self.op
         assert type(op) is Write, op
         return [
@@ -101,7 +104,7 @@ def _combine(before: Read | Write, op: Write) -> Write | None:
 
 
 def _is_combinable(op: Write) -> bool:
-    """Return True if the write's preconditions allow merging it with other writes of its kind.
+    """Return True if the write's preconditions allow merging it with other writes to its key.
 
     Most conditional writes cannot be merged, because an earlier write in the same batch could
     change whether the condition holds.

@@ -44,7 +44,7 @@ class Deadlines(Generic[Item]):
         return self._order[0] * STEP_MS if self._order else FOREVER_MS
 
     def due(self, now_ms: int) -> list[Item]:
-        """Remove and return the items whose deadline has passed, earliest bucket first."""
+        """Remove and return the items whose deadline has passed, roughly in deadline order."""
         items: list[Item] = []
         while self.next_ms() <= now_ms:
             items += self._steps.pop(heappop(self._order))

@@ -278,10 +278,10 @@ class Directory:
     def distrust_entries(self) -> None:
         """Treat the values read so far as possibly stale, and cancel clients' loads in progress.
 
-        This node calls it while its ownership lease is expired, because another node may then take
-        over these keys and write them. The backing store cannot be relied on to reveal the
-        takeover, because it can lose data. Values read earlier must therefore not be cached, or
-        used to check a write's preconditions.
+        Call this while another node may have taken over this directory's keys and written them,
+        that is, while this node's ownership lease is expired. The backing store cannot be relied on
+        to reveal a takeover, because it can lose data. Values read earlier must therefore not be
+        cached, or used to check a write's preconditions.
         """
         self._first_trusted_txn = self._next_txn
         self.load_leases.revoke_all()
@@ -305,7 +305,7 @@ class Directory:
         return slot, self._next_version(slot)
 
     def withdraw(self, reason: str, now_ms: int) -> None:
-        """Stop serving permanently, because another process serves these keys or soon will."""
+        """Permanently stop serving this directory's keys, as another process does or soon will."""
         if not self.withdrawal_reason:
             self.withdrawal_reason = reason or "no reason given"
             self.trace.append(f"{now_ms}: withdrawn: {reason}")
@@ -317,7 +317,7 @@ class Directory:
         self._wake_ms = 0  # let transactions that wait for this peer proceed
 
     def copies_until_ms(self) -> int:
-        """Return the time after which no other node can read its cached copies of these keys.
+        """Return the time after which no peer can read a cached copy that this directory granted.
 
         This is the latest expiry of the leases that this directory has granted. While caching is
         enabled, the leases can be extended, so a later call may return a later time.
@@ -368,7 +368,7 @@ class Directory:
         self._handle(entry, txn, message, event.peer, now_ms)
 
     def on_memory(self, event: MemoryRead | MemoryWritten | MemoryFailed, now_ms: int) -> None:
-        """Handle a result from the backing store. Ignore it if its transaction has closed."""
+        """Handle the result of a backing store operation, unless the request for it has ended."""
         entry = self._entries.get(event.key)
         txn = entry.txn if entry is not None else None
         if entry is None or txn is None or txn.id != event.txn:
@@ -434,7 +434,7 @@ class Directory:
             self._refuse(peer, window.boot, message, 0, 429, "overloaded", BUSY_KEY, RETRY_AFTER_MS)
 
     def _begin(self, entry: Entry, peer: str, boot: str, message: Request, now_ms: int) -> None:
-        """Open a transaction for the request, and enter the first phase that it needs."""
+        """Start executing a request: open a transaction for its key, and take the first step."""
         assert entry.phase is Phase.IDLE, entry.key
         txn = entry.txn = Txn(self._next_txn, peer, boot, message)
         self._next_txn += 1
@@ -848,7 +848,7 @@ class Directory:
         self._finish(entry, now_ms)
 
     def _finish(self, entry: Entry, now_ms: int) -> None:
-        """Close the transaction, and begin the next queued request that has not timed out."""
+        """End the key's current request, and begin its next queued one that has not timed out."""
         assert entry.txn is not None, entry.key
         self._timed.pop(entry.txn.id, None)
         self.open_transactions -= 1
@@ -875,7 +875,7 @@ class Directory:
     def _refuse_unavailable(
         self, peer: str, boot: str, message: Request, reason: str, now_ms: int
     ) -> None:
-        """Refuse a request with 503. If a node will soon serve the key, mark it as retryable."""
+        """Refuse a request with 503, and ask for a retry if some node will soon serve the key."""
         soon = not self._owns(message.key)
         if not self.withdrawal_reason:
             # Just after a start, the peers' Hello messages may still cut the lease wait short.
@@ -926,7 +926,10 @@ class Directory:
     def _send_and_await(
         self, entry: Entry, txn: Txn, messages: dict[str, CacheMessage], now_ms: int
     ) -> None:
-        """Send each peer its message and wait for all replies. With no peers, advance at once."""
+        """Send each peer its message, and make the key's transaction wait for all the replies.
+
+        If `messages` is empty, the transaction moves to its next phase at once.
+        """
         if not messages:
             self._advance(entry, txn, now_ms)
             return
@@ -1031,7 +1034,10 @@ def _has_conditions(message: GetExclusive) -> bool:
 
 
 def _depends_on_old_state(message: GetExclusive) -> bool:
-    """Return True if the write depends on the key's current value, version or load lease."""
+    """Return True if the write needs the key's old value or version, or stores a loaded value.
+
+    A loaded value may be stored only while the client still has the right to load it (`claim`).
+    """
     return message.op in (INCR, TOUCH) or bool(message.claim) or _has_conditions(message)
 
 

@@ -46,7 +46,7 @@ class LinkDown(msgspec.Struct, frozen=True, gc=False):
 
 
 class Tick(msgspec.Struct, frozen=True, gc=False):
-    """A timer fired. The driver sends this event once `CacheNode.next_deadline_ms()` has passed."""
+    """A timer event, to pass to `CacheNode.step` once `CacheNode.next_deadline_ms()` is reached."""
 
 
 class Read(msgspec.Struct, frozen=True, gc=False):

@@ -108,7 +108,7 @@ class LoadLease:
 
 
 class Entry:
-    """What a key's home node knows about the key: who caches it, and its open transaction.
+    """What a key's home node knows about the key: who caches it, and the request in progress.
 
     `version` and `expires_ms` describe the key's value in the backing store. They are valid only
     while `known` is True.

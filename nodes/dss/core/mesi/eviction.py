@@ -13,7 +13,7 @@ from collections.abc import Callable
 
 
 class Link:
-    """A node in the doubly linked eviction queue. A cache hit sets `visited`."""
+    """A cache line's place in the doubly linked eviction queue. A cache hit sets `visited`."""
 
     __slots__ = ("newer", "older", "size", "visited")
 

@@ -61,13 +61,16 @@ class FailoverHome(Directory):
         self.on_slots_acquired(acquired)
 
     def end(self) -> None:
-        """Stop accepting new requests. Those already accepted still complete."""
+        """Stop accepting requests for the keys that this node serves in place of a down node.
+
+        Requests that were already accepted still complete.
+        """
         self.home_boot = ""
         self._slots = frozenset()
         self.load_leases.close()
 
     def suspend(self) -> None:
-        """Stop serving the other node's keys: refuse both new and already queued requests."""
+        """Stop serving keys in place of a down node. Refuse both new and queued requests."""
         self.end()
         self.withdrawal_reason = "waiting for the copies granted by the failed home to expire"
 

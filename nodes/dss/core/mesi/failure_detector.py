@@ -41,7 +41,7 @@ class FailureDetector:
         self._reads.clear()
 
     def add_read(self, pending: PendingRequest) -> None:
-        """Start tracking a read that has just been sent."""
+        """Record a read that was just sent, to detect whether its receiver stays silent."""
         self._reads.setdefault(pending.node, {})[pending.message.request] = pending
 
     def remove_read(self, pending: PendingRequest) -> None:

@@ -192,7 +192,11 @@ class Handover:
     # --- events -----------------------------------------------------------------------------
 
     def on_link_up(self, event: LinkUp) -> None:
-        """Send a newly connected peer the failover and shutdown notices that it may have missed."""
+        """Bring a newly connected peer up to date on this node's status.
+
+        Tell the peer whether this node is serving or shutting down, and which down nodes' keys this
+        node serves.
+        """
         known = self._links.get(event.peer)
         self._links[event.peer] = event
         if known is None or known.boot != event.boot:
@@ -236,7 +240,10 @@ class Handover:
         self._broadcast(Leaving(self._own.epoch, self._own.boot))
 
     def on_message(self, event: Receive, now_ms: int) -> None:
-        """Handle a handover message. Ignore it if the sending process is no longer connected."""
+        """Handle a peer's message about a node's startup, shutdown or failover.
+
+        Ignore the message if the process that sent it is no longer connected.
+        """
         message, peer = event.message, event.peer
         link = self._links.get(peer)
         if link is None or link.boot != event.boot or message.epoch != self._own.epoch:
@@ -266,8 +273,8 @@ class Handover:
     def start_failover(self, home: str, boot: str, sequences: dict[int, int], now_ms: int) -> None:
         """Start serving keys in place of node `home`, and announce that to all peers.
 
-        `sequences` has an entry for each hash slot to serve. The caller guarantees that no node can
-        still read a cached copy that `home` granted.
+        `sequences` maps each hash slot to serve to the number above which its new versions start.
+        The caller guarantees that no node can still read a cached copy that `home` granted.
         """
         if self.stage is not Stage.SERVING:
             return
@@ -290,9 +297,10 @@ class Handover:
             self._out.append(TakeOverSlots(event.home, event.home_boot))
 
     def advance(self, now_ms: int) -> None:
-        """Make progress on this node's startup or shutdown, and on requests for down nodes' keys.
+        """Take the next steps of this node's startup or graceful shutdown.
 
-        Call this after every event, unless `is_idle` is True.
+        Also run the timers for the keys that this node serves in place of down nodes. Call this
+        after every event, unless `is_idle` is True.
         """
         if self.stage is Stage.SERVING and not self._announced:
             self._start_serving(now_ms)

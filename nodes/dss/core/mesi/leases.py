@@ -138,7 +138,7 @@ class PeerLeases:
         return peer == self._me or now_ms < self.of(peer).end_ms
 
     def until_ms(self) -> int:
-        """Return the latest expiry time of the leases that this node has granted to other nodes."""
+        """Return the time at which the last of the peers' leases on cached copies expires."""
         return max(
             (lease.end_ms for peer, lease in self._by_peer.items() if peer != self._me), default=0
         )

@@ -39,9 +39,9 @@ LOAD_FAILED = "the load that this request waited for produced no value"
 
 
 class LoadLeaseTable:
-    """The load leases of one home node's keys, and the requests that wait for them.
+    """Decides, at a key's home node, which client may load the key's value from its source.
 
-    A load lease is one client's exclusive right to load a key's value (single-flight loading).
+    That exclusive right is a *load lease*. Other clients wait for the load (single-flight loading).
 
     Args:
         boot: this process's boot id.
@@ -81,7 +81,7 @@ class LoadLeaseTable:
         self._deadlines: Deadlines[LoadLease | Waiter] = Deadlines()
 
     def window(self, peer: str, boot: str) -> DedupWindow:
-        """Return the ids of the load lease requests seen from `peer`, to detect duplicates.
+        """Return the ids of the `GetLoadLease` requests seen from `peer`, to detect duplicates.
 
         The record starts empty again when the peer restarts (when `boot` changes).
         """
@@ -135,9 +135,10 @@ class LoadLeaseTable:
     def release(self, entry: Entry, number: int, now_ms: int, *, failed: bool = False) -> None:
         """Release a client's right to load the key's value, and pass it to the first waiter.
 
-        `number` is the token of that load lease. Do nothing if the lease has already ended. If
-        `failed` is True, deny the lease to all waiters. Otherwise each would probably fail in turn,
-        and the last would have to wait for all of those failures.
+        `number` is the token of that right (the load lease). Do nothing if the lease has already
+        ended. If `failed` is True, deny the lease to all waiters instead of passing it on. Their
+        loads would probably fail too, one after another, and the last waiter would have to wait for
+        all of those failures.
         """
         lease = entry.load_lease
         if lease is None or lease.number != number:
@@ -149,14 +150,20 @@ class LoadLeaseTable:
         self._grant_to_next(lease, now_ms)
 
     def on_link_down(self, peer: str) -> None:
-        """Drop the queued load lease requests of a disconnected peer, which will retry them."""
+        """Drop a disconnected peer's waiting requests for the right to load a value.
+
+        The peer retries those requests.
+        """
         if self.waiting:
             for lease in self._open:
                 for waiter in [one for one in lease.waiters if one.peer == peer]:
                     self._remove(lease, waiter)
 
     def close(self) -> None:
-        """Revoke all load leases and grant no more, as another process is taking over the keys."""
+        """Permanently stop letting clients load values, as another process is taking over the keys.
+
+        The rights to load that clients already hold are revoked.
+        """
         self.closed = True
         self.revoke_all()
 
@@ -254,7 +261,7 @@ class LoadLeaseTable:
         self._deadlines.remove(lease, lease.end_ms)
 
     def _end_overdue(self) -> bool:
-        """Remove the oldest timed-out load lease, to make room in the table for a new one.
+        """Make room in the table by removing the oldest timed-out lease to load a key's value.
 
         Return False if no lease has timed out.
         """
@@ -274,6 +281,6 @@ class LoadLeaseTable:
         self._deadlines.remove(waiter, waiter.end_ms)
 
     def check_invariants(self) -> None:
-        """Raise AssertionError if the leases, entries and waiter count are inconsistent."""
+        """Raise AssertionError if the table disagrees with the directory or miscounts waiters."""
         assert all(lease.entry.load_lease is lease for lease in self._open)
         assert self.waiting == sum(len(lease.waiters) for lease in self._open)

@@ -109,7 +109,10 @@ class LoadRequester:
     # --- events -----------------------------------------------------------------------------
 
     def on_reply(self, event: Receive, now_ms: int) -> None:
-        """Handle a home node's reply to a load lease request, unless it is stale or a duplicate."""
+        """Handle a home node's reply to a request for the right to load a key's value.
+
+        Ignore the reply if it is stale or a duplicate.
+        """
         message, agent = event.message, self._agent
         assert type(message) is LoadLeaseReply, message
         if message.epoch != agent.epoch or message.boot != agent.boot:
@@ -164,10 +167,9 @@ class LoadRequester:
         self._agent.on_operation(Read(load.op.ref, load.op.key), now_ms)
 
     def _reread(self, load: LoadOperation, backoff_ms: int, now_ms: int) -> None:
-        """Retry a read that found no value, after `backoff_ms`.
+        """Read the key again after `backoff_ms`, if the client's previous read found no value.
 
-        If the read did find a value, do not retry. Return that value to the client, although it is
-        about to expire.
+        If that read found a value that is about to expire, return it to the client instead.
         """
         assert load.read_result is not None, load.op
         if load.read_result.status == 200:
@@ -222,9 +224,10 @@ class LoadRequester:
         self._agent.emit(replace(read_result, claim=claim, key=load.op.key))
 
     def _node_of(self, key: str) -> str:
-        """Return the node that grants the key's load leases.
+        """Return the node to ask for the right to load the key's value.
 
-        Return "" if that node is unreachable, or runs an older release that has no load leases.
+        Return "" if that node is unreachable, or runs an older release that cannot grant that
+        right.
         """
         routes = self._agent.routes
         node = routes.node_of(self._home_of(key))

@@ -118,7 +118,10 @@ class InvalidateAck(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=Fals
 
 
 class FetchReply(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
-    """The reply to Downgrade, with the value. `version` is 0 if the sender no longer has a copy."""
+    """A node's reply when a key's home node asks for its cached value (see Downgrade).
+
+    `version` is 0 if the sender no longer has a copy.
+    """
 
     key: str
     epoch: int

@@ -244,10 +244,11 @@ class NearTracker:
         return [*released, *events] if released else events
 
     def defer(self, event: Any, now_ms: int) -> bool:
-        """If `event` would make copies in clients' near caches stale, defer it and return True.
+        """Postpone `event` if it would make the copies in clients' in-process caches stale.
 
-        The event is processed once the clients have dropped those copies or their leases have
-        expired. Later events from the same peer may be deferred too, to keep them in order.
+        Return True if the event was postponed. It is processed once the clients have dropped those
+        copies or their leases have expired. Later events from the same peer may be postponed too,
+        to keep them in order.
         """
         kind = type(event)
         if kind is Write:
@@ -291,7 +292,10 @@ class NearTracker:
 
     @property
     def needs_step(self) -> bool:
-        """True if invalidations or deferred events are pending, so `CacheNode.step` should run."""
+        """True if `CacheNode.step` should run to make progress on clients' near caches.
+
+        Either there are invalidations to send, or events are waiting for clients to drop copies.
+        """
         return bool(self._out or self._barriers)
 
     # --- invalidation -----------------------------------------------------------------------
@@ -326,9 +330,6 @@ class NearTracker:
         """Tell a client to drop one key from its near cache, or all keys if `key` is None.
 
         Return the invalidation's number, which the client repeats in its acknowledgement.
-
-        There is no way to drop only the keys of one home node. That is rarely needed, so callers
-        drop all keys instead.
         """
         number = self._next_number
         self._next_number += 1
@@ -337,7 +338,7 @@ class NearTracker:
         return number
 
     def _start_quiet_period(self, key: str, now_ms: int) -> None:
-        """Keep `key` out of near caches for a while, as it is likely to be written again soon."""
+        """Keep `key` out of clients' in-process caches for a while, as more writes are likely."""
         quiet = self._quiet
         quiet.pop(key, None)
         while quiet:
@@ -380,7 +381,10 @@ class NearTracker:
         self._ended.append(client)
 
     def _sweep(self) -> None:
-        """Forget up to SWEEP_COPIES_MAX near-cache copies of clients whose lease has ended."""
+        """Free the records of which keys clients had cached, once those clients' leases have ended.
+
+        One call frees at most SWEEP_COPIES_MAX records.
+        """
         left = SWEEP_COPIES_MAX
         while self._ended and left > 0:
             client = self._ended[-1]

@@ -195,7 +195,7 @@ class CacheNode:
         return due if self._handover_idle else min(due, self.handover.next_deadline_ms())
 
     def close(self, reason: str, now_ms: int) -> None:
-        """Refuse new requests for all keys that this node serves. Open transactions complete."""
+        """Refuse new requests for all keys that this node serves. Requests in progress complete."""
         self.directory.withdraw(reason, now_ms)
         for failover_home in self.handover.failover_homes.values():
             failover_home.end()
@@ -203,7 +203,7 @@ class CacheNode:
 
     @property
     def is_busy(self) -> bool:
-        """True while this node has a pending request or an open transaction."""
+        """True while this node awaits a response to a cache request, or is executing a request."""
         directories = (self.directory, *self.handover.failover_homes.values())
         return self.agent.pending_count > 0 or any(each.open_transactions for each in directories)
 

@@ -106,15 +106,20 @@ class OwnershipLease:
         self._links.pop(peer, None)
 
     def on_ownership_ack(self, peer: str, sent_ms: int, now_ms: int) -> None:
-        """Record that `peer` confirmed the OwnershipCheck sent at `sent_ms`."""
+        """Record that `peer` confirmed that it is not taking over this node's keys.
+
+        `sent_ms` is the time at which this node asked for the confirmation (OwnershipCheck).
+        """
         if sent_ms > self._confirmed_ms.get(peer, FOREVER_MS):
             self._confirmed_ms[peer] = sent_ms
             self._recompute(now_ms)
 
     def on_heartbeat_result(self, event: HeartbeatResult, now_ms: int) -> None:
-        """Extend the ownership lease after a successful heartbeat write to the backing store.
+        """Handle the result of this node's heartbeat write to the backing store.
 
-        If another process has taken over this node's keys, stop serving them instead.
+        A successful write extends the ownership lease: the time during which no other node can
+        serve this node's keys. If another process has already taken over the keys, stop serving
+        them.
         """
         if event.lost or (self._replaced and not self._own.left):
             self._own.withdraw("another process serves these keys", now_ms)
@@ -156,9 +161,10 @@ class OwnershipLease:
         self._due_ms = now_ms + max(1, self._lease_ms // 3) if self._confirmed_ms else FOREVER_MS
 
     def expire_if_due(self, now_ms: int) -> None:
-        """Disable caching of this node's keys if its ownership lease has expired.
+        """Disable caching of this node's keys if a peer may have taken them over.
 
-        Call this before each batch of events.
+        That is possible once this node's ownership lease has expired. Call this before each batch
+        of events.
         """
         if now_ms < self.until_ms:
             return

@@ -55,7 +55,8 @@ class Routes:
     def is_legacy(self, node: str) -> bool:
         """Return True if `node` runs an older release, below feature level 3.
 
-        Such a node does not support load leases, TTL updates (TOUCH) or increments with `keep_ttl`.
+        Such a node does not support single-flight loading, TTL updates (TOUCH) or increments with
+        `keep_ttl`.
         """
         return node not in self._level_3_nodes
 

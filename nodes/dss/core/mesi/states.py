@@ -16,8 +16,8 @@ from typing import Final
 class State(IntEnum):
     """The MESI state of a cache line on this node.
 
-    A line is readable exactly when its state is S, E or M, and neither its lease nor its TTL has
-    expired.
+    A line is readable exactly when its state is S, E or M, its TTL has not expired, and this node's
+    lease from the key's home node has not expired.
     """
 
     I = 0  # noqa: E741 (the field's own name)
@@ -42,7 +42,10 @@ STABLE_MAX: Final = State.M
 
 
 class Phase(IntEnum):
-    """What a key's open transaction is waiting for. The member names appear in the HTTP API."""
+    """The step that a request has reached at its key's home node.
+
+    The member names appear in the HTTP API.
+    """
 
     IDLE = 0
     READING = 1

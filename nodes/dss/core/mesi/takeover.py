@@ -170,9 +170,9 @@ class TakeoverMonitor:
     def on_slots_taken_over(self, event: SlotsTakenOver, now_ms: int) -> bool:
         """Start waiting for a failed node's leases to expire, after taking over its hash slots.
 
-        Return True if the wait has started. It does not start if that node has restarted. Nor does
-        it start if this node did not get that node's first slot. Heartbeats are written to that
-        slot, so the node could still be renewing its ownership lease.
+        Return True if the wait has started. Return False if the failed node has restarted, or if
+        this node did not get the slot to which the failed node writes its heartbeats. A node that
+        can still write heartbeats can keep renewing its leases.
         """
         home = self._homes.get(event.home)
         if home is None or home.boot != event.home_boot:
@@ -211,7 +211,10 @@ class TakeoverMonitor:
             home.suspected, home.due_ms = True, now_ms
 
     def on_lease_length(self, peer: str, lease_ms: int) -> None:
-        """Record the lease length of `peer`. A takeover must wait for its leases to expire."""
+        """Record the length of the leases that `peer` grants on cached copies of its keys.
+
+        If this node takes over those keys, it must wait for such leases to expire.
+        """
         home = self._homes.get(peer)
         if home is not None:
             home.lease_ms = lease_ms
@@ -248,15 +251,16 @@ class TakeoverMonitor:
             self._out.append(TakeOverSlots(event.home, event.home_boot))
 
     def on_final_probe(self, event: ProbeResult, now_ms: int) -> dict[int, int] | None:
-        """Finish a takeover by checking that this node still owns the failed node's first slot.
+        """Decide whether this node may serve the hash slots that it took from a failed node.
 
-        The check is a read of the backing store, and counts only if it was sent after the failed
-        node's leases expired. Return None if the takeover cannot finish yet. Otherwise return the
-        hash slots that this node may now serve, with their sequence numbers.
+        `event` is a read of the backing store, which shows whether this node still owns the slot to
+        which the failed node wrote its heartbeats. The read counts only if it was sent after the
+        failed node's leases expired. Return None if it is too early to decide. Otherwise return the
+        slots to serve, each with the number above which its new versions start.
 
-        An empty dict means that this node has lost the slot, so the other node may be alive. The
-        caller must still announce the failover, because the peers already treat that node as
-        failed. The announcement makes it rejoin the cluster.
+        An empty dict means that this node has lost the heartbeat slot, so the supposedly failed
+        node may be alive. The caller must still announce the failover, because the peers already
+        treat that node as failed. The announcement makes that node rejoin the cluster.
         """
         home = self._homes.get(event.home)
         if home is None or home.boot != event.home_boot or not home.sequences:

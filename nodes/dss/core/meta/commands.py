@@ -87,10 +87,10 @@ class RegisterNode(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class AnnounceAddress(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Record a node's address, so that nodes whose configuration omits it can still reach it.
+    """Record a node's address, for the nodes whose configuration does not list that node.
 
-    A lock node also sets `role`, which adds it to the list of registered nodes. It needs this
-    because, unlike other nodes, it never sends `RegisterNode`.
+    A lock node never sends `RegisterNode`. It sets `role` in this command instead, which adds the
+    node to the list of registered nodes.
     """
 
     since_level: ClassVar[int] = 3
@@ -201,7 +201,7 @@ class Origin(msgspec.Struct, frozen=True, array_like=True):
 
 
 class State(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The complete metadata, as stored in snapshots and sent to watchers.
+    """The complete cluster metadata, as stored in snapshots and sent to the other nodes.
 
     `members` is sorted by node id, and `queues` by name.
     """

@@ -34,13 +34,14 @@ class RecordBatches(Partition):
     """
 
     def _index_batch(self, queue: Queue, batch: RecordBatch) -> None:
-        """Index `batch` under the sequence number of each of its messages."""
+        """Map the sequence number of each message in `batch` to `batch`, in `queue.records`."""
         queue.records.update(zip(batch.sequences(), repeat(batch)))
 
     def _extract(self, queue: Queue, batch: RecordBatch, first: int, count: int) -> RecordBatch:
-        """Split off up to `count` messages, starting at sequence number `first`, and return them.
+        """Split up to `count` messages off `batch`, and return them as a batch of their own.
 
-        The messages before and after the range keep their state.
+        `first` is the sequence number of the first of them. The other messages of `batch` stay
+        leased or ready for delivery, as they were.
         """
         if first > batch.sequence:
             head = batch.split_front(first - batch.sequence)
@@ -53,7 +54,7 @@ class RecordBatches(Partition):
         return part
 
     def _reinsert(self, queue: Queue, parts: Sequence[Record | RecordBatch]) -> None:
-        """Put messages that were split off a record batch back on a timer or in the delivery queue.
+        """Reschedule messages that were split off a `RecordBatch`.
 
         Leased messages keep their visibility deadline. The others are queued for delivery.
         """
@@ -81,7 +82,7 @@ class RecordBatches(Partition):
     def _to_records(self, queue: Queue, batch: RecordBatch) -> list[Record]:
         """Replace `batch` in `queue.records` with one record per message, and return the records.
 
-        The caller must set their timers or queue them for delivery.
+        The caller must set the records' visibility timeouts or queue them for delivery.
         """
         records = list(map(batch.record, batch.sequences()))
         for record in records:
@@ -89,11 +90,17 @@ class RecordBatches(Partition):
         return records
 
     def _expand_range(self, queue: Queue, batch: RecordBatch, first: int, count: int) -> None:
-        """Turn up to `count` messages of `batch`, starting at `first`, into individual records."""
+        """Split up to `count` messages off `batch`, and store each one as a separate record.
+
+        `first` is the sequence number of the first of those messages.
+        """
         self._reinsert(queue, self._to_records(queue, self._extract(queue, batch, first, count)))
 
     def _single_record(self, queue: Queue, sequence: int) -> Record:
-        """Return the individual record of an existing message, expanding its batch if needed."""
+        """Return the record of one existing message.
+
+        If the message is stored in a multi-message `RecordBatch`, split it off first.
+        """
         while isinstance(found := queue.records[sequence], RecordBatch):
             self._expand_range(
                 queue, found, sequence - (sequence - found.sequence) % EXPAND_CHUNK, EXPAND_CHUNK

@@ -425,7 +425,7 @@ class Sent(msgspec.Struct, frozen=True, gc=False):
 class SentWithOptions(msgspec.Struct, frozen=True, gc=False):
     """The result of `SendWithOptions`: each message's sequence number, in request order.
 
-    A duplicate gets the sequence number of the original message.
+    A message skipped for a repeated `dedup_id` gets the sequence number of the original message.
     """
 
     sequences: tuple[int, ...]
@@ -460,7 +460,10 @@ class Delivered(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """
 
     def subrange(self, begin: int, end: int) -> Delivered:
-        """Return the non-empty range of the batch's messages from index `begin` up to `end`."""
+        """Return a `Delivered` with only the messages from index `begin` up to `end`.
+
+        Index 0 is `body`, and the bodies in `more` follow it. The range must not be empty.
+        """
         return msgspec.structs.replace(
             self,
             sequence=self.sequence + begin,
@@ -470,7 +473,7 @@ class Delivered(msgspec.Struct, frozen=True, array_like=True, gc=False):
         )
 
     def expand(self) -> list[Delivered]:
-        """Return a separate `Delivered` for each message of the batch."""
+        """Return one `Delivered` per message: one for `body`, and one for each body in `more`."""
         return [
             Delivered(
                 self.sequence + at, self.deliveries, body, self.base64, self.headers, self.key,
