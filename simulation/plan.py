@@ -163,7 +163,7 @@ class Plan:
 
     @property
     def lease_durations_hold(self) -> bool:
-        """True if clocks never jump and drift little enough that no lease can expire early."""
+        """True if clocks never jump and drift little enough that no lock session expires early."""
         return self.drift <= DRIFT_TOLERATED and "clock_jump" not in self.kinds
 
 

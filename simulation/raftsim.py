@@ -183,7 +183,7 @@ class Simulation:
         return True
 
     def _check_final_state(self) -> None:
-        """Check that replicas agree on feature level and state, then run the workloads' checks."""
+        """Check that replicas agree on state and data format version. Run the workloads' checks."""
         for gid, workload in self.workloads.items():
             machines = {node.node_id: node.machine(gid) for node in self.members()}
             levels = [machine.level for machine in machines.values()]

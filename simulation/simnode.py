@@ -49,7 +49,7 @@ class SimNode:
         keeps_disk: after leaving, the node drops only its groups' data instead of being wiped.
         joins_ms: the earliest time at which a new node is added to the groups.
         stall_ms: extra latency that is currently added to every fsync.
-        supported_level: the highest feature level that the node's software supports. A change
+        supported_level: the newest data format version that the node's software supports. A change
             takes effect at the next start (upgrades.py).
         generation: increases at every start and crash, which invalidates scheduled actions.
     """

@@ -16,7 +16,10 @@ from dss.core.machine import CommandCodec, Result, SnapshotData, Wake
 
 
 class Add(msgspec.Struct, frozen=True):
-    """A command that records `ident`. `padding` lets the workload vary the size of log entries."""
+    """A command that makes the `Tally` test state machine record the command id `ident`.
+
+    `padding` lets the workload vary the size of log entries.
+    """
 
     ident: int
     padding: bytes = b""

@@ -44,7 +44,7 @@ class TallyWorkload:
         return self
 
     def level_raised(self, index: int, log_ms: int, level: int) -> None:
-        """Do nothing: comparing the replicas' final hashes also checks their feature levels."""
+        """Do nothing: the final comparison of the replicas also covers data format changes."""
 
     def leader_changed(self, index: int, log_ms: int) -> None:
         """Do nothing: a leader change needs no check in this workload."""

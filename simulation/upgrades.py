@@ -3,7 +3,7 @@
 A seed has one of three scenarios: all nodes stay on the old release; all run the new release from
 the start; or nodes are upgraded one at a time at random moments, the last ones after the faults are
 healed. A node whose disk is replaced may come back with the old release. Leaders raise the feature
-level by the same rule as real nodes (engine/levels.py).
+level (data format version) by the same rule as real nodes (engine/levels.py).
 """
 
 from __future__ import annotations
@@ -24,9 +24,10 @@ OLD, NEW, ROLLING = "old", "new", "rolling"
 
 
 class Upgrades:
-    """Simulates a rolling upgrade: upgrades nodes, then raises the Raft groups' feature levels.
+    """Simulates a rolling upgrade: upgrades the nodes, then switches to the new data format.
 
-    A test may set `scenario` before the run starts.
+    Before the run starts, a test may set `scenario` to ROLLING, or to OLD or NEW to keep all nodes
+    on that release.
     """
 
     def __init__(self, sim: Simulation) -> None:
@@ -37,7 +38,7 @@ class Upgrades:
 
     @property
     def level(self) -> int:
-        """The feature level that every Raft group must have at the end of the run."""
+        """The data format version that every Raft group must use at the end of the run."""
         return BASE_LEVEL if self.scenario == OLD else FEATURE_LEVEL
 
     def start(self) -> None:
@@ -56,10 +57,10 @@ class Upgrades:
                 self._upgrade(node)
 
     def replaced(self, node: SimNode) -> None:
-        """After a node's disk is replaced, sometimes give it the old release until a later upgrade.
+        """Sometimes downgrade a node to the old DSS release after its disk was replaced.
 
-        The old release supports only the oldest data format (feature level). A Raft group that
-        already uses a newer format must not add the node before that upgrade.
+        The node is upgraded again later. The old release supports only the oldest data format, so a
+        Raft group that uses a newer format must not add the node until then.
         """
         if self.scenario == OLD or not self._sim.chaos.active or self._rng.random() < 0.5:
             return
@@ -124,7 +125,10 @@ class Upgrades:
         node.guard(lambda: engine.raise_level(gid, level, done))
 
     def _announced_level(self, node: SimNode, member: Member) -> int:
-        """Return `member`'s highest supported feature level, or 0 if `node` cannot reach it."""
+        """Return the newest data format version that `member` supports.
+
+        Return 0 if `node` cannot reach `member`.
+        """
         other = self._sim.nodes[member.node_id]
         linked = other.alive and not self._sim.net.is_cut(node.node_id, other.node_id)
         return other.supported_level if linked and other.incarnation == member.incarnation else 0

@@ -62,7 +62,10 @@ class Witness:
         self._states: dict[int, bytes] = {}
 
     def seen(self, node: str, index: int, results: bytes) -> bool:
-        """Check a replica's results for `index`. Return True if it is the first to apply it."""
+        """Check that `node` got the same results for log entry `index` as the other replicas.
+
+        Return True if `node` is the first replica to apply that entry.
+        """
         digest = hashlib.blake2b(results, digest_size=8).digest()
         earlier = self._results.setdefault(index, digest)
         assert earlier == digest, f"{node} produced different results at index {index}"

@@ -1,7 +1,7 @@
 """Simulated time and a faulty network, without asyncio or a real clock.
 
 Time is a heap of scheduled actions. All randomness derives from one seed, so the same seed always
-produces the same trace hash.
+produces the same sequence of events.
 
 The network can lose, delay, reorder and duplicate a message, or replay it much later. Links can be
 slow, or cut by a one-way, full or partial partition. As with TCP, the two ends may be notified of a

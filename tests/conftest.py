@@ -1,4 +1,4 @@
-"""Hooks and fixtures for all tests, mainly to distribute them over pytest-xdist workers."""
+"""Pytest hooks and fixtures for all tests, including the settings for parallel runs (xdist)."""
 
 from __future__ import annotations
 

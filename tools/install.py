@@ -98,7 +98,10 @@ class Venv:
         return version if Path(prefix).resolve() == self.path.resolve() else ""
 
     def fingerprint(self) -> str:
-        """Return a hash of the installation's inputs, or "" if the environment is broken."""
+        """Return a hash that changes when a reinstall is needed, or "" if the venv is broken.
+
+        The hash covers the Python version, pyproject.toml and, for a read-only checkout, the code.
+        """
         version = self.version()
         parts = [version.encode(), (ROOT / "pyproject.toml").read_bytes()]
         if not os.access(ROOT, os.W_OK):  # a read-only checkout is copied; see install_source()
@@ -238,7 +241,7 @@ def base_python(venv: Venv) -> str:
 
 @contextlib.contextmanager
 def locked() -> Iterator[IO[bytes]]:
-    """Hold this checkout's installation lock, after waiting for any other installation to end."""
+    """Hold a file lock, so that only one run of install.py at a time uses this checkout."""
     with open(ROOT / "pyproject.toml", "rb") as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -69,10 +69,11 @@ class Wait(msgspec.Struct, eq=False):
 
     @property
     def sort_key(self) -> tuple[int, int, int]:
-        """The position in the wait queue.
+        """The key that orders this request in a lock's wait queue.
 
-        Upgrades come first. Other requests are ordered by arrival time, and a higher priority
-        counts as an earlier arrival. `number` breaks ties.
+        Upgrades from shared to exclusive mode come first. Other requests are ordered by arrival
+        time, and a higher priority counts as an earlier arrival. Ties go to the request that
+        arrived first.
         """
         upgrade = self.kind == "upgrade"
         early_ms = 0 if upgrade else self.since_ms - PRIORITY_LEVEL_MS * self.priority

@@ -1,7 +1,7 @@
 """The scenarios in which a simulated client uses locks. Each is a generator run by client.py.
 
 Every scenario ends with all of its locks released. If a client cannot be sure that they were
-released, it abandons its session.
+released, it stops using its session.
 """
 
 from __future__ import annotations
@@ -74,8 +74,8 @@ def _call(client: LockClient, session: ClientSession, command: Any, *, once: boo
 def _send_once(client: LockClient, session: ClientSession, command: Any) -> Exchange:
     """Send a command with an idempotency key or sequence number, and retry until it has a result.
 
-    Return status 504 (unknown outcome) if the session closes first. If the attempts run out,
-    abandon the session and also return 504.
+    Return status 504 (unknown outcome) if the session closes first. If the attempts run out, stop
+    using the session and also return 504.
     """
     call = _call(client, session, command, once=True)
     response: Response = NO_RESPONSE
@@ -148,7 +148,7 @@ def _acquire(client: LockClient, session: ClientSession, owner: str, name: str =
 
 
 def _plain(client: LockClient, session: ClientSession, owner: str) -> Task:
-    """Acquire, hold, sometimes re-acquire, and release, all without deduplication."""
+    """Acquire a lock, sometimes re-entrantly, and release it. A retry may be executed twice."""
     call = _call(client, session, _acquire(client, session, owner), once=False)
     retries, (status, body) = yield from _send_with_retries(client, session, call)
     if status != 200 or session.closed:
@@ -329,7 +329,10 @@ def _cancel(client: LockClient, session: ClientSession, owner: str) -> Task:
 
 
 def _confirm(client: LockClient, session: ClientSession, owner: str) -> Task:
-    """Acquire a lock whose grant must be confirmed within `confirm_ms`; sometimes confirm late."""
+    """Acquire a lock that is revoked unless the client confirms the grant within `confirm_ms`.
+
+    Sometimes the client confirms too late.
+    """
     rng = client.rng
     confirm_ms = rng.choice([50, 300, 1_000])
     request = msgspec.structs.replace(_acquire(client, session, owner), confirm_ms=confirm_ms)

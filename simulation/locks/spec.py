@@ -58,7 +58,7 @@ class AcquireOp(msgspec.Struct, frozen=True):
 
 
 class ReleaseOp(msgspec.Struct, frozen=True):
-    """A release. `outcome` is DONE, NOT_HOLDER or EXPIRED."""
+    """A recorded request to release a lock. `outcome` is DONE, NOT_HOLDER or EXPIRED."""
 
     session: str
     owner: str
@@ -67,7 +67,10 @@ class ReleaseOp(msgspec.Struct, frozen=True):
 
 
 class UpgradeOp(msgspec.Struct, frozen=True):
-    """An upgrade. `outcome` is DONE (`after` is the new token), NOT_HOLDER, BUSY or EXPIRED."""
+    """A recorded request to upgrade a lock from shared to exclusive mode.
+
+    `outcome` is DONE, NOT_HOLDER, BUSY or EXPIRED. If it is DONE, `after` is the new fencing token.
+    """
 
     session: str
     owner: str
@@ -77,7 +80,7 @@ class UpgradeOp(msgspec.Struct, frozen=True):
 
 
 class DowngradeOp(msgspec.Struct, frozen=True):
-    """A downgrade. `outcome` is DONE, NOT_HOLDER or EXPIRED."""
+    """A recorded downgrade from exclusive to shared. `outcome` is DONE, NOT_HOLDER or EXPIRED."""
 
     session: str
     owner: str
@@ -93,11 +96,11 @@ class ReadOp(msgspec.Struct, frozen=True):
 
 
 class VerifyOp(msgspec.Struct, frozen=True):
-    """A check of whether a fencing token is currently valid.
+    """A recorded request that asked whether a fencing token is currently valid.
 
     Attributes:
-        own: True if the caller checks a token that it was granted itself. That token cannot belong
-            to a holder whose acquire response was lost, although any other token could.
+        own: True if `token` was granted to the caller. Otherwise, `token` might belong to a holder
+            whose token is unknown because its acquire response was lost.
         newest: the lock's largest token, according to the response.
     """
 
@@ -108,7 +111,10 @@ class VerifyOp(msgspec.Struct, frozen=True):
 
 
 class LossOp(msgspec.Struct, frozen=True):
-    """A lock was revoked by an administrator, or because its grant was never confirmed."""
+    """A recorded loss of a lock: an administrator revoked it, or its grant went unconfirmed.
+
+    A client can request a grant that is revoked unless the client confirms receipt in time.
+    """
 
     session: str
     owner: str
@@ -116,7 +122,7 @@ class LossOp(msgspec.Struct, frozen=True):
 
 
 class EndOp(msgspec.Struct, frozen=True):
-    """The session ended, by request or by expiry."""
+    """The recorded end of a client's session, by request or by expiry, which releases its locks."""
 
     session: str
 
@@ -251,7 +257,7 @@ def read_op(body: dict[str, Any]) -> ReadOp:
 
 
 def _held(state: State, holders: tuple[Holder, ...]) -> State:
-    """Return `state` with these holders. Raise `newest` to their largest fencing token."""
+    """Return `state` with these holders, and update its record of the largest fencing token."""
     if not holders:
         return State("", 0, (), state.ended, state.newest)
     newest = max(state.newest, *(hold[2] for hold in holders))

@@ -1,6 +1,7 @@
-"""Simulated cluster metadata: one shared history, which each lock node sees with a random lag.
+"""Simulates the lock nodes, which store the cluster metadata, such as partition assignments.
 
-Consensus among the lock nodes is tested elsewhere (raftsim.py). Here they always agree.
+All lock nodes see the same metadata changes, each with a random lag. Consensus among them is tested
+elsewhere (raftsim.py).
 """
 
 from __future__ import annotations

@@ -74,7 +74,10 @@ class SimLoop:
         self.failure = self.failure or context.get("exception") or RuntimeError(context["message"])
 
     def run(self, action: Callable[[], object]) -> None:
-        """Run `action` with this loop set as the running loop, and raise any recorded failure."""
+        """Run `action` with this loop set as the running loop.
+
+        Then raise any unhandled exception or invariant violation that has occurred on this loop.
+        """
         before = asyncio._get_running_loop()
         asyncio._set_running_loop(self._as_loop)
         try:

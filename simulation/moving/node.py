@@ -1,4 +1,4 @@
-"""A simulated queue node, whose replicas are managed by the real metadata and move services."""
+"""A simulated queue node, whose partition replicas are created and removed by production code."""
 
 from __future__ import annotations
 

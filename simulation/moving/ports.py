@@ -1,4 +1,4 @@
-"""Simulated implementations of the consensus and transport ports that the queue services use."""
+"""Simulated versions of the consensus and transport interfaces that the queue services use."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class SimConsensus(GroupViews):
-    """The subset of engine.ports.Consensus that partition moves need."""
+    """The part of `engine.ports.Consensus` that is needed to move partitions between nodes."""
 
     stopped = False
 

@@ -1,4 +1,4 @@
-"""One simulation run of partition moves: a queue workload, faults, and changes of queue nodes."""
+"""Simulates queue nodes joining and leaving under load and faults, which moves partitions."""
 
 from __future__ import annotations
 
@@ -158,7 +158,7 @@ class Moving(Simulation):
         return False
 
     def _quiet(self) -> bool:
-        """Return True if all queues are empty and every node is a full cluster member."""
+        """Return True if all queues are empty, and no node is joining, leaving or corrupt."""
         all_present = len(self.members()) == len(self.nodes)
         return all_present and all(each.quiet() for each in self.workloads.values())
 

@@ -26,7 +26,10 @@ from dss.storage.group_logs import GroupState
 
 @contextlib.contextmanager
 def quorum_raises_the_level() -> Iterator[None]:
-    """Planted bug: raise the feature level once a quorum supports it, instead of all members."""
+    """Planted bug: raise a Raft group's data format version once a quorum of members supports it.
+
+    The leader should wait until all members support the new version.
+    """
 
     def broken(group: Group, own: int, supports: Callable[[Member], int]) -> int:
         raft = group.raft
@@ -71,7 +74,7 @@ def level_changes_at_a_restart() -> Iterator[None]:
 
 @contextlib.contextmanager
 def member_added_below_the_level() -> Iterator[None]:
-    """Planted bug: add a member that does not support the Raft group's feature level."""
+    """Planted bug: add a member whose release is too old for the Raft group's data format."""
     original = Leadership._add_refusal
 
     def broken(self: Leadership, event: fx.ChangeMembers) -> str:

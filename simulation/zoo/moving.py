@@ -1,4 +1,4 @@
-"""Planted bugs in partition moves, which the move simulation must detect."""
+"""Planted bugs in moving partitions between queue nodes, which the simulator must detect."""
 
 from __future__ import annotations
 

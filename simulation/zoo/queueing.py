@@ -132,7 +132,7 @@ def key_order_lost_in_a_snapshot() -> Iterator[None]:
 
 @contextlib.contextmanager
 def extend_by_half() -> Iterator[None]:
-    """Planted bug: extend a lease by only half the requested time."""
+    """Planted bug: extend a message's visibility timeout by only half the requested time."""
     original = QueueMachine._extend
 
     def broken(self: QueueMachine, command: Any) -> Result:
@@ -229,9 +229,10 @@ def redriven_message_keeps_its_tries() -> Iterator[None]:
 
 @contextlib.contextmanager
 def redriven_record_breaks_the_heap() -> Iterator[None]:
-    """Planted bug: remove `Record.__lt__`, so that two heap entries with equal keys raise an error.
+    """Planted bug: stored messages (`Record`) cannot be compared, so a tie in a heap raises.
 
-    Keys can be equal when a dead letter is requeued while a heap still has an old entry for it.
+    A tie can occur when a dead letter is requeued while one of the queue's heaps still has an old
+    entry for that message.
     """
 
     def broken(self: Record, other: Record) -> Any:

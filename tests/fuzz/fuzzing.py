@@ -74,7 +74,7 @@ class Fuzzer:
         return sum(self.statuses.values())
 
     def run(self, cases: int) -> None:
-        """Run at least `cases` cases, spread over all operations."""
+        """Send at least `cases` generated requests, spread over all of the API's endpoints."""
         share = max(2, round(min(cases, ROUND_CASES) / len(self.operations) / 2))
         while self.cases < cases:
             self._seed += 1
@@ -109,7 +109,10 @@ class Fuzzer:
         one()
 
     def _use_real_values(self, case: Case) -> None:
-        """Replace most random values in `case` with known names, session ids and tokens."""
+        """Make `case` likely to refer to objects that exist, by replacing most random values.
+
+        Names come from a small pool. Session ids, tokens and receipts come from earlier responses.
+        """
         for name in case.path_parameters or {}:
             if self._random.random() < (
                 REAL_FRACTION if case.method != "DELETE" else 1 - REAL_FRACTION

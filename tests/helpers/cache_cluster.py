@@ -93,7 +93,10 @@ class Cluster:
 
 @asynccontextmanager
 async def cluster(folder: Path, count: int = 2, *, options: str = "") -> AsyncIterator[Cluster]:
-    """Run a ready cluster with a SQLite backing store in `folder`. `options` is the URL's query."""
+    """Run `count` cache nodes with a SQLite backing store in `folder`, and yield them when ready.
+
+    `options` is a query string to append to the backing store's URL.
+    """
     cache_nodes = Cluster(count, f"sqlite://{folder}/memory.db{options}")
     try:
         for name in cache_nodes.configs:

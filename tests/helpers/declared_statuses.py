@@ -14,9 +14,9 @@ from dss.api.routes import Route
 
 
 def check_declared_statuses(routes: Sequence[Route], *, tokens: bool = False) -> TraceConfig:
-    """Return a ClientSession trace that fails a request if its response status is not declared.
+    """Return an aiohttp trace that fails a request if OpenAPI does not list its response status.
 
-    Requests that match no route are not checked.
+    The OpenAPI document is built from `routes`. Requests that match no route are not checked.
     """
     api = msgspec.json.decode(openapi.document(routes, "any", tokens=tokens))
     operations = [

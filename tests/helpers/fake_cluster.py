@@ -126,7 +126,7 @@ class FakeCluster:
         return self.machine.codec.decode_args(op, msgspec.msgpack.encode(args))
 
     async def push(self, body: Any) -> None:
-        """Send a push notification on every open stream."""
+        """Send a push notification to every client that is connected by WebSocket."""
         for ws in self.streams:
             if not ws.closed:
                 await ws.send_bytes(msgspec.msgpack.encode([[0, 200, body]]))

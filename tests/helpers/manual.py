@@ -59,7 +59,7 @@ class Example(NamedTuple):
 
 
 def examples(page: Path) -> list[Example]:
-    """Return a manual page's examples in order, or none if the page is generated from code."""
+    """Return the code blocks of a docs page in order, or [] if the page is generated from code."""
     text = page.read_text()
     if text.startswith(GENERATED):
         return []
@@ -76,14 +76,14 @@ def examples(page: Path) -> list[Example]:
 
 
 class Command(NamedTuple):
-    """A command in a `console` example, and the output that the page shows for it."""
+    """A command in a shell session in the docs, and the output that the docs show for it."""
 
     text: str
     shown: str
 
 
 def commands(example: Example) -> list[Command]:
-    """Split a `console` example into its commands."""
+    """Split a shell session from the docs (a `console` code block) into its commands."""
     parts = re.split(r"^\$ ", example.text, flags=re.MULTILINE)[1:]
     found = []
     for part in parts:

@@ -57,7 +57,7 @@ class Group:
 
 
 class World:
-    """An in-process cluster on fake Raft groups, each of which starts at feature level `level`."""
+    """An in-process cluster on fake Raft groups. `level` is their initial data format version."""
 
     def __init__(
         self, locks: int = 1, queues: int = 3, level: int = FEATURE_LEVEL, **settings: Any
@@ -99,7 +99,7 @@ class World:
         return node
 
     async def restart(self, node_id: str, *, new_disk: str = "") -> Node:
-        """Restart a node, using the peer lists from the latest `list_nodes` call.
+        """Restart a node with the current RAFT_PEERS and QUEUE_NODES (see `list_nodes`).
 
         If `new_disk` is given, the node gets an empty disk with that id. Otherwise, it keeps its
         data.

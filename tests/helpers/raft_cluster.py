@@ -330,7 +330,7 @@ class Cluster:
         self.settle_local()
 
     def settle_local(self) -> None:
-        """Deliver the pending events that nodes send to themselves, snapshot installs first."""
+        """Notify each node's Raft core of its finished snapshot installs, then applied entries."""
         while self.now_first or self.later:
             node, event = (self.now_first or self.later).pop(0)
             node.step(event)
@@ -413,7 +413,7 @@ class Cluster:
     # --- invariants ------------------------------------------------------------------------
 
     def note_applied(self, node: Node, entry: msg.Entry) -> None:
-        """Check state machine safety: all nodes apply the same entry at an index (§3.6.3)."""
+        """Check that all nodes apply the same entry at each log index (Raft thesis §3.6.3)."""
         known = self.applied.setdefault(entry.index, entry)
         assert known == entry, f"{node.name} applied {entry}, another applied {known}"
         last = self.applied_by.get(node.name, 0)
@@ -421,13 +421,13 @@ class Cluster:
         self.applied_by[node.name] = entry.index
 
     def check(self, node: Node) -> None:
-        """Check election safety: each term has at most one leader (§3.4)."""
+        """Check election safety: each term has at most one leader (Raft thesis §3.4)."""
         if node.raft.role == "leader":
             known = self.leaders.setdefault(node.raft.term, node.name)
             assert known == node.name, f"{known} and {node.name} lead term {node.raft.term}"
 
     def check_log_matching(self) -> None:
-        """Check log matching: logs that agree on an entry agree on all earlier ones (§3.5)."""
+        """Check that logs that agree on an entry agree on all earlier ones (Raft thesis §3.5)."""
         rafts = [n.raft for n in self.nodes.values()]
         for a in rafts:
             for b in rafts:

@@ -60,7 +60,7 @@ class Sink:
 
 
 class Process:
-    """One test node: its peer links, Raft host, simulated disk and `Tally` test state machine."""
+    """One test node: its peer links, Raft runtime, simulated disk and a minimal state machine."""
 
     def __init__(self, name, nodes, *, disk=None, level=FEATURE_LEVEL):
         self.name = name

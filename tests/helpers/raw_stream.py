@@ -1,4 +1,4 @@
-"""A minimal stream client for tests, which sends raw requests and records the response frames."""
+"""A minimal WebSocket client for tests, which sends raw requests and records the responses."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ RESPONSE_TIMEOUT_S: Final = 5.0
 
 
 class RawStream:
-    """One stream connection. It fails an assertion if a request gets two responses."""
+    """A test client on one WebSocket. It fails an assertion if a request gets two responses."""
 
     def __init__(self, ws: aiohttp.ClientWebSocketResponse) -> None:
         self.ws = ws

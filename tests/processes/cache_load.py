@@ -72,7 +72,7 @@ class Client(threading.Thread):
                 )
 
     def send_request(self, value: bytes | None) -> str:
-        """Send one request, and return a description of any violation in the response, or ""."""
+        """Read or write the key once. Describe any stale or unexpected response, or return ""."""
         min_version, url = self.key.newest, self.load.cluster.url(self.node)
         reply = request(self.method, f"{url}/v1/cache/{self.key.name}", raw=value)
         if reply.status in (0, 429, 503, 504):

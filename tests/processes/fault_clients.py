@@ -1,4 +1,4 @@
-"""HTTP and stream clients that make one attempt per request, over persistent connections."""
+"""HTTP and WebSocket lock clients that keep their connections open and never retry a request."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ class LockClient(Protocol):
     ) -> tuple[int, Any]: ...
 
     def start_session(self) -> None:
-        """Reset the sequence numbers for a new session."""
+        """Restart the numbering of requests, if this client numbers them, for a new session."""
 
     def next_key(self) -> str:
         """Return a new idempotency key. All attempts of one request must use the same key."""

@@ -89,7 +89,7 @@ def read_log(data: Path) -> Log:
 
 
 def tear_tail(data: Path) -> int:
-    """Append a partial record, as a crash during a write would, and return its length in bytes."""
+    """Append a partial record to the WAL, as a crash during a write would. Return its length."""
     log = read_log(data)
     payload = b"x" * 200
     head, _ = frame(log.seed, 5, payload)
@@ -111,7 +111,7 @@ def truncate_below_durable_mark(data: Path) -> int:
 
 
 def flip_bit(data: Path) -> int:
-    """Flip one bit in the middle of the durable part of the log, and return its offset."""
+    """Flip a bit in the middle of the synced part of the last WAL file. Return the byte offset."""
     log = read_log(data)
     at = log.bound.offset // 2
     with open(log.path, "r+b") as file:
@@ -147,7 +147,7 @@ def assert_refuses_to_start(cluster: FaultCluster, name: str) -> str:
 
 
 def start_empty(cluster: FaultCluster, name: str) -> None:
-    """Start a node with a wiped disk, and wait until `/readyz` asks for it to be replaced."""
+    """Wipe a node's disk, start the node, and wait until `/readyz` says to replace the node."""
     for path in cluster.dir_of(name).iterdir():
         shutil.rmtree(path) if path.is_dir() else path.unlink()
     cluster.start_node(name)

@@ -48,9 +48,10 @@ class Delivery:
 
 
 class Ledger:
-    """The record of all sends and deliveries.
+    """The record of all sends and deliveries in a queue fault test.
 
-    The producer fills `sent`, and `read` loads new events from the workers' journals.
+    The producer fills `sent`. `read` loads the deliveries from the files in which the worker
+    processes log them.
     """
 
     def __init__(self) -> None:
@@ -108,7 +109,10 @@ class Ledger:
         }
 
     def held_by(self, worker: str) -> set[str]:
-        """Return the IDs of the messages that a process holds, or held when it was killed."""
+        """Return the IDs of the messages that `worker` has received and is still responsible for.
+
+        For a killed worker, these are the messages that it had when it was killed.
+        """
         return {
             delivery.id
             for delivery in list(self.deliveries.values())

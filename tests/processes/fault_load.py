@@ -136,7 +136,7 @@ class _Client:
         return self.session_id[:8]
 
     def run_session(self) -> None:
-        """Use one session until an outcome is unknown or the load stops, and then end it."""
+        """Use one session until a request's outcome is unknown or the test stops, then end it."""
         load = self.load
         status, body = self._attempt("session.create", "", {"ttl_ms": SESSION_MS})
         if status != 201:

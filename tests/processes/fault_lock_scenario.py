@@ -1,4 +1,4 @@
-"""Runs a lock cluster under load, measures each injected fault, and checks the history."""
+"""Runs lock clients under faults, measures each outage, and checks for linearizability."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ class LockScenario:
 
 @contextlib.contextmanager
 def lock_scenario(cluster: FaultCluster) -> Iterator[LockScenario]:
-    """Run the workload before, during and after the `with` block, and then check its history."""
+    """Run lock clients around the `with` block, then check that their results are linearizable."""
     cluster.heal()
     cluster.wait_ready()
     scenario = LockScenario(cluster)

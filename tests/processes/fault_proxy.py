@@ -41,7 +41,7 @@ class Rule:
 
 
 class Proxy:
-    """The proxy server, with its fault rules and connections. It runs in a child process."""
+    """A TCP proxy that injects network faults between nodes. It runs in a child process."""
 
     def __init__(self) -> None:
         self.rules: dict[tuple[str, str], Rule] = {}
@@ -52,7 +52,10 @@ class Proxy:
         return self.rules.setdefault((source, target), Rule())
 
     async def listen(self, dialer: str, target: str, port: int) -> int:
-        """Open a port through which `dialer` reaches `target` at `port`, and return its number."""
+        """Open and return a proxy port that forwards connections from `dialer` to `target`.
+
+        `port` is the port on which `target` really listens.
+        """
         loop = asyncio.get_running_loop()
 
         def accepted() -> asyncio.Protocol:
@@ -184,7 +187,7 @@ class _Pipe(asyncio.Protocol):
             self.other.transport.close()
 
     def abort(self) -> None:
-        """Send RST to both sides, regardless of the rules."""
+        """Send RST to both ends of the connection, even if the link between them is cut."""
         for pipe in (self, self.other):
             self.proxy.pipes.discard(pipe)
             transport, pipe.transport = pipe.transport, None
@@ -197,7 +200,7 @@ class _Pipe(asyncio.Protocol):
 
 
 async def serve() -> None:
-    """Execute the JSON commands on standard input until EOF."""
+    """Run the proxy. Execute the JSON commands that `FaultProxy` writes to stdin, until EOF."""
     proxy = Proxy()
     loop = asyncio.get_running_loop()
     commands = asyncio.StreamReader()

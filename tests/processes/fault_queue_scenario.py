@@ -1,4 +1,4 @@
-"""An ordered-queue workload for fault tests: a producer, two worker processes and a ledger."""
+"""Runs a producer and two worker processes on an ordered queue, and checks every delivery."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ class QueueWorkload:
         return self.directory / f"{name}.journal"
 
     def read(self) -> Ledger:
-        """Load the workers' new events into the ledger, and return the ledger."""
+        """Return the record of all sends and deliveries, updated from the workers' log files."""
         self.ledger.read(map(self._journal_path, list(self.processes)))
         return self.ledger
 
@@ -147,8 +147,9 @@ class QueueWorkload:
         self._until(try_pause, f"{name} has messages")
 
     def finish(self) -> None:
-        """Drain the queue and check the ledger, then redrive the poison messages and stop the
-        workers.
+        """Drain the queue, check all recorded deliveries, and stop the workers.
+
+        Before the workers stop, requeue the dead letters and check that they are now processed.
         """
         self._stopped.set()
         self._until(lambda: not self._producer.is_alive(), "every send is acknowledged")
@@ -188,7 +189,7 @@ class QueueWorkload:
             raise AssertionError(f"{error}\n{self.report()}") from None
 
     def report(self) -> str:
-        """Return the tail of each worker's log and the cluster's report."""
+        """Return the tails of the workers' and the nodes' logs, for a failure message."""
         logs = [
             f"--- {log.name}\n{log.read_text()[-2_000:]}" for log in self.directory.glob("*.log")
         ]
@@ -239,7 +240,10 @@ class QueueScenario(NamedTuple):
 def queue_scenario(
     cluster: FaultCluster, directory: Path, *, victim: str
 ) -> Iterator[QueueScenario]:
-    """Run the worker, consumer and batch workloads around the `with` block, and then check them."""
+    """Run three queue workloads around the `with` block, and then check their deliveries.
+
+    One uses the SDK's `Worker`, one uses `consume()`, and one sends and receives in batches.
+    """
     healthy = cluster.others(victim)[0]
     with contextlib.ExitStack() as stack:
         batches = stack.enter_context(

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 
 class Row(NamedTuple):
-    """The measurements for one fault, in milliseconds."""
+    """One row of the fault tests' report: the lock service's outage and latency during a fault."""
 
     fault: str
     nodes: int

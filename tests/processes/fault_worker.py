@@ -31,7 +31,10 @@ SETTLED: Final = ("ack", "nack", "reject", "release")
 
 
 class Journal:
-    """An append-only log of the events of each delivery, keyed by receipt."""
+    """A file in which this worker logs when it receives, processes and acks each message.
+
+    Each line is a JSON event, which identifies the delivery by its receipt.
+    """
 
     def __init__(self, path: str) -> None:
         self._file = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT)

@@ -32,7 +32,7 @@ def event_stream(url: str, query: str = "") -> Any:
 
 
 def events(url: str, prefix: str, since: int, count: int) -> list[dict[str, Any]]:
-    """Return the next `count` events after `since` from this node's event stream."""
+    """Return `count` lock events from the node at `url`, starting after the event id `since`."""
     found: list[dict[str, Any]] = []
     with event_stream(url, f"prefix={prefix}&since={since}") as stream:
         while len(found) < count:

@@ -1,4 +1,4 @@
-"""Tests that run clients and servers in one process get a controlled clock."""
+"""Gives most unit tests a fake monotonic clock, so that a busy machine causes no timeouts."""
 
 from __future__ import annotations
 

@@ -230,7 +230,7 @@ namespaceSelector:
 
 
 def _monitoring() -> str:
-    """Return the template of the objects for an existing Prometheus Operator and Grafana."""
+    """Return the template of the ServiceMonitors, PrometheusRule and Grafana dashboard."""
     nodes = {
         "selector": {"matchLabels": {"app.kubernetes.io/name": "dss"}},
         "namespaceSelector": "$namespaces",

@@ -134,9 +134,10 @@ def _row(path: str, schema: Schema, *more_cells: str) -> str:
 
 
 def _component_row(field: str, schemas: dict[str, Schema], root: Schema) -> str:
-    """Return the table row for a spec field that several components have, such as `storage.size`.
+    """Return the table row for a field, such as `storage.size`, that recurs in a DSSCluster spec.
 
-    `schemas` holds the field's schema in each component.
+    `schemas` maps each section that has the field (`lock`, `queue`, `redis`, ...) to the field's
+    schema there.
     """
     defaults = {component: _default(schema) for component, schema in schemas.items()}
     component, schema = next(iter(schemas.items()))

@@ -120,7 +120,11 @@ def _rbac() -> list[Object]:
 
 
 def _roles(kind: str, scopes: tuple[str, ...]) -> list[Object]:
-    """Return a Role or ClusterRole with the rules of `scopes`, and its binding."""
+    """Return a Role or ClusterRole for the operator, and its binding.
+
+    `scopes` selects the permissions: those for the `watched` namespaces, for the operator's `own`
+    namespace, or for cluster-scoped resources (`everywhere`).
+    """
     role = _base_object(
         _ROLES, kind, NAME, rules=[r for scope in scopes for r in rbac.rules(scope)]
     )

@@ -38,7 +38,7 @@ def make_pod(cluster):
 
 @contextlib.contextmanager
 def clients(cluster, description):
-    """Run the workload during the block and until the cluster has settled afterwards.
+    """Run SDK clients in a pod during the block, and until the cluster's rollout is complete.
 
     Yield a list that is filled with the clients' errors on exit. Fail if a message was lost.
     """

@@ -37,7 +37,7 @@ def manifest(name: str, namespace: str, spec: Object, **annotations: str) -> Obj
 
 
 def small_spec(**changes: Any) -> Object:
-    """Return a spec with one node of each role, without monitoring and ingress."""
+    """Return a DSSCluster spec with one node per role, and no monitoring or ingress."""
     return {
         "lock": {"replicas": 1},
         "queue": {"replicas": 1, "replicationFactor": 1, "partitions": 4},
@@ -284,7 +284,7 @@ class Ledger:
             return False
 
     def check(self) -> None:
-        """Assert that all locks are still held and all acknowledged messages can be received."""
+        """Assert that every recorded lock is still held and every sent message can be received."""
         api = self.cluster.api
         for name, token in self.locks.items():
             path = f"/v1/locks/{name}"
@@ -340,7 +340,7 @@ def retry_until_ok(
 
 
 class Traffic:
-    """Writes continuously to all three services and measures the longest outage of each."""
+    """Writes continuously to the lock, queue and cache services, and measures their outages."""
 
     def __init__(self, ledger: Ledger) -> None:
         self._ledger = ledger

@@ -1,4 +1,4 @@
-"""The lock routes on a real aiohttp server, over a fake consensus."""
+"""Serves the lock HTTP API for tests, on a real aiohttp server with a fake Raft group."""
 
 import asyncio
 import socket

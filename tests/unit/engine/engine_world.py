@@ -1,4 +1,4 @@
-"""Several engines in one process, with simulated disks and messages delivered by the test."""
+"""Runs several Raft engines in one process, on simulated disks. The test delivers messages."""
 
 import random
 from collections import deque

@@ -1,4 +1,4 @@
-"""Tiny Python programs that the supervisor tests run instead of real nodes."""
+"""Tiny Python programs that replace real nodes in the tests of `dss up`'s process supervisor."""
 
 from __future__ import annotations
 

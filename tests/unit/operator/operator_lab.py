@@ -272,7 +272,7 @@ class Lab:
         return next(c["message"] for c in self.status["conditions"] if c["type"] == kind)
 
     def state(self) -> dict[str, Any]:
-        """Return all owned objects, without the fields that vary between runs."""
+        """Return the objects that the operator manages, without fields that vary between runs."""
         found = {}
         others = (
             "events", "leases", "dssclusters", "pods", "persistentvolumeclaims",

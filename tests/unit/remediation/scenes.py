@@ -24,7 +24,7 @@ Change = Callable[[Scene], Scene]
 
 
 def split_vote(voters: tuple[str, ...] = VOTERS, groups: tuple[int, ...] = (1,)) -> Scene:
-    """Return a scene in which every voter votes for itself in each of six new terms."""
+    """Return Raft status samples in which every voter votes for itself in each of six new terms."""
     return [
         Sample(
             at_ms=at_ms,
@@ -51,7 +51,7 @@ def split_vote(voters: tuple[str, ...] = VOTERS, groups: tuple[int, ...] = (1,))
 
 
 def led(scene: Scene, leader: str, *followers: str) -> Scene:
-    """Return the scene with `followers` following `leader` in the latest samples."""
+    """Return the Raft status samples, with `followers` following `leader` in the newest poll."""
     last = [s for s in scene if s.at_ms == NOW_MS]
     term = max((g.term for s in last for g in s.groups), default=0)
 
@@ -71,7 +71,10 @@ def with_group(sample: Sample, **fields: Any) -> Sample:
 
 
 def only(member: str = "", at: int | None = None) -> Callable[[Sample], bool]:
-    """Return a sample filter by member and by index (-1 is the newest). Both default to all."""
+    """Return a predicate that selects the Raft status samples of `member` from poll number `at`.
+
+    Poll -1 is the newest. By default, all members and all polls match.
+    """
     return lambda sample: (
         (not member or sample.member == member) and (at is None or sample.at_ms == TIMES_MS[at])
     )

@@ -35,7 +35,7 @@ def entries(first: int, last: int, term: int = 1, size: int = 20) -> list[Entry]
 
 
 def plain(states: dict[int, GroupState]) -> State:
-    """Convert recovered group states to tuples that can be compared with the model."""
+    """Convert each Raft group's state, as recovered from the WAL, to a tuple for comparison."""
     return {
         group: (
             state.configuration,
@@ -62,7 +62,7 @@ class Writer:
         self.attach(files)
 
     def attach(self, files: SimFiles) -> None:
-        """Open the WAL on `files`, and check the recovered state against the history."""
+        """Open the WAL on `files`, and check the recovered state against the records written."""
         self.files = files
         self.wal, recovered = Wal.open(files, segment_bytes=SEGMENT_BYTES)
         self.history = [self.check(recovered)]

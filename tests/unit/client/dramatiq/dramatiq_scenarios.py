@@ -14,7 +14,7 @@ from dss.dramatiq import DssBroker
 
 
 def with_broker(scenario: Callable[[DssBroker], None], **options: Any) -> None:
-    """Run `scenario` with a new broker. It runs in a thread, because Dramatiq's API blocks."""
+    """Run `scenario` with a new broker, in a separate thread because Dramatiq's API blocks."""
 
     def work(urls: list[str]) -> None:
         broker = DssBroker(sync.connect(urls), **options)

@@ -1,6 +1,7 @@
 """A deliberately naive reference model of the lock rules, using flat lists and full scans.
 
-It is the oracle for `test_lock_random.py`, and shares only the command structs with the machine.
+`test_lock_random.py` compares the real lock state machine with this model. The two share only the
+command structs.
 """
 
 from __future__ import annotations
@@ -271,7 +272,7 @@ class Model:
     ) -> Wait:
         """Build the wait queue entry for an acquire or upgrade request, positioned last.
 
-        If the request is a retry that kept its earlier position, `try_then_wait` restores that.
+        If the request is a retry, `try_then_wait` may then move it to its earlier position.
         """
         return Wait(
             self.ticket + 1,

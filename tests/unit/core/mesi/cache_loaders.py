@@ -30,7 +30,7 @@ FAR_MS = 600_000
 
 
 class Loaders:
-    """Simulated clients that cache a database row and increment a counter, with their results."""
+    """Simulated clients that test read-through caching of a database row, and atomic increments."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -79,7 +79,7 @@ class Loaders:
         node.request(lambda ref: fx.Write(ref, COUNTER, INCR, delta=1, if_match=if_match), done)
 
     def judge(self) -> None:
-        """Assert that the counter's final value matches the increments. Call it after the run."""
+        """After the run, assert that the cached counter matches the clients' increments."""
         if self.world.forgetful:
             return
         found = self.world.memory.value(COUNTER)

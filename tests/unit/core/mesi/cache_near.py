@@ -84,7 +84,8 @@ class NearReader:
     def resume_later(self, on_response: Callable[[], None]) -> None:
         """Run `on_response` after a short delay, like an asyncio task that is woken by a response.
 
-        An invalidation that arrives after the response may therefore be handled before it.
+        An invalidation that arrives after the response may therefore be handled before
+        `on_response` runs.
         """
         stream = self.streams
         self.woken = max(self.woken, self.world.now + self.world.random.choice([0, 0, 1]))

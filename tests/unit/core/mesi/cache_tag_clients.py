@@ -1,7 +1,8 @@
-"""Runs the production tag code (services/cache/) against the simulated cluster of cache_world.py.
+"""Tests the cache's tag-based invalidation on the simulated cluster of cache_world.py.
 
-That code is written for asyncio, so it runs on an event loop that the simulated world drives. A
-seed therefore determines the whole run.
+Invalidating a tag invalidates every value that was stored with that tag. The production code
+(services/cache/) is written for asyncio, so it runs on an event loop that the simulated world
+drives. A seed therefore determines the whole run.
 
 The property under test: once a tag's invalidation has returned, no new read returns a value that
 was tagged before the invalidation started. A value counts as tagged from the earliest of these
@@ -40,7 +41,7 @@ ID_STEP = 1_000
 
 
 class SimLoop(asyncio.AbstractEventLoop):
-    """The part of an event loop that tasks and futures need, on the world's simulated time."""
+    """A minimal asyncio event loop that runs tasks and futures in the simulation's time."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -97,7 +98,7 @@ class SimService(CacheService):
 
 
 class TagWorld(World):
-    """A simulated cluster that also assigns a home node to each tag and each tagged key."""
+    """A simulated cache cluster with extra keys for tag tests, each assigned to a random node."""
 
     def __init__(self, seed: int) -> None:
         super().__init__(seed, takeover_enabled=seed % 2 == 0)
@@ -185,7 +186,7 @@ class TagClients:
         self.counts["invalidations"] += 1
 
     async def get(self, service: SimService) -> None:
-        """Read a tagged key and check that the value is not stale.
+        """Read a key, and check that none of the value's tags had been invalidated.
 
         Like a real WebSocket read, this tries the node's local cache before asking other nodes.
         """
@@ -211,14 +212,14 @@ class TagClients:
         await self._increment(service, key)
 
     async def _increment(self, service: SimService, key: str) -> None:
-        """Increment a value, and check the result for staleness as if it had been read."""
+        """Increment `key`, and check that the result does not build on an invalidated value."""
         cutoffs = dict(self._invalidated_at)
         outcome = await operations.increment(service, key, 1)
         if outcome.status < 400:
             self._check_value(outcome.value, cutoffs)
 
     async def touch(self, service: SimService) -> None:
-        """Rewrite a value's TTL, which must not bring an invalidated value back."""
+        """Reset a random key's TTL. This must not revive a value whose tag was invalidated."""
         await operations.touch(service, self._random.choice(TAGGED_KEYS), None)
 
     async def check_recovery(self, service: SimService) -> None:
@@ -280,7 +281,10 @@ class TagClients:
 
 
 def simulate_tags(seed: int) -> Counter[str]:
-    """Run one seed: operations under faults, then recovery. Return counts of what was exercised."""
+    """Simulate cache clients that use tags under faults, then check that the cluster recovers.
+
+    Return how often each kind of event, such as a failed operation, occurred.
+    """
     world = TagWorld(seed)
     loop = SimLoop(world)
     clients = TagClients(world, loop)

@@ -1,14 +1,15 @@
-"""A seeded simulation of cache nodes: real coherence cores and real SQL, with injected faults.
+"""A seeded simulation of cache nodes: real coherence logic and real SQL, with injected faults.
 
 The backing store is `dss.memory.tables` on an in-memory SQLite database. The faults are:
 
 * Messages are delayed, reordered and duplicated. Links break, losing what is in flight, and heal.
 * Nodes pause, crash and restart. Their clocks run at different rates within the drift bound.
-* Nodes shut down gracefully and return. A successor serves their keys, unless a legacy node is
-  present. The store may apply a successor's request to take over slots after the request timed out.
+* Nodes shut down gracefully and return. Another node, the successor, serves their keys meanwhile,
+  unless some node runs an old release without failover. The store may apply the successor's request
+  to take over those keys after the request timed out.
 * The store is slow, refuses operations, or leaves a write's outcome unknown and applies it late or
   never.
-* The store loses everything, some slot records or some values, or rolls back to a snapshot.
+* The store loses everything, some hash slots' records or some values, or reverts to a snapshot.
 
 Optional clients cache a database row (cache_loaders.py) or keep near caches (cache_near.py).
 
@@ -83,7 +84,10 @@ Rows = dict[str, list[tuple[Any, ...]]]
 
 
 class SimMemory:
-    """The simulated backing store: production SQL on a database that tests can roll back."""
+    """The cache's simulated backing store: an in-memory SQLite database that can lose data.
+
+    It runs the same SQL statements as the real backing store.
+    """
 
     TABLES = ("slots", "floors", "lines")
 
@@ -106,8 +110,8 @@ class SimMemory:
     def apply(self, ledger: Ledger | None, stamp: Stamp, effect: Any) -> Any:
         """Execute a node's read or write in the backing store, and return the result event.
 
-        A successful write is also recorded in the calling node's `ledger`. Pass None for `ledger`
-        if the request has already timed out at that node.
+        `ledger` is the calling node's record of its acknowledged writes, and a successful write is
+        added to it. Pass None if the request has already timed out at that node.
         """
         key, txn, database = effect.key, effect.txn, self.database
         if isinstance(effect, fx.ReadMemory):
@@ -151,7 +155,7 @@ class SimMemory:
         return row
 
     def owner(self, slot: int) -> str:
-        """Return the id of the node that owns the slot, or "" if the slot has no record."""
+        """Return the id of the node that the backing store lists as owner of a hash slot, or ""."""
         row = self.row(slot)
         return row[0].partition("#")[0] if row else ""
 
@@ -324,7 +328,7 @@ class SimNode:
             self.feed_waiting()
 
     def feed_waiting(self) -> None:
-        """Pass the buffered events to this node in order, now or as soon as it is unpaused."""
+        """Once this node's pause ends, handle the events that arrived during it, in order."""
         if self.world.now < self.paused_until:
             self.world.at(self.paused_until, self.feed_waiting)
             return
@@ -483,9 +487,9 @@ class World:
 
     Args:
         older: the probability that a node starts with an old release that has no failover.
-        mixed_leases: if True, nodes lease cached copies for different durations.
-        loads: if True, some clients cache a database row.
-        near: if True, some clients have near caches.
+        mixed_leases: if True, the nodes differ in how long a cached copy stays valid unrenewed.
+        loads: if True, some clients use the cache in front of a simulated database.
+        near: if True, some clients also keep values in an in-process (near) cache.
         takeover_enabled: if True, nodes take over the keys of failed peers, and faults last longer.
         audit_ms: how often a node compares its cached copies with the nodes that own the keys.
     """
@@ -711,7 +715,7 @@ class World:
     # --- data loss in the backing store -----------------------------------------------------
 
     def forget(self) -> None:
-        """Inject one random data loss, and allow the affected keys to be missing from now on."""
+        """Make the backing store lose random data, and allow reads of the affected keys to miss."""
         self.forgetful = True
         node = self.random.choice(list(self.nodes.values()))
         # the node and the store shared a machine
@@ -755,9 +759,10 @@ class World:
         self.history += [Operation(key, "delete", start=self.now, maybe=True) for key in hit]
 
     def accept_rollback(self, slot: int) -> None:
-        """Stop treating the values that a backing store rollback restored in `slot` as stale.
+        """Allow reads of the old values that came back when the backing store lost recent writes.
 
-        A slot is a group of keys. Call this when the nodes can no longer detect the rollback.
+        This applies to the keys in hash slot `slot`. Call it once the cache nodes can no longer
+        detect the loss.
         """
         for restored in self.unnoticed.pop(slot, []):
             self.history.append(restored)
@@ -766,8 +771,9 @@ class World:
     def may_be_read(self, key: str, version: int, value: bytes) -> bool:
         """Return True if a client may read this cached version of `key`.
 
-        Normally, it must be the backing store's version. If the store has lost data, it may be the
-        last acknowledged version, a newer one, or a value that an undetected rollback restored.
+        Normally, `version` must equal the backing store's version. If the store has lost data, any
+        version from the last acknowledged write onwards is allowed. So is an old value that came
+        back when the store reverted to an older state without the cache nodes noticing.
         """
         if not self.forgetful:
             return version == self.memory.version(key)

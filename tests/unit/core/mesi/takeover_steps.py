@@ -9,7 +9,7 @@ from dss.core.mesi.node import CacheNode
 
 
 def node(name: str, *peers: str) -> CacheNode:
-    """Return a started node that is linked to `peers`. Node `a` is the home of every key."""
+    """Return a started cache node that is linked to `peers`. All keys are assigned to node `a`."""
     made = CacheNode(
         name,
         f"{name}1",

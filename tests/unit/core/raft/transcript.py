@@ -39,7 +39,7 @@ KINDS = {msg.NOOP: "no-op", msg.COMMAND: "command", msg.CONFIGURATION: "members"
 
 
 def blocks(text: str) -> list[tuple[list[str], str, list[str]]]:
-    """Parse a transcript into (preceding comment and blank lines, command, expected output)."""
+    """Parse a Raft test script into (preceding comments and blanks, command, expected output)."""
     found = []
     before: list[str] = []
     lines = iter(text.splitlines())
@@ -59,7 +59,7 @@ def blocks(text: str) -> list[tuple[list[str], str, list[str]]]:
 
 
 def replay(path: Path) -> str:
-    """Run a transcript's commands, and return its text with the output of the current code."""
+    """Run the Raft test script at `path`. Return the script with each command's actual output."""
     player = Player()
     written: list[str] = []
     for before, command, _ in blocks(path.read_text()):
@@ -125,7 +125,7 @@ def members(configuration: msg.Configuration) -> str:
 
 
 class Player:
-    """Executes transcript commands. `play` returns the lines that a command prints."""
+    """Executes the commands of a Raft test script. `play` returns the lines that one prints."""
 
     def __init__(self) -> None:
         self.lines: list[str] = []
