@@ -305,8 +305,9 @@ class Chaos:
     def _disk_error(self) -> None:
         """Make a WAL operation fail: a random upcoming one, or the next fsync of several sectors.
 
-        The second case needs its own test. The next WAL record rewrites only some of the sectors
-        that the failed fsync did not persist, so the others remain readable but not durable.
+        The second case is targeted because it is especially dangerous. The next WAL record rewrites
+        only some of the sectors that the failed fsync did not persist, so the others remain
+        readable but not durable.
         """
         files, operations = self._pick().wal_files, self._rng.randrange(1, 20)
         if operations % 2:

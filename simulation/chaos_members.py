@@ -105,7 +105,7 @@ class MemberChanges:
             self.sim.world.after(delay, lambda: self.chaos.restart(node))
 
     def _may_join(self, node: SimNode) -> bool:
-        """Return True once the node's join time has come, or fault injection has ended."""
+        """Return True if `node` may join: its scheduled time has come, or faults have stopped."""
         return self.sim.world.now >= node.joins_ms or not self.chaos.active
 
     def _leader(self, gid: int) -> SimNode | None:

@@ -57,7 +57,11 @@ class Unknown(Exception):
 
 
 class _Event:
-    """A call or return in a linked list. The search unlinks it, and relinks it to backtrack."""
+    """The start (call) or end (return) of one operation, in a list that is ordered by time.
+
+    When the linearizability check picks an operation to take effect next, it unlinks that
+    operation's events from the list. It links them again when it backtracks.
+    """
 
     __slots__ = ("match", "next", "number", "previous")
 

@@ -1,4 +1,4 @@
-"""Builds the Events that report the actions of a reconcile. No I/O."""
+"""Builds the Events that report which objects a reconcile created, changed or deleted. No I/O."""
 
 from __future__ import annotations
 

@@ -66,21 +66,21 @@ class Outcome(msgspec.Struct, kw_only=True):
     """True if an error, such as an unreachable API server, ended the reconcile early."""
 
     def defer(self, action: Action, reason: str) -> None:
-        """Record that an action must wait for a later reconcile."""
+        """Record that a planned Kubernetes write must wait for a later reconcile."""
         self.deferred.add((action.kind, action.name))
         self.waiting.append(f"{action.kind} {action.name}: {reason}")
 
     def affects(self, kind: str, name: str) -> bool:
-        """Return True if an action on this object was executed or deferred."""
+        """Return True if this reconcile executed or deferred a write to the named object."""
         key = (kind, name)
         return key in self.deferred or any((each.kind, each.name) == key for each in self.done)
 
     @property
     def pending_work(self) -> tuple[str, ...]:
-        """Descriptions of the actions that were deferred or just executed.
+        """Descriptions of the planned Kubernetes writes that were deferred or just executed.
 
-        Either kind calls for another reconcile soon. A deferred action must be retried, and the
-        effect of an executed action must be observed.
+        Either kind calls for another reconcile soon. A deferred write must be retried, and the
+        effect of an executed write must be observed.
         """
         return (*self.waiting, *(f"{each.verb} {each.kind} {each.name}" for each in self.done))
 
@@ -105,7 +105,7 @@ class ConflictTracker:
 
 
 class Applier:
-    """Executes the planned actions for one cluster against the API server."""
+    """Executes the planned writes to one cluster's Kubernetes objects."""
 
     def __init__(self, kube: Kube, clock: Callable[[], float]) -> None:
         self._kube = kube
@@ -114,14 +114,14 @@ class Applier:
     async def execute(
         self, actions: Sequence[Action], namespace: str, uid: str, outcome: Outcome
     ) -> None:
-        """Execute the actions in order, and record the results in `outcome`.
+        """Execute the planned Kubernetes writes in order, and record the results in `outcome`.
 
         A rejected action does not stop the others. If an exception is raised, `outcome` holds the
         results so far.
 
         Raises:
             ApiError: the API server is unreachable or overloaded.
-            LeaseNotHeld: this process lost the Lease.
+            LeaseNotHeld: this process lost the leader election Lease.
         """
         for action in actions:
             try:
@@ -252,12 +252,12 @@ class Applier:
         return live
 
     def _record_result(self, action: Action, live: Object | None, outcome: Outcome) -> None:
-        """Record the action as done, or as refused if the write did not produce the desired object.
+        """Record a Kubernetes write as done, or as refused if it did not yield the desired object.
 
         `live` is the object that the write returned. If it differs from the desired object, a
         webhook or the API server is rewriting it, so a retry would not help. Extra fields in `live`
-        are ignored, because the next reconcile removes them. The exception is a `strip` action,
-        which was itself meant to remove them.
+        are ignored, because the next reconcile removes them. They do count if this write was itself
+        meant to remove them (a `strip` action).
         """
         remaining = differences(action.obj, live) if live is not None else []
         changed = [str(each) for each in remaining if action.verb == "strip" or not each.extra]

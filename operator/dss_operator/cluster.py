@@ -2,13 +2,13 @@
 
 The task alternates between two activities:
 
-* A *reconcile* reads the resource and the observed state, renders the desired state, plans and
+* A *reconcile* reads the DSSCluster and its live objects, renders the desired state, plans and
   applies the difference, restarts outdated pods, and writes the status. It runs after a watch
   event, and at least once per resync interval.
-* A *sample* polls the nodes' Raft status, runs election remediation, and updates the status.
+* A *sample* polls the nodes' Raft status, acts on stuck Raft elections, and updates the status.
 
 The task survives every error, because each reconcile starts again from the observed state. It ends
-when the resource is deleted. This module only connects the steps: the rules are in plan.py,
+when the DSSCluster is deleted. This module only connects the steps: the rules are in plan.py,
 status.py and `dss.remediation`.
 """
 

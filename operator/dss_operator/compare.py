@@ -163,7 +163,7 @@ def format_differences(diffs: Sequence[Difference]) -> str:
 
 
 def removal_patch(declared: dict[str, Any], extras: Sequence[Difference]) -> dict[str, Any]:
-    """Build a JSON merge patch that removes the extra fields.
+    """Build a JSON merge patch that removes `extras`, the undeclared fields of a live object.
 
     An extra map key is set to null. A merge patch cannot address list items, so an extra item is
     removed by replacing the whole list with the declared one.

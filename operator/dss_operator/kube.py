@@ -327,7 +327,7 @@ class Kube:
 
         Raises:
             ApiError: the call failed.
-            LeaseNotHeld: the call is a write, and this process does not hold the Lease.
+            LeaseNotHeld: the call is a write, and this process lacks the leader election Lease.
         """
         method = _METHODS[verb]
         url = f"{path}?{urlencode(query)}" if query else path

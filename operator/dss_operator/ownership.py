@@ -43,7 +43,7 @@ class Ownership:
         self._seen_at = clock()
 
     async def other_owner(self, resource: Resource) -> str:
-        """Return the Lease name of another operator that manages the cluster.
+        """If another operator manages the cluster, return the name of its leader election Lease.
 
         Return "" if this operator may manage the cluster.
         """

@@ -137,7 +137,10 @@ class Remediator:
         now_ms: int,
         volatile: frozenset[str],
     ) -> list[Diagnosis]:
-        """Record the lock nodes' statuses, and return each Raft group's election diagnosis."""
+        """Record the lock nodes' statuses, and diagnose each Raft group for a stuck election.
+
+        `volatile` holds the members that have no PVC, and so would lose their data in a restart.
+        """
         members = sorted(statuses)
         if self._window.window_ms != policy.window_ms:
             self._window = SampleWindow(policy.window_ms)

@@ -49,7 +49,9 @@ class MemberReplacer:
         now: float,
         in_transit: set[str],
     ) -> None:
-        """Take at most one replacement step per node role. May raise LeaseNotHeld.
+        """Advance the replacement of lock and queue nodes that have lost their disks.
+
+        Each call takes at most one step for each of the two roles. May raise LeaseNotHeld.
 
         Args:
             poll: fetches the members' current Raft status. It is called only if a member is running
@@ -107,7 +109,9 @@ class MemberReplacer:
             return None
 
     async def _execute(self, step: ReplacementStep, address: str, token: str) -> str:
-        """Execute one replacement step. On failure, return text to append to the status message.
+        """Call the API that removes, re-adds or replaces a member that lost its disk.
+
+        Return "" on success, or else text to append to the status message.
 
         The call is awaited, so it completes before the next reconcile starts. Otherwise a delayed
         removal request could remove the member after it had rejoined with its new disk.

@@ -69,7 +69,7 @@ class PodRoller:
         poll: Callable[[], Awaitable[Mapping[str, MemberStatus]]],
         now: float,
     ) -> list[Event]:
-        """Restart the pods that may restart now, and return the Events to emit.
+        """Restart the outdated pods that can safely restart now. Return the Events to emit.
 
         May raise ApiError or LeaseNotHeld.
 
@@ -124,7 +124,7 @@ class PodRoller:
         return frozenset(self._restarted)
 
     async def _restart(self, namespace: str, restart: Restart) -> str:
-        """Evict or delete a pod, and return why that was refused.
+        """Evict or delete a pod. If the API server refuses, return the reason.
 
         Return "" if it succeeded, or if the pod had already been deleted or changed.
         """

@@ -153,7 +153,7 @@ class Runtime:
                 del self._clusters[key]
 
     async def close(self) -> None:
-        """Cancel all tasks, release the Lease, and close the connections."""
+        """Cancel all tasks, release the leader election Lease, and close the connections."""
         tasks = [*self._tasks, *self._background_tasks]
         for task in tasks:
             task.cancel()

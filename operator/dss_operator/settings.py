@@ -99,7 +99,10 @@ def _text(value: str) -> str:
 
 
 def _names(value: str) -> tuple[str, ...]:
-    """Parse a list of namespaces, sorted so that the Lease name does not depend on the order."""
+    """Parse a comma-separated list of namespaces, and sort it.
+
+    The leader election Lease is named after this list, and its name must not depend on the order.
+    """
     names = tuple(sorted({name.strip() for name in value.split(",")}))
     if not all(re.fullmatch(r"[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?", name) for name in names):
         raise ValueError("expected a comma-separated list of namespaces")

@@ -1,7 +1,7 @@
-"""The data passed between the steps of a reconcile: the DSSCluster, its live objects and actions.
+"""The data passed between the steps of a reconcile.
 
-observe.py reads the state, plan.py and status.py compute from it, and apply.py executes the
-actions.
+observe.py reads the DSSCluster and its live Kubernetes objects. From those, status.py computes the
+status, and plan.py computes the writes to make (`Action`). apply.py executes the writes.
 """
 
 from __future__ import annotations

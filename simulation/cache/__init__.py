@@ -1,14 +1,14 @@
 """An explicit-state model checker for the cache's coherence protocol.
 
 It explores every order in which messages can reach three cache nodes that share one key. The nodes
-are the real cores, and the backing store runs the real SQL. `python -m simulation.cache` checks all
-scenarios.
+run the production state machines, and the backing store runs the production SQL. `python -m
+simulation.cache` checks all scenarios.
 
 * `scenarios.py`: the client operations and faults to explore
 * `search.py`: breadth-first search over the reachable states
 * `model.py`: the global state (a *world*) and its transitions
 * `in_flight.py`: the messages and operations that can be in flight
-* `failover.py`: heartbeats and probes, for scenarios in which the home fails
+* `failover.py`: heartbeats and probes, for scenarios in which the key's coordinating node fails
 * `invariants.py`: the safety properties, including linearizability
 * `memory.py`: the backing store
 * `near.py`: a client with a near cache

@@ -1,4 +1,6 @@
-"""Models failure detection, for scenarios that kill or partition the cache key's home node.
+"""Models how cache nodes detect that a peer has crashed or is partitioned from them.
+
+The peer that fails is the home node, which coordinates all access to the model's only key.
 
 Each cache node sends periodic liveness checks to every other node. To keep the state space small,
 the model delivers a check and its reply in a single step, or drops the check if the link is cut. It

@@ -1,4 +1,4 @@
-"""Serializes nodes into immutable snapshots, so that the search can recognise equal states.
+"""Serializes cache nodes into snapshots, so that the model checker can recognise equal states.
 
 A node is serialized (frozen) after each step, and deserialized (thawed) for the next. It is pickled
 whole, so no part of its state can be overlooked. Immutable values (strings, messages) are replaced
@@ -26,7 +26,11 @@ from dss.memory.ledger import Ledger
 
 
 class Process:
-    """A simulated cache node: its state machine and its record of writes to the backing store."""
+    """A simulated cache node process.
+
+    `core` is its state machine. `ledger` tracks the version numbers of its writes to the backing
+    store.
+    """
 
     __slots__ = ("core", "ledger")
 

@@ -1,4 +1,4 @@
-"""The safety properties of the model: which results clients may see, and which copies may exist.
+"""The cache model checker's safety properties: which results and copies of a key are allowed.
 
 The backing store executes writes one at a time, so their order is known. A result is correct if it
 matches the key's state at some moment between the request and the response. That checks

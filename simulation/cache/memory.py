@@ -41,7 +41,10 @@ class Outcome(msgspec.Struct, frozen=True):
 
 
 class BackingStore:
-    """Executes store operations. Outcomes are memoized, because they are deterministic."""
+    """The cache model checker's database, which stands in for the store behind the cache nodes.
+
+    Its operations are deterministic, so their outcomes are memoized.
+    """
 
     def __init__(self) -> None:
         self._database = sqlite3.connect(":memory:", isolation_level=None)

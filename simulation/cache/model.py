@@ -1,4 +1,4 @@
-"""The cache model: three real nodes, one key, and every transition of their global state.
+"""The cache model checker's states and transitions, for three cache nodes that share one key.
 
 Node 0 is the key's home node, which coordinates all access to the key. Any item in flight (a
 message, a store operation, a link that is coming up) can arrive next. A scenario's fault budget
@@ -149,7 +149,7 @@ class Scenario(NamedTuple):
 
 
 class View(NamedTuple):
-    """The MESI state and version of one node's copy of the key, and when its next timer is due."""
+    """One cache node's copy of the modelled key (MESI state, version) and next timer deadline."""
 
     copy: tuple[LineState, int]
     due_ms: int
@@ -331,8 +331,8 @@ class Model:
     def is_end(self, world: World) -> bool:
         """Return True if the global state `world` has no message or event left to deliver.
 
-        A pending node restart or reconnection is ignored if the scenario does not explore it. It
-        happens later, during the liveness check.
+        A pending node restart or reconnection counts only if `scenario.recoveries` lists its type.
+        Otherwise it happens later, during the liveness check.
         """
         return not any(self._may_arrive(world, self._items[n]) for n in world.in_flight)
 
@@ -344,7 +344,7 @@ class Model:
         return world
 
     def check(self, world: World) -> None:
-        """Assert that all cached copies of the key are coherent.
+        """Assert that all cached copies of the model's only key are coherent.
 
         Each node's internal invariants are checked in `_step` instead.
         """
@@ -493,7 +493,7 @@ class Model:
         return world
 
     def _kill(self, world: World) -> World:
-        """Crash the key's home node, and drop the messages in flight to and from it.
+        """Crash the node that coordinates the cache key, and drop its messages in both directions.
 
         Dropping them hides no behaviour: the search also explores the orders in which they arrive
         before the crash.
@@ -506,9 +506,10 @@ class Model:
         return world
 
     def _cut(self, world: World) -> World:
-        """Cut the key's home node off from the backing store and from its failover successor.
+        """Cut off the home node, which coordinates the model's only key.
 
-        The home node gets a timeout for each pending write, but the write may still reach the
+        The home node loses its connections to the backing store and to the node that would take
+        over the key. It gets a timeout for each pending write, but the write may still reach the
         store.
         """
         world = self._drop_packets(world, HOME, SUCCESSOR)
@@ -540,7 +541,7 @@ class Model:
         return world
 
     def _lose_data(self, world: World) -> Iterator[World]:
-        """Yield the successor states in which the store has evicted the value or lost all data."""
+        """Yield two successor states: the backing store evicts the key's value, or is wiped."""
         now = world.history[-1]
         if now.value is not None and not now.maybe_lost:
             world = world._replace(history=(*world.history, now._replace(maybe_lost=True)))
@@ -638,7 +639,7 @@ class Model:
 
         Return the id of the new snapshot, and the node's outputs (effects). Each backing store
         operation among the outputs is paired with a `Stamp`, which lets the store check that the
-        node still owns the hash slot.
+        node still owns the key's hash slot.
         """
         process = self.freezer.thaw(number)
         core, ledger = process.core, process.ledger

@@ -1,4 +1,4 @@
-"""Models a client that holds the key in its near cache, at one of the nodes.
+"""Models a client that reads the model's only key from one node and keeps it in a near cache.
 
 A near cache is a cache inside the client's process. The client may read its copy while it has a
 lease from the node. In the model, the client gets the lease and the copy in a single step. The
@@ -70,7 +70,7 @@ def step(core: CacheNode, event: Take | Dropped, now_ms: int) -> list[fx.Effect 
 
 
 def check(copy: Copy, now: KeyState, now_ms: int) -> None:
-    """Assert that a client's near cache has the key's newest version.
+    """Assert that the `copy` in a client's in-process cache matches `now`, the key's newest state.
 
     A copy whose lease has expired may be stale, because the client no longer reads it.
     """

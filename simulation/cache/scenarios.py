@@ -1,6 +1,7 @@
 """The cache model checker's scenarios. Each is small, because every event order is checked.
 
-pytest runs `QUICK`, and `LONG` has the larger ones. Node 0 (`A`) is always the key's home node.
+pytest runs `QUICK`, and `LONG` has the larger ones. All operations use the same cache key. Node 0
+(`A`) is always that key's home: the node that coordinates access to it.
 """
 
 from __future__ import annotations
@@ -54,7 +55,7 @@ _FILL_AND_DELETE: Final = (_LOADERS[1], (ClientOp(B, "delete"),))
 def _taken_over(
     name: str, clients: tuple[tuple[ClientOp, ...], ...], budget: Budget, *before: ClientOp
 ) -> Scenario:
-    """Build a scenario in which the key's home node fails and another node takes over the key."""
+    """Build a scenario in which the node that coordinates the key fails, and another takes over."""
     budget = budget._replace(time_steps=len(TAKEOVER_STEPS_MS))
     return Scenario(
         name, clients, budget, before, ordered=True, time_steps_ms=TAKEOVER_STEPS_MS, recoveries=()

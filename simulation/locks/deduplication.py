@@ -104,7 +104,8 @@ class DeduplicationModel:
     def woken(self, wait: Wait, result: Result) -> None:
         """Record the final `result` of a queued lock request. Its retries must get the same result.
 
-        This also applies when a newer request has replaced the request in the wait queue.
+        If a newer request has taken over the wait queue entry, the result belongs to the newer
+        request.
         """
         for name in dedup_ids_of(wait):
             if self._waiting.pop(name, None) is not None:

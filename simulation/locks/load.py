@@ -79,7 +79,10 @@ class _Reply:
 
 
 class LockWorkload:
-    """Runs and checks the lock clients. Implements `workload.Workload` and `acquires.Watcher`."""
+    """Runs the simulated lock clients, and checks the results that they receive.
+
+    Implements `workload.Workload` and `acquires.Watcher`.
+    """
 
     def __init__(self, sim: Simulation, gid: int) -> None:
         self.sim = sim

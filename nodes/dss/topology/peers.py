@@ -16,7 +16,7 @@ _HOST_PATTERN: Final = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._:-]{0,251}[A-Za-z0-9
 
 
 def parse_peers(text: str) -> tuple[tuple[NodeSpec, ...], list[Fault]]:
-    """Parse and validate one peer list.
+    """Parse and validate a peer list: a JSON array of node ids and addresses.
 
     Returns:
         The nodes whose fields are valid, and the errors with their positions. Parsing stops at the

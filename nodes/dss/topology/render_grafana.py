@@ -337,7 +337,7 @@ def render_dashboard(*, shared: bool = False) -> str:
 
 
 def _filter_by_selected_cluster(panel: dict[str, Any]) -> None:
-    """Rewrite a panel's queries to use the selected data source, namespace and cluster."""
+    """Limit a panel's queries to the data source, namespace and cluster that the viewer selects."""
 
     def chosen(metric: re.Match[str]) -> str:
         labels = 'namespace="$namespace",cluster="$cluster"'

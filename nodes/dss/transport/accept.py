@@ -93,7 +93,7 @@ async def _addresses(host: str, port: int) -> list[tuple[int, Any]]:
 
 
 class TcpListener(asyncio.AbstractServer):
-    """An asyncio server that accepts connections on `sockets` while there is capacity."""
+    """An asyncio server that accepts a connection only when `capacity_check` allows one more."""
 
     def __init__(
         self,

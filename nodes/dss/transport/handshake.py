@@ -4,6 +4,10 @@
     acceptor -> Welcome(magic, from, incarnation, boot, nonce, proof, level)   or Reject(reason)
     dialer   -> Proof(proof)                                                   or nothing, closes
 
+`magic` names the protocol and its version. `incarnation` is the id of the sender's data directory,
+`boot` is the id of its process, and `level` is the highest feature level (version of the replicated
+behaviour) that it supports.
+
 Each proof is an HMAC-SHA256 over a label and the transcript so far. The transcript includes a fresh
 nonce from each side, so a recorded handshake cannot be replayed. Later frames are not encrypted.
 

@@ -171,7 +171,10 @@ class Links:
                     self._dial(node.id)
 
     async def _keep_dialing(self, node_id: str) -> None:
-        """Keep a link to a peer with a lower id, redialing with exponential backoff."""
+        """Dial a peer whenever its link is down, with exponential backoff.
+
+        This runs for each peer with a lower id, because normally the node with the higher id dials.
+        """
         delay_s = REDIAL_MIN_S
         while node_id in self._peers:
             existing = self._up.get(node_id)

@@ -229,7 +229,10 @@ class BackupController:
             metrics.backup_due.labels(*labels).set(due)
 
     async def _write(self, obj: Object, status: Object, state: State) -> None:
-        """Write the status if it changed, and emit an Event if the state changed."""
+        """Write a DSSBackup's status if it changed.
+
+        `state` is the reason and message of the Ready condition. If they changed, emit an Event.
+        """
         meta, previous = obj["metadata"], obj.get("status") or {}
         status = report.with_state(status, state, meta["generation"], self._deps.wall())
         if status == previous:

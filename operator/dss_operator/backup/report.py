@@ -42,7 +42,7 @@ def is_finished(backup: Backup, status: Object) -> bool:
 
 
 def with_finished_runs(status: Object, runs: Sequence[Run]) -> Object:
-    """Return a copy of the status with the results of newly finished Jobs."""
+    """Return a copy of a DSSBackup's status, updated with the results of newly finished Jobs."""
     status = dict(status)
     for run in runs:
         key = SUCCESS if run.state == "succeeded" else FAILURE
@@ -63,7 +63,10 @@ def with_finished_runs(status: Object, runs: Sequence[Run]) -> Object:
 
 
 def previous_clusters_note(status: Object) -> str:
-    """Describe the last backup of an earlier cluster that had the same name, or return ""."""
+    """Return a notice about the last backup of an earlier cluster with the same name.
+
+    Return "" if the DSSBackup's `status` lists no such backup.
+    """
     if not status.get(PREVIOUS):
         return ""
     last = status[PREVIOUS][0]

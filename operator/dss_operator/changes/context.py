@@ -1,4 +1,4 @@
-"""The inputs that the steps of a reconcile share, and the findings that they report."""
+"""The inputs that the steps of a reconcile share, and what they report for status and Events."""
 
 from __future__ import annotations
 
@@ -46,7 +46,10 @@ class Findings(msgspec.Struct, kw_only=True):
 
 
 class ReconcileContext(msgspec.Struct, frozen=True, kw_only=True):
-    """The inputs of one reconcile of a cluster, and the findings collected so far."""
+    """The inputs of one reconcile of a cluster.
+
+    The steps of the reconcile add their progress messages, problems and Events to `findings`.
+    """
 
     spec: DSSCluster
     """The spec as the user wrote it, which the cluster may not have reached yet."""

@@ -50,7 +50,10 @@ class Healer:
         """
 
     async def heal(self, context: ReconcileContext) -> None:
-        """Check the stuck pods, and delete at most one PVC. May raise ApiError or LeaseNotHeld."""
+        """Check whether any pod cannot start or terminate because its machine is lost.
+
+        Delete at most one PVC that is on such a machine. May raise ApiError or LeaseNotHeld.
+        """
         before, self._gone_since = self._gone_since, {}
         for component, pod, pvc in _stuck_pods(context):
             if not unschedulable(pod):
@@ -104,9 +107,9 @@ def _stuck_pods(context: ReconcileContext) -> Iterator[tuple[str, Object, Object
 
 
 def _stuck_since(pod: Object) -> float | None:
-    """Return the Unix time since which the pod has been stuck, or None if it is not stuck.
+    """Return the Unix time since which a pod has been unable to start or terminate, or None.
 
-    This is the time when it became unschedulable, or the deadline for its termination.
+    This is the time when the pod became unschedulable, or the deadline for its termination.
     """
     meta, since = pod["metadata"], unschedulable(pod).get("lastTransitionTime")
     if not since and pod["spec"].get("nodeName") and not meta.get("finalizers"):

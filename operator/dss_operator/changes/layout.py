@@ -57,7 +57,7 @@ async def adopt_layout(
 
 
 async def _lock_stage(context: ReconcileContext, stage: Stage) -> tuple[Stage, str]:
-    """Adjust the number of lock pods in `stage` to the member list that the lock nodes report.
+    """Adjust the lock pod count, `stage.pods`, to the member list that the lock nodes report.
 
     Return the adjusted `stage` and the lock leader's node ID, or "" if there is no leader.
     """
@@ -85,7 +85,7 @@ async def _lock_stage(context: ReconcileContext, stage: Stage) -> tuple[Stage, s
 
 
 def _with_members(stage: Stage, count: int) -> Stage:
-    """Return `stage` with at least one pod for each of the `count` existing cluster members.
+    """Raise the pod count in a copy of `stage` to at least `count`, the existing member count.
 
     If `stage` has more pods than that, the extra pods are marked as still joining the cluster.
     """

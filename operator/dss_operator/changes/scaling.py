@@ -36,7 +36,8 @@ async def scale(
 ) -> Stage:
     """Take the next step in scaling the lock, queue or cache nodes.
 
-    Return `stage` updated with the new number of pods, and how many of them are joining or leaving.
+    `stage` holds the number of pods of `role`, and how many of them are joining or leaving. Return
+    it with those two numbers updated.
     """
     requested, findings = context.spec.replicas(role), context.findings
     if requested == stage.pods and not stage.in_transit:

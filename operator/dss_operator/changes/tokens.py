@@ -106,7 +106,7 @@ class UserTokens:
         return tokens
 
     async def _confirm(self, context: ReconcileContext, present: dict[str, TokenSpec]) -> None:
-        """Call every ready node with each new API token. Emit an Event once all calls succeed."""
+        """Check that every ready node accepts the newly added API tokens. If so, emit an Event."""
         self._accepted &= {token.sha256 for token in present.values()}
         new = {value: t for value, t in present.items() if t.sha256 not in self._accepted}
         addresses = context.addresses().values()

@@ -18,7 +18,7 @@ from dss_operator.state import Object, owner_uid
 
 
 class Release(msgspec.Struct, frozen=True):
-    """The DSS version and feature level of an image, as reported by a pod that ran the image."""
+    """The DSS release in an image, as reported by a pod that ran the image."""
 
     version: str
     level: int
@@ -28,7 +28,7 @@ class Release(msgspec.Struct, frozen=True):
 
 
 async def try_image(context: ReconcileContext, kube: Kube) -> Release | str:
-    """Run `spec.image` in a short-lived pod to learn its DSS version and feature level.
+    """Run `spec.image` in a short-lived pod, and return which DSS release the image contains.
 
     Until that pod has finished, return a progress message instead.
     """

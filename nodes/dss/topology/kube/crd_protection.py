@@ -39,7 +39,7 @@ UNPROTECT_COMMAND: Final = (
 
 
 def protection_objects(name: str) -> list[Object]:
-    """Return a policy that denies deletion of the CRDs, and its binding."""
+    """Return an admission policy that blocks deletion of DSS's CRDs, and the policy's binding."""
     rule = {
         "apiGroups": ["apiextensions.k8s.io"], "apiVersions": ["*"], "operations": ["DELETE"],
         "resources": ["customresourcedefinitions"], "resourceNames": [CRD, BACKUP_CRD],

@@ -83,7 +83,7 @@ def web_service(ref: ClusterRef, component: str, port: int) -> Object:
 
 
 def prometheus_stateful_set(cluster: DSSCluster, ref: ClusterRef, config: Object) -> Object:
-    """Return the Prometheus StatefulSet. It discovers nodes by DNS, so it needs no API token."""
+    """Return the Prometheus StatefulSet. It finds nodes by DNS, without the Kubernetes API."""
     spec = cluster.monitoring.prometheus
     name = resource_name(ref, "prometheus")
     workload = Workload(
@@ -174,7 +174,7 @@ def grafana_stateful_set(cluster: DSSCluster, ref: ClusterRef, config: Object) -
 def service_monitor(ref: ClusterRef) -> Object:
     """Return a ServiceMonitor with which the user's Prometheus Operator scrapes the nodes.
 
-    The ServiceMonitor CRD may not be installed.
+    The Prometheus Operator defines this kind, so a Kubernetes cluster may lack the CRD for it.
     """
     labels = selector(ref, "lock")
     del labels["app.kubernetes.io/component"]

@@ -1,6 +1,7 @@
 """Render a short-lived pod that reports a node image's version and feature level.
 
-The pod writes both to its termination message, which the operator reads before an upgrade.
+The feature level is the newest version of the replicated behaviour that the image supports. The pod
+writes both values to its termination message, which the operator reads before an upgrade.
 """
 
 from __future__ import annotations
