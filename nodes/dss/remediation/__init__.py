@@ -1,7 +1,7 @@
 """Detects Raft elections that are stuck in a split vote, and decides how to end them.
 
 The package reads no clock and does no I/O. Its callers, the operator and `dss doctor`, poll the
-members and execute the actions:
+lock nodes (the Raft members) and execute the actions:
 
     window.add(parse_status(member, body, at_ms))            # or failed_sample(...)
     diagnoses = diagnose(window.samples(), members, policy, now_ms)

@@ -111,7 +111,7 @@ def cooldown_until(history: Sequence[Attempt], policy: Policy) -> float:
 
 
 def _recovered_an_hour_ago(rows: Sequence[Attempt], now: float) -> bool:
-    """Return True if all Raft groups in these history rows recovered at least an hour ago."""
+    """Return True if the Raft groups in these past actions all regained a leader over 1 h ago."""
     return not any(map(is_open, rows)) and now - max(r.recovered_at for r in rows) >= HOUR_S
 
 
@@ -136,8 +136,8 @@ def _recovered(diagnoses: Sequence[Diagnosis], history: Sequence[Attempt]) -> Ac
 def _disrupted_recently(rows: Sequence[Attempt], policy: Policy, now: float) -> bool:
     """Return True if a lock node was recently restarted or told to stop campaigning (backoff).
 
-    Such a node may still be unavailable. An action counts as recent for twice `policy.window_ms`,
-    but only while its Raft group has no leader.
+    Such a node may still be unavailable. A restart or backoff counts as recent for twice
+    `policy.window_ms`, or until the Raft group that it was meant to fix regains a leader.
     """
     since = now - 2 * policy.window_ms / 1000
     return any(row.action in DISRUPTIVE and is_open(row) and row.at > since for row in rows)

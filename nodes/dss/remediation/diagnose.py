@@ -1,4 +1,4 @@
-"""Diagnoses the election state of each Raft group from a window of samples.
+"""Diagnoses the election state of each Raft group from samples of its members' Raft status.
 
 A split vote is diagnosed only if nothing else explains the samples: every voter responds, is
 connected to a quorum and follows no leader, and terms rise because at least two candidates compete.
@@ -57,7 +57,7 @@ def quorum(voters: Sequence[str]) -> int:
 
 
 class _GroupView(msgspec.Struct, frozen=True):
-    """One member's view of a Raft group, with the sample that it came from."""
+    """One member's view of a Raft group, with the whole status response that contained it."""
 
     sample: Sample
     group: GroupSample

@@ -110,9 +110,9 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True):
 class Action(msgspec.Struct, frozen=True, kw_only=True):
     """A decision on what to do about a stuck Raft election.
 
-    If `kind` is `none`, nothing is done, and `reason` says why. Any other action is recorded in the
-    history, as a Kubernetes Event and in a metric. Only `backoff` and `restart` affect a member,
-    and only if `dry_run` is False.
+    If `kind` is `none`, nothing is done, and `reason` says why. Any other action is recorded in
+    `status.remediation`, in a Kubernetes Event and in a metric. Only `backoff` (stop campaigning
+    for a while) and `restart` affect a lock node, and only if `dry_run` is False.
     """
 
     kind: ActionKind

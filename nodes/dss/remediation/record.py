@@ -1,8 +1,8 @@
-"""The remediation history and its counters, as stored in `status.remediation`.
+"""The history and counters of actions against stuck Raft elections (`status.remediation`).
 
-The record works like a write-ahead log, so that a restarted operator never repeats an action. The
-caller adds a row with `begin`, stores the record, executes the action, and stores the result of
-`finish`.
+The history works like a write-ahead log, so that a restarted operator never repeats an action. The
+caller adds the action with `Record.begin`, stores the record, and executes the action. It then adds
+the outcome with `Record.finish`, and stores the record again.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
         return self.backoffs + self.restarts
 
     def begin(self, action: Action, now: float) -> Record:
-        """Return a copy of this record with `action` added.
+        """Return a copy of this remediation history that includes `action`.
 
         The caller must store that copy before it executes the action.
         """
@@ -65,14 +65,14 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
         return msgspec.structs.replace(counted, **{name: getattr(self, name) + 1})
 
     def finish(self, outcome: str) -> Record:
-        """Return the record with the last action's outcome set: `done`, or why it failed."""
+        """Return a copy with the last remediation action's `outcome`: `done`, or why it failed."""
         if not self.history or self.history[-1].outcome != STARTED:
             return self
         last = msgspec.structs.replace(self.history[-1], outcome=outcome)
         return msgspec.structs.replace(self, history=(*self.history[:-1], last))
 
     def merged(self, other: Record) -> Record:
-        """Return the union of both histories, with the higher value of each counter.
+        """Return a record with the remediation actions of both, and the higher of each counter.
 
         Merging keeps two operator processes from overwriting each other's actions. If both records
         have the same action, its final outcome takes precedence over the outcome `started`.
@@ -118,10 +118,12 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
 
     @classmethod
     def from_status(cls, status: Mapping[str, Any] | None) -> Record:
-        """Parse the output of `to_status`. A missing status gives an empty record.
+        """Parse the remediation history and counters from a DSSCluster's `status.remediation`.
+
+        A missing status gives an empty record.
 
         Raises:
-            ValueError: the status is malformed. The caller must not act without the history.
+            ValueError: the status is malformed. The caller must then take no remediation action.
         """
         status = status or {}
         try:

@@ -1,4 +1,4 @@
-"""Parses members' status responses into samples, and keeps a bounded sliding window of them."""
+"""Parses the lock nodes' Raft status responses into samples, and keeps the recent samples."""
 
 from __future__ import annotations
 
@@ -80,7 +80,10 @@ def parse_status(member: str, body: Mapping[str, Any], at_ms: int) -> Sample:
 
 
 def failed_sample(member: str, at_ms: int, reason: str) -> Sample:
-    """Return the sample for a failed poll. An empty `reason` is replaced by a default."""
+    """Return a sample that records a failed request for the member's Raft status.
+
+    An empty `reason` is replaced by a default.
+    """
     return Sample(at_ms=at_ms, member=member, reason=reason or "does not answer")
 
 

@@ -29,7 +29,7 @@ _IDENTITY_BYTES_MAX: Final = 64 * 1024
 
 
 class Identity(msgspec.Struct, frozen=True):
-    """The contents of identity.json."""
+    """The contents of identity.json, which names the node and cluster that own a data directory."""
 
     format_version: int
     cluster_id: str

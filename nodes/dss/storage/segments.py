@@ -48,7 +48,7 @@ class Header(msgspec.Struct, frozen=True, array_like=True):
     Attributes:
         previous_end: the offset at which the previous segment's records end; 0 if there is none.
         previous_crc: the CRC of that segment's last record, which links the two segments.
-        groups: the number of checkpoint records that follow.
+        groups: how many checkpoint records (one Raft group's metadata each) follow this header.
         recycled: True if the file held an older segment, so stale bytes may follow the records.
     """
 
@@ -155,7 +155,7 @@ class SparePool:
         return len(self._names)
 
     def prepare(self) -> None:
-        """Create, zero-fill and sync a spare file if the pool is empty."""
+        """Create, zero-fill and sync a file for a future WAL segment, unless the pool has one."""
         if not self._names:
             name = self._create(self._segment_bytes)
             self._zeroed[name] = True

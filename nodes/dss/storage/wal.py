@@ -131,7 +131,10 @@ class Wal:
         self._buffer(fmt.STATE, (group, term, voted_for), group, (term, voted_for))
 
     def append(self, group: int, entries: Sequence[Entry]) -> None:
-        """Buffer consecutive entries. They replace stored entries from their first index onward."""
+        """Buffer consecutive Raft log entries for `group`.
+
+        Any stored entries at or after the index of `entries[0]` are replaced.
+        """
         if entries:
             self._buffer(fmt.APPEND, (group, entries), group, (entries,))
 

@@ -1,4 +1,4 @@
-"""The cluster model, node configuration, and the rendering of a cluster for each runtime.
+"""The cluster model and node configuration, and their rendering for Kubernetes or local use.
 
 The model:
 

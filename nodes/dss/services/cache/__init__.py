@@ -3,7 +3,7 @@
 * `process.py`: the event loop around the state machine; startup, graceful shutdown and restart
 * `agreement.py`: waits until all cache nodes have the same peer list
 * `backing_store.py`: runs the state machine's operations on the backing store
-* `near.py`: the streams of clients that have a near cache
+* `near.py`: the connections of clients that have a near cache (an in-process cache)
 * `service.py`: the primitive reads and writes, and the node's status
 * `tags.py`: tag-based invalidation
 * `load_leases.py`: single-flight loading

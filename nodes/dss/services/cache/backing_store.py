@@ -100,13 +100,19 @@ class BackingStoreDriver:
             await asyncio.gather(self._acquire_task, return_exceptions=True)
 
     def retire(self) -> None:
-        """Discard all future results. Call this when the coherence state machine is replaced."""
+        """Stop reporting the results of backing store operations, and stop acquiring hash slots.
+
+        Call this when the coherence state machine that requested the operations is replaced.
+        """
         self._emit = lambda event: None
         if self._acquire_task is not None:
             self._acquire_task.cancel()
 
     def execute(self, effect: Any, now_ms: int) -> None:
-        """Start the backing store operation `effect`. Its result is emitted later, as an event."""
+        """Start the backing store operation `effect`, which the coherence state machine requested.
+
+        The state machine receives the result later, as an event.
+        """
         kind = type(effect)
         if kind is AcquireSlots:
             self._acquire_task = asyncio.create_task(self._acquire_slots(), name="cache-claim")

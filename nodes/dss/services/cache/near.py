@@ -51,7 +51,10 @@ class NearStreams:
         self._near = near
 
     def register(self, notify: Notify) -> int:
-        """Register a client connection and return its id. `notify` sends invalidations to it."""
+        """Register the connection of a client that caches values in-process, and return an id.
+
+        `notify` is called to tell the client to drop a cached value.
+        """
         stream = self._next_id
         self._next_id += 1
         self._streams[stream] = notify
@@ -100,7 +103,7 @@ class NearStreams:
             self._schedule_step()
 
     def notify(self, effect: InvalidateNearCopy) -> None:
-        """Push an invalidation to its client, unless the client's stream has closed."""
+        """Tell a client to drop a value from its in-process cache, unless it has disconnected."""
         notify = self._streams.get(effect.client)
         if notify is not None:
             notify(effect.number, effect.key)

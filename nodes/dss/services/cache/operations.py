@@ -47,7 +47,10 @@ class Item(Protocol):
 
 
 def start_read(service: CacheService, key: str) -> PendingRead:
-    """Return this node's cached copy of `key`, or else start a read from the key's home node."""
+    """Return this node's cached copy of `key`, or else start a read through the key's home.
+
+    The home is the node that orders the key's writes.
+    """
     return service.read_local(key) or service.read(key)
 
 

@@ -216,7 +216,10 @@ class CacheProcess:
         self._schedule()
 
     async def hand_over(self) -> None:
-        """Hand this node's keys to another node for a graceful shutdown, waiting a bounded time."""
+        """Before a graceful shutdown, ask another cache node to serve the keys that this node owns.
+
+        The wait for that node is bounded.
+        """
         await self._cancel_background_tasks()
         await self._hand_over_keys()
 
@@ -471,7 +474,7 @@ class CacheProcess:
                 self._transport.cast(peer, CAST, body)
 
     def _set_timer(self, now_ms: int) -> None:
-        """Set the timer to the state machine's next deadline. Firing early is harmless."""
+        """Set a timer for the coherence state machine's next deadline. Firing early is harmless."""
         due_ms = self.core.next_deadline_ms()
         if due_ms >= self._timer_ms or due_ms >= FOREVER_MS:
             return

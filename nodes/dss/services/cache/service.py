@@ -100,7 +100,10 @@ class CacheService(CacheProcess):
         return None if line is None else self.result_from(line)
 
     def read(self, key: str) -> asyncio.Future[CacheResult]:
-        """Read `key` through its home node. A failure is reported in the result's status."""
+        """Read `key` through its home, the node that orders the key's writes.
+
+        A failure is reported in the result's status.
+        """
         ref, future = self._new_request()
         if ref:
             self._enqueue(Read(ref, key))

@@ -57,7 +57,10 @@ def encode_generations(generations: Generations) -> str:
 
 
 def decode_generations(text: str) -> Generations:
-    """Decode the output of `encode_generations`. Empty text means no tags."""
+    """Decode URL-safe text into a mapping from cache tags to their generations (version numbers).
+
+    Empty text means no tags.
+    """
     return _decoder.decode(base64.urlsafe_b64decode(text)) if text else {}
 
 

@@ -6,7 +6,7 @@ import msgspec
 
 
 class HomeView(msgspec.Struct, frozen=True, array_like=True):
-    """What a key's home node knows about who caches the key, as sent to a node that asks."""
+    """Which nodes cache a key, according to its home: the node that orders the key's writes."""
 
     owner: str | None
     sharers: list[str]

@@ -84,7 +84,7 @@ class LockEvents:
         watchers[watcher] = grants or watchers.get(watcher, False)
 
     def unwatch(self, watcher: Watcher) -> None:
-        """Remove all watches of a connection that has closed."""
+        """Stop sending session notifications to a client connection that has closed."""
         for session in self._watched.pop(watcher, {}):
             self._drop(session, watcher)
 
@@ -96,7 +96,7 @@ class LockEvents:
             del self._watchers[session]
 
     def applied(self) -> None:
-        """Send push notifications and wake the event streams. Runs after entries are applied."""
+        """Notify clients of new lock events. Runs after Raft log entries have been applied."""
         machine = lock_machine(self._consensus)
         if machine is None:
             return

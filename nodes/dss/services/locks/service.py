@@ -216,10 +216,13 @@ class LockService:
             self._spawn(self._serve_reads(sink, reads))
 
     def stream_ended(self, sink: LockSink, waits: Mapping[int, Waiting]) -> None:
-        """Clean up after a closed stream: its watches, subscriptions and pending waits.
+        """Clean up after a client's WebSocket connection has closed.
+
+        This ends its session notifications and lock event subscriptions, and schedules the
+        cancellation of its lock waits.
 
         Args:
-            waits: a live view of the stream's waiting requests. Completed ones disappear from it.
+            waits: a live view of the connection's waiting requests. Completed ones disappear.
         """
         self.events.unwatch(sink)
         self._subscriptions.end(sink)
@@ -292,7 +295,7 @@ def _reject_overloaded(sink: Sink, triples: Sequence[tuple[int, str, msgspec.Raw
 
 
 def _validated(command: Any) -> Any:
-    """Validate a command that was built in code by encoding and decoding it. May raise Invalid."""
+    """Encode and decode `command` to check its fields. Raise Invalid if a field is invalid."""
     try:
         return msgspec.msgpack.decode(_encode(command), type=type(command))
     except (msgspec.ValidationError, UnicodeEncodeError) as error:

@@ -29,7 +29,7 @@ _log = logging.getLogger("dss.locks")
 
 
 class Subscriber(Sink, Protocol):
-    """A client's stream that can receive lock events."""
+    """A client's WebSocket connection that can receive lock events."""
 
     @property
     def unread_bytes(self) -> int:
@@ -40,7 +40,7 @@ class Subscriber(Sink, Protocol):
 
 
 class Subscriptions:
-    """The event subscriptions of all streams on this node. Each runs as a background task."""
+    """The lock event subscriptions of this node's WebSocket clients, each a background task."""
 
     def __init__(self, events: LockEvents) -> None:
         self._events = events
@@ -62,7 +62,7 @@ class Subscriptions:
             sink.respond(request_id, 200, body)
 
     def end(self, sink: Subscriber) -> None:
-        """Cancel all subscriptions of a stream that has closed."""
+        """Cancel all lock event subscriptions of a client connection that has closed."""
         for task in self._tasks.pop(sink, {}).values():
             task.cancel()
 

@@ -1,4 +1,4 @@
-"""The metadata calls between nodes, and helpers for deriving the current set of nodes."""
+"""The RPCs for cluster metadata, and helpers that add registered nodes to the peer lists."""
 
 from __future__ import annotations
 
@@ -65,8 +65,9 @@ def with_active(
 ) -> NodeConfig:
     """Return `config` with the active nodes among `members` added to its peer lists.
 
-    A member is active if its id is in `needed`, or if it is connected to this node. An inactive
-    member is not added, because it is assumed to have left the cluster permanently.
+    `members` are the nodes listed in the cluster metadata. A member is active if it is connected to
+    this node, or if its id is in `needed` (for example, because it is assigned a partition). An
+    inactive member is not added, because it is assumed to have left the cluster permanently.
     """
     return with_discovered(
         config,

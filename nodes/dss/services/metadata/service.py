@@ -1,7 +1,8 @@
-"""The metadata service of a lock node.
+"""The service through which a lock node shares and updates the cluster metadata.
 
-It serves other nodes' registrations, watches and proposals, and announces this node's address. On
-the leader, it also assigns the queue partitions to nodes, once all queue nodes have registered.
+Other nodes call it to register, to long-poll for metadata changes and to propose changes. It also
+stores this node's address in the metadata. The leader of the metadata Raft group assigns the queue
+partitions to nodes, once all queue nodes have registered.
 """
 
 from __future__ import annotations
@@ -91,7 +92,11 @@ class _Watcher(msgspec.Struct):
 
 
 class MetadataService:
-    """Serves the `meta.watch`, `meta.propose` and `meta.register` calls on a lock node."""
+    """Serves the cluster metadata, which lock nodes store, to the other nodes.
+
+    Those nodes register with `meta.register`, long-poll for changes with `meta.watch`, and submit
+    changes with `meta.propose`.
+    """
 
     def __init__(self, consensus: Consensus, transport: Transport, config: NodeConfig) -> None:
         self._consensus = consensus
@@ -238,7 +243,10 @@ class MetadataService:
             await asyncio.sleep(ANNOUNCE_INTERVAL_S)
 
     async def _forget_departed(self) -> None:
-        """On the leader, remove long-absent nodes so that peers stop listing and dialing them."""
+        """Remove long-unreachable nodes from the cluster metadata, so that peers stop dialing them.
+
+        Only the leader of the metadata Raft group does this.
+        """
         machine = self._machine()
         if machine is None or not self._consensus.is_leader(META_GROUP):
             return
@@ -277,7 +285,10 @@ class MetadataService:
             self._make_table()
 
     def _make_table(self) -> None:
-        """On the leader, assign the partitions to the queue nodes once all have registered."""
+        """Make the initial assignment of partitions once all queue nodes have registered.
+
+        Only the leader of the metadata Raft group does this.
+        """
         machine = self._machine()
         if (
             machine is None

@@ -1,7 +1,8 @@
 """The metadata client that runs on queue and cache nodes.
 
-It registers this node, and keeps a copy of the metadata by long-polling the lock nodes. It retries
-indefinitely, so nodes can start in any order.
+The lock nodes store the cluster metadata: registered nodes, partition assignments and queue
+definitions. This client registers its node with them, and long-polls them to keep a local copy. It
+retries indefinitely, so nodes can start in any order.
 """
 
 from __future__ import annotations
@@ -141,7 +142,7 @@ class MetadataView:
         return self.problem or None
 
     def on_change(self, listener: Callable[[], None]) -> None:
-        """Call `listener` whenever this node registers or its copy of the metadata changes."""
+        """Call `listener` when this node registers with the lock nodes or gets new metadata."""
         self._listeners.append(listener)
 
     async def propose(
@@ -213,7 +214,7 @@ class MetadataView:
         return min(delay_s * 2, RETRY_MAX_S)
 
     async def _register(self) -> None:
-        """Register this node, and register it again whenever the metadata lacks its address."""
+        """Register with the lock nodes, and again if the metadata lacks this node's address."""
         delay_s = RETRY_MIN_S
         address = address_of(self._config.me)
         while True:

@@ -63,7 +63,10 @@ class Admission:
         self._measured_with: Report | None = None
 
     def __call__(self, group: int, command: Any) -> Result | None:
-        """Return an error if `command` must be refused. Implements engine.ports.Admission."""
+        """Return an error if `command` is a send that a replica has no memory or disk space for.
+
+        Implements engine.ports.Admission.
+        """
         if not isinstance(command, Send | SendBodies | SendWithOptions):
             return None
         added = send_memory(command)
@@ -111,7 +114,7 @@ class Admission:
                 )
 
     def _fits(self, report: Report, queue: str, added: int) -> bool:
-        """Check whether the node that sent `report` can store `added` more bytes for `queue`."""
+        """Return True if a node's usage `report` shows space for `added` more bytes of `queue`."""
         size, reserved = self._measure(queue)
         needed = added + reserved
         return _has_capacity(report.memory, size, needed) and _has_capacity(

@@ -74,10 +74,11 @@ class ReceiveBalancer:
     def fullest_peer(self, queue: str, wanted: int) -> str | None:
         """Return a peer that has far more messages available than this node, or None.
 
-        At most `wanted` of a peer's messages are counted. Each receive request costs a log write,
-        even if it gets few messages, so it should go to the node with the largest backlog. Also,
-        messages with keys are spread over all nodes. If a consumer always took the few messages on
-        its own node, the other nodes' backlogs would grow.
+        In the comparison, a peer's backlog is capped at `wanted`, the number of messages requested.
+        A receive request costs a log write even if it gets few messages, so the request should go
+        to the node with the largest backlog. Also, messages with keys are spread over all nodes. If
+        a consumer always took the few messages on its own node, the other nodes' backlogs would
+        grow.
         """
         if wanted < BACKLOG_RATIO or queue in self._partitions.prioritized:
             return None

@@ -184,9 +184,10 @@ class Capacity:
             await asyncio.sleep(REPORT_EVERY_S)
 
     async def _housekeep(self) -> None:
-        """Periodically compact the partitions' dicts, and find the queue that uses the most memory.
+        """Periodically free unused memory, and find the queue that uses the most memory.
 
-        The task yields to the event loop between partitions.
+        Each partition shrinks the dicts that grew during a backlog and are now mostly empty. The
+        task yields to the event loop between partitions.
         """
         while True:
             await asyncio.sleep(HOUSEKEEPING_EVERY_S)

@@ -28,8 +28,8 @@ class _Send:
 class InFlightSends:
     """Tracks the send commands for one queue and partition that are proposed but not yet applied.
 
-    The commands complete roughly in FIFO order, so a completed one is removed only once all older
-    ones have been removed.
+    The commands complete roughly in order, so they are kept in a FIFO queue. A completed command is
+    still counted until all older commands have completed or timed out.
     """
 
     def __init__(self) -> None:

@@ -44,7 +44,7 @@ class LeasedBuffer:
         return bool(self._left)
 
     def take(self, count: int) -> list[Leased]:
-        """Remove and return up to `count` messages, splitting a record batch if necessary."""
+        """Remove and return up to `count` messages, splitting a batch of messages if necessary."""
         share = []
         while count and self._left:
             one, begin = self._left[0], self._begin

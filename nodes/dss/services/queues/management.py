@@ -1,4 +1,4 @@
-"""Queue management: withdrawing and purging messages, and redriving and dropping dead letters."""
+"""Deleting messages (withdraw by id, or purge all), and requeuing or deleting dead letters."""
 
 from __future__ import annotations
 

@@ -66,7 +66,9 @@ _decode_partition = msgspec.msgpack.Decoder(int).decode
 class Moves:
     """Moves partition replicas to the queue nodes that the cluster metadata assigns them to.
 
-    It also serves the RPCs `queue.join`, `queue.member` and `queue.led`.
+    It also serves three RPCs: `queue.join` (create an empty replica), `queue.member` (check whether
+    the caller was removed from a partition) and `queue.led` (list the partitions that this node
+    leads).
 
     Args:
         check_capacity: called with a node and a partition. It raises DssError if the node has no
@@ -220,8 +222,8 @@ class Moves:
         """Choose the next leader: the first reachable voter among the partition's assigned nodes.
 
         Reachability matters because a leadership transfer to an unresponsive node blocks the
-        partition until it times out. Return None if none of the assigned nodes is a voter. Raise
-        Unavailable if some are voters but none of those is reachable.
+        partition until the transfer times out. Return None if none of the assigned nodes is a
+        voter. Raise Unavailable if some are voters but none of those is reachable.
         """
         voters = self._partitions.members(partition).voters
         candidates = [member.node_id for member in self.desired(partition) if member in voters]
@@ -249,9 +251,9 @@ class Moves:
     def _is_joining(self, partition: int) -> bool:
         """Return True if this node is receiving a replica of `partition`, or has just agreed to.
 
-        The Raft membership cannot show this, because it is unknown until the leader's whole
-        snapshot has arrived. A transfer is therefore assumed to be in progress if this node knows
-        the partition's leader but is not a voter yet.
+        A new replica does not know the Raft group's members until the leader's whole snapshot has
+        arrived. This node therefore counts as receiving the replica if it knows the partition's
+        leader but is not a voter yet.
         """
         if self._partitions.is_voter(partition):
             return False

@@ -286,8 +286,8 @@ class Partitions:
     ) -> Result:
         """Make leased, unprocessed messages visible again, without counting a delivery attempt.
 
-        If the partition is too old for this command (below feature level 3), nack the messages
-        instead. A nack does count as an attempt.
+        If a replica runs a DSS version without this command (below feature level 3), nack the
+        messages instead. A nack does count as an attempt.
         """
         newer, older = Release(queue, deliveries), Nack(queue, deliveries)
         return await self.submit_with_fallback(partition, newer, older)
@@ -401,7 +401,7 @@ class Partitions:
             self._adopt(partition, machine)
 
     def join(self, partition: int) -> None:
-        """Create an empty Raft group for `partition`, so that its leader can replicate to it."""
+        """Create an empty local replica of `partition`, which the partition's leader then fills."""
         if partition in self.machines or partition in self.non_voting:
             return
         machine = QueueMachine(partition, self.prioritized)
@@ -600,9 +600,9 @@ class Partitions:
     ) -> None:
         """Transfer leadership to `node` if the `probe` of its connectivity succeeded.
 
-        A transfer to an unresponsive node would block the partition until it times out. `node` must
-        also be able to reach every voter that this node reaches. Otherwise the clients connected to
-        those voters could not reach the new leader.
+        A transfer to an unresponsive node would block the partition until the transfer times out.
+        `node` must also be able to reach every voter that this node reaches. Otherwise the clients
+        connected to those voters could not reach the new leader.
         """
         if probe.cancelled():
             return

@@ -135,7 +135,10 @@ class Peeker:
         reply(200, _encode(self._read_local(_decode_request(body), self._partitions.led)))
 
     def _read_local(self, request: PeekRequest, partitions: Iterable[int]) -> dict[int, Page]:
-        """Read a page from each local partition, up to RECEIVE_BYTES_MAX of bodies in total."""
+        """Read a page of messages or dead letters from the local replica of each partition.
+
+        The bodies in all pages together are limited to RECEIVE_BYTES_MAX.
+        """
         pages: dict[int, Page] = {}
         bytes_left = RECEIVE_BYTES_MAX
         for partition in sorted(partitions):

@@ -317,7 +317,7 @@ class Receiver:
     def release_undelivered(self, queue: str, leased: Iterable[Leased]) -> None:
         """Make leased messages that never reached their client visible again, in the background.
 
-        The delivery does not count as an attempt.
+        The failed delivery does not count toward a message's limit on delivery attempts.
         """
         by_partition: dict[int, list[tuple[int, int]]] = {}
         for one in expand_batches(leased):
@@ -332,7 +332,10 @@ class Receiver:
     async def _release(
         self, partition: int, queue: str, deliveries: tuple[tuple[int, int], ...]
     ) -> None:
-        """Release deliveries, retrying transient errors. A duplicate release has no effect."""
+        """Make leased messages visible again, retrying transient errors.
+
+        Releasing the same delivery twice has no effect.
+        """
         for delay_s in RELEASE_BACKOFF_S:
             await asyncio.sleep(delay_s)
             status, _ = await self._partitions.release(partition, queue, deliveries)

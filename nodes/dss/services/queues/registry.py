@@ -153,7 +153,10 @@ class Registry:
         )
 
     async def all(self) -> list[QueueEntry]:
-        """Return all queues, sorted by name. The list may be stale if no lock node responds."""
+        """Return all queue definitions, sorted by name.
+
+        The lock nodes store the definitions. If none of them responds, the list may be stale.
+        """
         await self._view.refresh()
         return sorted(self._view.queues.values(), key=lambda entry: entry.name)
 

@@ -146,7 +146,10 @@ class QueueService(Settlements, Management):
         return await self._registry.get(name)
 
     async def list_queues(self) -> list[QueueEntry]:
-        """Return all queues, sorted by name. The list may be stale if no lock node responds."""
+        """Return all queue definitions, sorted by name.
+
+        The lock nodes store the definitions. If none of them responds, the list may be stale.
+        """
         return await self._registry.all()
 
     # --- sending ------------------------------------------------------------------------
@@ -172,7 +175,8 @@ class QueueService(Settlements, Management):
         """Lease up to `max_messages`, waiting up to `wait_ms` for the first one.
 
         One item of the result may hold a batch of messages; `expand_batches` splits those. If the
-        call is cancelled, any messages that it leased are released without counting an attempt.
+        call is cancelled, any messages that it leased are released without counting a delivery
+        attempt.
 
         Args:
             disconnected: returns True once the client can no longer get the response. The receive
@@ -189,7 +193,7 @@ class QueueService(Settlements, Management):
         return leased
 
     def release_undelivered(self, queue: str, leased: Sequence[Leased]) -> None:
-        """Release messages that `receive` returned but that never reached the client."""
+        """Requeue messages that `receive` leased but that never reached the client."""
         self._receiver.release_undelivered(queue, leased)
 
     def _became_ready(self, queue: str, partition: int) -> None:

@@ -96,7 +96,7 @@ class Settlements(QueueBase):
         return outcomes
 
     async def release(self, queue: str, receipts: Sequence[str]) -> list[Outcome]:
-        """Make unprocessed messages visible again immediately, without counting an attempt."""
+        """Make unprocessed messages visible again now, without counting a delivery attempt."""
         outcomes = await self._settle(
             queue,
             receipts,

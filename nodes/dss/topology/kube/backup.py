@@ -1,7 +1,7 @@
 """Render a DSSBackup as a Job or CronJob that runs `dss backup` in the node image.
 
-The DSSBackup owns these objects. They do not have the cluster's label, so that their pods are not
-mistaken for members. `dss_operator.backup` creates them and interprets their results.
+The DSSBackup owns the Job or CronJob, which `dss_operator.backup` creates and monitors. Backup pods
+do not have the cluster's label, so that they are not mistaken for DSS nodes.
 """
 
 from __future__ import annotations
