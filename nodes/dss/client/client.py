@@ -211,7 +211,7 @@ def connect(
     cache_on_error: str = "raise",
     near_cache: str | int | None = None,
 ) -> Connection:
-    """Connect to a cluster. Requests are made lazily, so the nodes may start after the client.
+    """Connect to a cluster. Connections open on first use, so the nodes may start later.
 
     Args:
         endpoints: base URLs of nodes or of an ingress, as a sequence or a comma-separated string.

@@ -44,7 +44,7 @@ def json_text(value: Any, subject: str = "body") -> bytes:
 
 
 def _is_plain(value: Any) -> bool:
-    """Return True if the value has only basic JSON types, so it needs no slower check."""
+    """Return True if the value contains only basic JSON types, with no NaN or Infinity."""
     kind = type(value)
     if kind in _SAFE:
         return True

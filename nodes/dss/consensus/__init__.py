@@ -1,7 +1,7 @@
-"""Runs the engine on an asyncio loop, and coordinates the nodes of each Raft group.
+"""Runs the Raft engine on an asyncio loop, and coordinates the nodes of each Raft group.
 
-* `host.py`: runs the engine, and implements the `Consensus` interface for services
-* `group_views.py`: the host's queries and per-group operations
+* `host.py`: `Host`, which runs the engine and implements the `Consensus` interface for services
+* `group_views.py`: the methods of `Host` that query or act on Raft groups
 * `call_sink.py`: delivers responses through futures
 * `sync_policy.py`: decides whether fdatasync runs inline or in a thread
 * `forwarder.py`: routes proposals to the leader

@@ -1,7 +1,8 @@
 """Administrative operations on this node's Raft groups: status, backoff and leader transfer.
 
 These requests are never forwarded, because the caller means this particular process. For example,
-the operator makes one specific member back off to resolve a stuck election.
+the Kubernetes operator resolves a stuck election by making one specific member back off (stop
+campaigning for a while).
 """
 
 from __future__ import annotations
@@ -30,7 +31,8 @@ class RaftAdmin:
 
     Args:
         host: None on a cache node, which has no Raft groups.
-        ignores_backoff: in TEST_MODE only, report success for backoff requests but ignore them.
+        ignores_backoff: in TEST_MODE only, report success for requests to stop campaigning in an
+            election, but ignore them.
     """
 
     def __init__(

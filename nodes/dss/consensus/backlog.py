@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 class Batch(msgspec.Struct):
-    """A batch of submitted commands, and the destination (`sink`) of their responses."""
+    """A batch of Raft commands on its way to a group's leader. `sink` receives the responses."""
 
     group: int
     rids: list[int]
@@ -67,7 +67,7 @@ class Backlog:
         self._host.loop.call_later(delay_s, self.expire, batch.group)
 
     def take(self, group: int) -> list[Batch]:
-        """Remove and return the batches held for `group`."""
+        """Remove and return the command batches that are waiting for the leader of `group`."""
         batches = self._batches.pop(group, [])
         for batch in batches:
             self._count(batch, -1)

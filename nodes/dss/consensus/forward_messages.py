@@ -1,4 +1,4 @@
-"""The wire messages that forward a batch to the leader and return its responses."""
+"""The wire messages that forward Raft commands to the leader, and carry the responses back."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class Forward(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ForwardResponse(msgspec.Struct, frozen=True, array_like=True):
-    """Responses to some or all of the requests in one `Forward` message."""
+    """A Raft leader's responses to some or all of the commands in one forwarded batch."""
 
     forward_id: int
     responses: list[tuple[int, int, Any]]

@@ -56,11 +56,11 @@ This is about one heartbeat interval, in which the nodes can learn who the leade
 
 
 class _Outgoing(msgspec.Struct):
-    """A batch that was forwarded to `leader` and is not complete yet.
+    """A batch of Raft commands that was forwarded to `leader` and is not complete yet.
 
-    `waiting` holds the ids of the requests that the leader has not reported on. `blocked` holds the
-    requests that the leader has reported as blocked in the state machine, such as acquires of a
-    held lock.
+    `waiting` holds the ids of the requests for which the leader has sent nothing back. `blocked`
+    holds the requests that the leader has reported as blocked in the state machine, such as
+    acquires of a held lock.
     """
 
     leader: str
@@ -144,7 +144,7 @@ class Forwarder:
         return self._link_monitor.is_reachable(leader)
 
     def expect_leader(self, expected: bool) -> None:
-        """Set whether batches wait for a leader when there is none. If False, they fail at once."""
+        """Set whether Raft commands wait when no leader is reachable (True) or fail at once."""
         self._backlog.enabled = expected
         if not expected:
             for group in self._backlog.groups():
@@ -189,7 +189,7 @@ class Forwarder:
         self._links.cast(leader, FORWARD, encode(body))
 
     def _sweep(self) -> None:
-        """Fail batches that are past their deadline, as a safety net against lost responses."""
+        """Fail forwarded Raft commands at their deadline, in case a response was lost."""
         self._sweep_timer = None
         now_ms = self._host.now_ms()
         late = [fid for fid, out in self._outgoing.items() if out.deadline_ms <= now_ms]
@@ -200,12 +200,12 @@ class Forwarder:
             self._sweep_timer = self._host.loop.call_later(SWEEP_EVERY_S, self._sweep)
 
     def role_changed(self, group: int, leader: str | None) -> None:
-        """Handle a change of the group's leader, and route waiting batches if a leader is known.
+        """Handle a leader change in `group`, and send waiting commands to the new leader, if any.
 
-        Requests that were already forwarded to the deposed leader do not fail immediately. That
-        node still responds to them once it learns what the new leader committed (see
-        engine/applier.py). But it may have stopped or be isolated, so the requests fail after a
-        grace period.
+        Requests that were already forwarded to the old leader do not fail immediately. The old
+        leader still responds to them once it learns what the new leader committed (see
+        engine/applier.py). But the old leader may have stopped or be isolated, so the requests fail
+        after a grace period.
         """
         now_ms = self._host.now_ms()
         deposed = False
@@ -309,7 +309,7 @@ class Forwarder:
             del self._outgoing[forward_id]
 
     def _expire_blocked(self, forward_id: int) -> None:
-        """At a forwarded batch's deadline, fail its requests that are still blocked with 504.
+        """Respond with 504 to a forwarded batch's requests that are still blocked at its deadline.
 
         This is a safety net. Blocked requests, such as lock waits, normally time out earlier
         through a Raft log entry. A request is still blocked at the deadline only if this node has

@@ -1,7 +1,7 @@
 """Graceful shutdown of a node's Raft groups: transfer leadership, then drain in-flight requests.
 
 A node announces its shutdown to its peers, so that they do not transfer leadership to it. If all
-nodes stop at once, no leader waits to transfer its leadership.
+nodes stop at once, a leader therefore finds no successor, and skips the transfer.
 """
 
 from __future__ import annotations

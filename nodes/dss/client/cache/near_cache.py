@@ -151,7 +151,10 @@ class NearCache:
         self._timer = asyncio.get_running_loop().call_later(delay_s, self._renew_if_used, delay_s)
 
     def _renew_if_used(self, delay_s: float) -> None:
-        """Renew the near cache's lease, unless the cache is empty or was not read recently."""
+        """Renew the lease that lets this client read its locally cached values.
+
+        Do nothing if there are no such values, or if none was read recently.
+        """
         self._timer = None
         copies = self.copies
         self._unread_s = 0.0 if copies.used else self._unread_s + delay_s

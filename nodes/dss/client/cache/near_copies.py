@@ -71,7 +71,7 @@ class Copy:
 
 
 class Renewal(NamedTuple):
-    """A request to renew the near cache's lease."""
+    """A request to renew the lease that lets this client read its locally cached values."""
 
     number: int
     sent_s: float
@@ -131,9 +131,10 @@ class NearCopies:
     def find(self, key: str) -> Copy | None:
         """Return the key's locally cached value, or None on a miss.
 
-        It is also a miss if the value's TTL or the near cache's lease has expired. Another thread
-        may invalidate the value during this call. The clock is read before the lookup, so a
-        returned value was still valid at the time of that reading.
+        It is also a miss if the value's TTL has ended, or if this client's lease to read locally
+        cached values has expired. Another thread may invalidate the value during this call. The
+        clock is read before the lookup, so a returned value was still valid at the time of that
+        reading.
         """
         now_s = self._clock()
         if now_s >= self._lease_expires_s:
@@ -145,9 +146,10 @@ class NearCopies:
         return copy
 
     def refresh_deadline(self) -> bool:
-        """If the near cache's lease is valid, set `until_s` to its expiry and return True.
+        """Return True if this client's lease to read its locally cached values is still valid.
 
-        Until that time, `Cache.get` reads locally cached values without calling this method again.
+        If so, also set `until_s` to the lease's expiry. Until that time, `Cache.get` reads those
+        values without calling this method again.
         """
         if not self.lease_is_valid:
             return False
@@ -162,7 +164,7 @@ class NearCopies:
         return self._clock() < self._lease_expires_s
 
     def renewal(self) -> Renewal:
-        """Create a request to renew the near cache's lease.
+        """Create a request to renew this client's lease to read its locally cached values.
 
         The client measures the new lease from the time of this call, so send the request at once.
         """
@@ -176,9 +178,10 @@ class NearCopies:
         return Renewal(self._number, self._clock(), args)
 
     def renewed(self, renewal: Renewal, lease_ms: int) -> bool:
-        """Apply the response to a lease renewal. Return True if the near cache's lease is valid.
+        """Extend the lease that lets this client read its locally cached values.
 
-        A `lease_ms` of 0 means that the node refused the renewal.
+        `lease_ms` is the duration that the node granted, or 0 if the node refused the renewal.
+        Returns True if the lease is now valid.
         """
         if renewal.number != self._renewing:
             return self.lease_is_valid
@@ -195,7 +198,7 @@ class NearCopies:
         return self.lease_is_valid
 
     def clear(self) -> None:
-        """Drop all locally cached values, and treat the near cache's lease as expired."""
+        """Drop all locally cached values, and treat this client's lease to read them as expired."""
         self.until_s = self._lease_expires_s = 0.0
         self.shared.clear()
         self._copies.clear()
@@ -270,9 +273,10 @@ class NearCopies:
             self.shared.pop(key, None)
 
     def _take_evicted(self) -> list[str]:
-        """Return the evicted keys that the next lease renewal should report to the cache node.
+        """Return the next locally evicted keys to report to the cache node.
 
-        Keys that were cached again after their eviction are left out.
+        The node then stops sending this client invalidations for them. Keys that were cached again
+        after their eviction are left out.
         """
         gone = []
         for key in list(islice(self._evicted, CACHE_NEAR_KEYS_MAX)):
@@ -284,7 +288,7 @@ class NearCopies:
         return gone
 
     def _mark_evicted(self, key: str) -> None:
-        """Remember to report an evicted key to the cache node, with the next lease renewal.
+        """Remember to tell the cache node later that this client has evicted its copy of `key`.
 
         The node then stops sending this client invalidations for the key.
         """

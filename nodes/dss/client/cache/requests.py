@@ -92,7 +92,10 @@ class CacheRequests:
         accept: Container[int] = (),
         on_late_response: LateResponseHandler | None = None,
     ) -> Awaitable[Response]:
-        """Send a cache request, subject to the `cache_wait` timeout and the circuit breaker."""
+        """Send a cache request, with the `cache_wait` option of `connect` as its timeout.
+
+        After a recent cache outage, a circuit breaker limits the retries.
+        """
         wait_s = self.limits.wait_s
         if wait_s is not None and op not in _SCANS:
             return self._call_with_timeout(wait_s, op, args, accept, on_late_response)

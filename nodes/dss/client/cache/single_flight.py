@@ -111,7 +111,7 @@ class LoadOptions(NamedTuple):
         type: Any = None,
         load_time: float = 10,
     ) -> LoadOptions:
-        """Convert the public arguments, which are in seconds, or raise Invalid."""
+        """Validate the arguments of `get_or_load`, and convert their seconds to milliseconds."""
         ttl_ms, stale_ms = check_ttl(ttl), check_ttl(stale, "stale") or 0
         if stale_ms:
             if not ttl_ms:
@@ -189,9 +189,10 @@ class Loads:
         """
 
     async def find(self, options: LoadOptions) -> tuple[Entry | None, str]:
-        """Look up a key, waiting for another caller's load if there is one.
+        """Look up a key. If another caller is already loading its value, wait for that value.
 
-        Returns `(entry, "")` on a hit, or `(None, load_lease)` if the caller must load the value.
+        Returns `(entry, "")` on a hit, or `(None, lease)` if the caller must load the value. The
+        lease is the exclusive right to load this key. It is "" if the value must not be stored.
         """
         if any(options.key in keys for keys in _running.get()):
             # Skip even a stale value, or the enclosing load would build on its own earlier result.
@@ -242,10 +243,11 @@ class Loads:
         return None
 
     async def _acquire_lease(self, options: LoadOptions, wait_s: float) -> tuple[Entry | None, str]:
-        """Request the key's load lease from the node, on behalf of all callers in this client.
+        """Ask the cache node for the key's value, or else for the exclusive right to load it.
 
-        If another client holds the lease, wait up to `wait_s` for its value. Returns `(entry, "")`
-        if there is a value, or `(None, load_lease)` if the caller must load it.
+        That right is a lease, and one request serves all callers in this client. If another client
+        holds the lease, wait up to `wait_s` for that client's value. Returns `(entry, "")` if there
+        is a value, or `(None, lease)` if the caller must load it.
         """
         loop, key = asyncio.get_running_loop(), options.key
         self._in_flight[key] = loop.create_future()
@@ -374,7 +376,10 @@ class Loads:
         return False
 
     def give_up(self, key: str, claim: str, error: BaseException | None = None) -> None:
-        """Release a load lease without storing a value. `error` is what ended the load, if any."""
+        """Give up the exclusive right to load `key`, without storing a value.
+
+        `claim` identifies that right. `error` is the exception that ended the load, if any.
+        """
         if claim:
             outcome = _outcome_of(error)
             self._release_lease(key, claim, failed=outcome is _Outcome.FAILED)

@@ -270,7 +270,7 @@ class DssBroker(Broker):
         self.ask(queue_name, empty)
 
     def flush_all(self) -> None:
-        """Flush every declared queue."""
+        """Delete the waiting messages and dead letters of every declared queue."""
         for queue_name in self.queues:
             self.flush(queue_name)
 

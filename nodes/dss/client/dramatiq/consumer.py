@@ -235,7 +235,7 @@ class DssConsumer(Consumer):
         return True
 
     def _defer_unknown(self, message: Received) -> bool:
-        """If this worker lacks the message's actor, requeue it for other workers and return True.
+        """Requeue a message whose actor is unknown here, for other workers, and return True.
 
         Returns False and does nothing if the actor is known, or if the message has already been
         requeued `unknown_retries` times.

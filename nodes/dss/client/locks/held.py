@@ -103,7 +103,7 @@ class Held:
         return not self._is_lost and self.session.is_safe
 
     def check(self) -> None:
-        """Raise LockLost unless `is_safe` is true."""
+        """Raise LockLost unless the lock is certainly still held (see `is_safe`)."""
         if not self.is_safe:
             raise self.loss()
 

@@ -5,10 +5,10 @@ with` use the same owner name, so the nodes can link the locks that the task hol
 it waits for. A lock taken with `acquire` may be released by any task, so each `acquire` call gets
 its own owner name.
 
-The nodes treat locks as reentrant for one owner, but two lock handles must exclude each other even
-within one task. A second request for a lock that the owner already holds or awaits therefore uses a
-new owner name. The nodes then cannot see that the task may wait for itself, so nested.py detects
-those deadlocks.
+The nodes treat locks as reentrant for one owner, but two `async with client.lock(name)` blocks must
+exclude each other even within one task. A second request for a lock that the owner already holds or
+awaits therefore uses a new owner name. The nodes then cannot see that the task may wait for itself,
+so nested.py detects those deadlocks.
 """
 
 from __future__ import annotations

@@ -217,9 +217,9 @@ class SessionPool:
     def _remove_use(self, session: Session, owner: str) -> None:
         """Decrement the number of locks that `owner` holds or awaits in the session.
 
-        This may end two kinds of session once they have no locks: a session that `_retire` took out
-        of use, and an extra session that was opened because the first had too many waiting
-        requests.
+        This may end two kinds of session once they have no locks: a session that was taken out of
+        use after a failed request, and an overflow session that was opened because another session
+        had too many waiting requests.
         """
         owners = self._uses[session]
         owners[owner] -= 1

@@ -44,7 +44,7 @@ flight, and when commands have to queue for that limit, these are sent first.
 
 
 class Holder(Protocol):
-    """An object that its session notifies when a lock is lost."""
+    """A held lock, as seen by its session. The session calls `lose` if the lock is lost."""
 
     changing: bool
     """True during an upgrade or downgrade, when the nodes may already have issued a new token."""
@@ -151,14 +151,18 @@ class Session:
         return body
 
     def follow(self, args: dict[str, Any], ask_again: Callable[[], None]) -> None:
-        """Give a command that waits for a lock a new sequence number. For the SDK's own use."""
+        """Put a new sequence number in `args`, so that a waiting lock request can be resent.
+
+        The old number would otherwise hold up the session's later commands. For the SDK's own use.
+        """
         args["seq"] = self._window.follow(ask_again)
         args["session"], args["ack"] = self.id, self._window.floor
 
     def skip(self, args: dict[str, Any]) -> None:
         """Stop retrying a command, and mark its sequence number as finished.
 
-        Once a later command has reported that to the nodes, they reject a late copy of this one.
+        Later commands tell the nodes which numbers are finished. Once the nodes know, they reject
+        the skipped command if it arrives late.
         """
         if "seq" in args:
             self._window.done(args["seq"])

@@ -87,7 +87,7 @@ class SessionSlots:
         return self._taken < MOVABLE_WAITS // 2
 
     def take(self, size: int, *, movable: bool = False) -> bool:
-        """Try to reserve `size` slots. A lock request needs slots to join a lock's wait queue.
+        """Try to reserve `size` slots: permits for a lock request to wait at a node.
 
         Return False if no slot is free, or if other requests are already queued for slots.
         """
@@ -113,7 +113,7 @@ class SessionSlots:
             future.set_result(None)
 
     async def wait_for_slots(self, size: int, within_s: float) -> bool:
-        """Wait to reserve `size` slots. A lock request needs slots to join a lock's wait queue.
+        """Wait to reserve `size` slots: permits for a lock request to wait at a node.
 
         Returns True once the slots are reserved. Returns False after a short time, at most
         `within_s`, so that the caller can poll the lock with a request that does not wait.

@@ -81,7 +81,7 @@ class Window:
         return self.follow(renumber)
 
     def follow(self, renumber: Callable[[], None] | None) -> int:
-        """Return the next sequence number, even if the session has too many unfinished commands."""
+        """Return the next sequence number, without the limit on unfinished commands in `take`."""
         self.newest += 1
         if renumber is not None:
             self._waits[self.newest] = renumber
@@ -115,7 +115,10 @@ class Window:
         return future.result()
 
     def done(self, seq: int) -> None:
-        """Record that command `seq` has completed or was abandoned, which may admit queued ones."""
+        """Record that command `seq` has completed or was abandoned.
+
+        Commands that are waiting for a sequence number may then get one.
+        """
         if seq <= self.floor:
             return
         self._waits.pop(seq, None)

@@ -1,1 +1,1 @@
-"""Queues: sending, receiving and acknowledging messages, and consumers that extend their leases."""
+"""Queues: sending, receiving and acking messages, and consumers that keep messages leased."""

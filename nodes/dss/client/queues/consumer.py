@@ -237,7 +237,7 @@ class _ConsumerState:
         self._start_settlement(acknowledge())
 
     def _start_settlement(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """Run an ack or release request in a background task that `end` waits for."""
+        """Run an ack or requeue request in the background. The consumer's shutdown waits for it."""
         assert self._loop is not None
         task = self._loop.create_task(work)
         self._settling.add(task)
@@ -334,7 +334,7 @@ class _ConsumerState:
         await self._leases.end()
 
     def abandon(self) -> None:
-        """Schedule a call of `end()` after the `async for` loop has exited. Safe in any thread."""
+        """Schedule the consumer's shutdown, because its `async for` has ended. Thread-safe."""
         if self._loop is None or self._ending is not None or self._loop.is_closed():
             return
         if self._loop is asyncio._get_running_loop():

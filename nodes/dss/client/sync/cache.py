@@ -142,7 +142,7 @@ class Cache(Wrapper[caches.Cache]):
         return self._loop.run(claim, undo=lambda entry: cache.give_back(key, entry.claim))
 
     def give_back(self, key: str, claim: str) -> None:
-        """Release a load lease that `Cache.claim` returned, without storing a value.
+        """Give up the exclusive right to load `key`, which `Cache.claim` granted. Store no value.
 
         Another caller can then load the missing value at once.
         """

@@ -57,7 +57,7 @@ class Wakeup:
 
 
 class _GreenletWakeup(Wakeup):
-    """A Wakeup for gevent. While one greenlet waits, the thread's other greenlets keep running."""
+    """A one-time signal to a waiting greenlet. The thread's other greenlets run during the wait."""
 
     def __init__(self, gevent: Any) -> None:
         self._loop = gevent.get_hub().loop
@@ -74,7 +74,7 @@ class _GreenletWakeup(Wakeup):
 
 
 def new_wakeup() -> Wakeup:
-    """Return a Wakeup for the calling thread or greenlet."""
+    """Return a one-time signal for which the calling thread or greenlet can wait."""
     gevent = _gevent()
     return Wakeup() if gevent is None else _GreenletWakeup(gevent)
 

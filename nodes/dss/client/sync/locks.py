@@ -96,7 +96,7 @@ class Held:
         return self._inner.session.id
 
     def check(self) -> None:
-        """Raise LockLost unless `is_safe` is true."""
+        """Raise LockLost unless the lock is certainly still held (see `is_safe`)."""
         detect_fork()
         self._inner.check()
 

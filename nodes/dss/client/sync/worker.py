@@ -1,4 +1,4 @@
-"""The consumers and workers of the blocking client. The I/O thread extends their leases."""
+"""The blocking client's consumers and workers. Its I/O thread keeps their messages leased."""
 
 from __future__ import annotations
 

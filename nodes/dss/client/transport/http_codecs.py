@@ -78,7 +78,7 @@ def _query(args: dict[str, Any]) -> Parts:
 
 
 def _value(args: dict[str, Any]) -> Parts:
-    """Encode a cache request. The value is the HTTP body, and the conditions are headers."""
+    """Encode a single-key cache request, with the value, if any, as the HTTP body."""
     headers = {"Content-Type": args["content_type"]} if "content_type" in args else {}
     for name, header in (("if_match", "If-Match"), ("if_none_match", "If-None-Match")):
         if name in args:

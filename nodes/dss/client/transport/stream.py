@@ -215,7 +215,7 @@ class Stream:
         return future
 
     def mark(self) -> Mark:
-        """Return a snapshot with which `drop_if_silent` can tell if a message arrived later."""
+        """Return a marker for `drop_if_silent`, which checks if any message has arrived since."""
         return self._messages_received, self._end
 
     def drop_if_silent(self, since: Mark) -> None:

@@ -77,7 +77,7 @@ class Attempt:
 
     @property
     def blocks_exit(self) -> bool:
-        """True if a non-daemon thread still works on this attempt, so the process cannot exit."""
+        """True if a non-daemon thread still runs the task's code, so the process cannot exit."""
         with self._mutex:
             return not all(daemon for _, daemon in self._threads.values())
 

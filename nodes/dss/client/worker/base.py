@@ -31,7 +31,10 @@ C = TypeVar("C")
 
 
 class WorkerBase(Generic[C]):
-    """The base class of both workers. `dss.client.Worker` documents the options."""
+    """The base class of the asyncio and the blocking `Worker`.
+
+    `dss.client.Worker` documents the options.
+    """
 
     def __init__(
         self,

@@ -313,7 +313,7 @@ class Run:
             await self._settle(self._queue.ack, message)
 
     def _fail_after_threads(self, attempt: Attempt, task: AnyTask) -> None:
-        """Report a cancelled task as failed, once no thread is running its code any more.
+        """Nack or dead-letter a cancelled task's message, once no thread runs the task's code.
 
         That may be after the worker's main loop has returned.
         """
@@ -358,7 +358,7 @@ class Run:
         await self._settle(self._queue.reject, message, reason=reason)
 
     async def _settle(self, settle: Callable[..., Any], message: Message, **more: Any) -> None:
-        """Ack, nack or reject the message. Retry if cancelled, unless the grace period is over.
+        """Ack, nack or reject the message. Retry if cancelled, until the shutdown deadline.
 
         User code may cancel its own asyncio task, and the cancellation may arrive after the task
         function has returned. Without the retry, the message would stay leased until the worker

@@ -34,7 +34,10 @@ class BlockingInThreads(partial[Coroutine[Any, Any, str]]):
         send: Callable[..., Coroutine[Any, Any, str]],
         worker_loop: Callable[[], WorkerLoop | None],
     ) -> BlockingInThreads:
-        """Wrap `send`. `worker_loop` returns the running worker's event loop, or None."""
+        """Wrap the async `Task.send`, so that it blocks when called from a worker's task thread.
+
+        `worker_loop` returns the running worker's event loop, or None.
+        """
         wrapper = cls(send)
         update_wrapper(wrapper, send)
         wrapper._worker_loop = worker_loop
@@ -71,7 +74,7 @@ class BlockingInThreads(partial[Coroutine[Any, Any, str]]):
 
 
 def _plain(argument: Any) -> Any:
-    """Convert a `_SentId` argument to plain str, because the JSON encoder refuses subclasses."""
+    """Convert a message id from `Task.send` to plain str: the JSON encoder refuses subclasses."""
     return str(argument) if isinstance(argument, _SentId) else argument
 
 
