@@ -1,7 +1,7 @@
 """Measure locks, queues and the cache, beside etcd and a minimal aiohttp server.
 
-Locks are measured through the SDK, the raw stream protocol and HTTP; queues and the cache over HTTP
-only. All servers run on 127.0.0.1. The results are printed and written as JSON.
+Locks are measured through the SDK, the raw WebSocket protocol and HTTP; queues and the cache over
+HTTP only. All servers run on 127.0.0.1. The results are printed and written as JSON.
 """
 
 from __future__ import annotations

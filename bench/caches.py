@@ -1,8 +1,8 @@
 """Benchmark the DSS cache, through the SDK, beside redis-py, memcached and cachebox.
 
 One asyncio process generates all load. DSS runs two cache nodes, whose backing store is the Redis
-server that redis-py uses. A missed goal does not change the exit code, because the results depend
-on the machine's load.
+server that redis-py uses. A missed performance goal does not change the exit code, because the
+results depend on the machine's load.
 """
 
 from __future__ import annotations
@@ -157,7 +157,7 @@ async def _near_cache(client: Client) -> Workload:
 
 
 def _cachebox() -> list[Workload]:
-    """Return a workload of cache hits in cachebox, to compare with the SDK's near cache.
+    """Return a workload of cache hits in cachebox, to compare with the SDK's in-process cache.
 
     cachebox is a synchronous in-process cache with no coherence.
     """

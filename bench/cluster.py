@@ -107,7 +107,7 @@ class Http:
 
 
 class SdkLocks:
-    """Generates lock load through the public SDK, with its default TTL and one shared client."""
+    """Generates a locking workload through one shared SDK client, with the default session TTL."""
 
     def __init__(self, client: Client) -> None:
         self._client = client

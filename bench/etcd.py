@@ -1,7 +1,8 @@
-"""etcd for comparison: a local three-node cluster with default settings, and a v3lock client.
+"""Runs a three-node etcd cluster with default settings, and a v3lock client, for the benchmarks.
 
 The few protobuf messages are encoded by hand from etcd's published API, which avoids generated
-stubs. A tag is `field << 3 | type`, where type 0 is a varint and type 2 is length-delimited.
+stubs. A protobuf tag is `field << 3 | type`, where type 0 is a varint and type 2 is
+length-delimited.
 """
 
 from __future__ import annotations
@@ -140,7 +141,10 @@ class Etcd:
 
 
 class EtcdLocks:
-    """Lock load on etcd's v3lock API, over one gRPC channel, with one lease per worker."""
+    """Generates a locking workload on etcd's v3lock API.
+
+    The workers share one gRPC channel, and each worker has its own etcd lease.
+    """
 
     def __init__(self, address: str) -> None:
         self._channel = grpc.aio.insecure_channel(address)

@@ -94,7 +94,7 @@ async def first_grant_s(acquire: Acquire, first: int, since: float) -> float:
 
 
 async def dss(nodes: LockNodes, trials: int) -> Failovers:
-    """Measure `trials` failovers of DSS, using its stream protocol. All nodes must be running."""
+    """Measure `trials` failovers of DSS, over its WebSocket API. All nodes must be running."""
     trials_s = []
     for trial in range(trials):
         leader = await nodes.leader()

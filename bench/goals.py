@@ -74,7 +74,7 @@ KEEPALIVE_PERCENT = 20.0
 
 
 def evaluate(workloads: Sequence[Workload], results: dict[str, Any]) -> list[Goal]:
-    """Return the lock goals that this run measured, each with its measured value."""
+    """Return the locks' performance goals that this run measured, with the measured values."""
     goals = []
     for title, numerator, denominator, goal, floor in RATIOS:
         value = ratio(workloads, numerator, denominator)

@@ -1,8 +1,8 @@
 """Benchmark the lock service beside etcd and PySyncObj.
 
 Measures throughput, latency, hand-offs of a contended lock, failover and the capacity of a node.
-The "DSS SDK" rows show what an application gets. A missed goal does not change the exit code,
-because the results depend on the machine's load.
+The "DSS SDK" rows show what an application gets. A missed performance goal does not change the exit
+code, because the results depend on the machine's load.
 """
 
 from __future__ import annotations
@@ -149,7 +149,7 @@ class Run:
     # --- throughput and hand-offs -------------------------------------------------------------
 
     async def _throughput(self, nodes: LockNodes, etcd: Any) -> None:
-        """Measure each workload's throughput repeatedly, and count the fsyncs of each leader."""
+        """Measure each workload's throughput repeatedly, and count DSS's and etcd's WAL fsyncs."""
         async with contextlib.AsyncExitStack() as stack:
             leader = await nodes.leader()
             url = nodes.nodes[leader].url

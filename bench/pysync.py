@@ -1,8 +1,8 @@
-"""PySyncObj for comparison: ReplLockManager on three processes, tuned to a 10 ms tick.
+"""Runs PySyncObj's ReplLockManager for the lock benchmark: three processes with a 10 ms tick.
 
 PySyncObj writes nothing to disk here. It has no wait queue (clients must poll a held lock), so
-hand-offs are not measured. The load is generated inside the leader's process, which is its fastest
-configuration.
+contended locks are not measured. The load is generated inside the leader's process, which is its
+fastest configuration.
 
 `python -m bench.pysync PORT PEER_PORT PEER_PORT` runs one node. The node reads one JSON command per
 line from stdin, and writes one JSON response per line.

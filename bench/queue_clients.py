@@ -75,7 +75,7 @@ class Credit:
         self._available = asyncio.Event()
 
     async def take(self) -> int:
-        """Wait until there is credit, then take all of it and return the amount."""
+        """Wait until the prefetch limit allows more messages. Reserve them all; return how many."""
         while not self._count:
             self._available.clear()
             await self._available.wait()
@@ -93,7 +93,7 @@ def new_body() -> bytes:
 
 
 class Consumer:
-    """The consumer process. Its commands are `consume` and `stop`."""
+    """The queue benchmark's consumer process. It reads `consume` and `stop` commands from stdin."""
 
     def __init__(self, client: Client, pipe: int) -> None:
         self._client = client
@@ -112,7 +112,7 @@ class Consumer:
             await asyncio.wait([self._work], timeout=1.0)
 
     def _on_ack(self, bodies: Sequence[bytes]) -> None:
-        """Buffer acked messages, so that their latencies reach the producer in one write."""
+        """Buffer acked messages, to report their latencies to the producer in one pipe write."""
         if not self._bodies:
             self._loop.call_soon(self._report_latencies)
         self._bodies += bodies
@@ -133,7 +133,7 @@ def _must_be_cancelled(work: asyncio.Task[None]) -> None:
 
 
 class Producer:
-    """The producer process. Its commands are `fill` and `produce`."""
+    """The queue benchmark's producer process. It reads `fill` and `produce` commands from stdin."""
 
     def __init__(self, client: Client, pipe: int) -> None:
         self._client = client
@@ -162,8 +162,8 @@ class Producer:
         """Send messages for `seconds`, and measure their throughput and latency.
 
         Return the measurement (`round`) and the number of messages left in the queue (`backlog`).
-        Also return how many were acknowledged (`messages`), including before and after the timed
-        period.
+        Also return how many messages the consumer acknowledged (`messages`), including before and
+        after the timed period.
         """
         figures = await self._measure(Load(**load), seconds)
         backlog = self._unacked[self._queue]

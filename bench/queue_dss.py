@@ -1,4 +1,4 @@
-"""DSS in the queue benchmark, used through the public SDK."""
+"""The queue benchmark's adapter for DSS: starts a cluster, and calls it through the public SDK."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ KEYS = 1_000
 
 
 class Servers:
-    """A full `dss up` cluster. Its idle lock and cache nodes count toward the CPU time."""
+    """A full `dss up` cluster. The measured CPU time includes its idle lock and cache nodes."""
 
     def __init__(self, binary: str, folder: Path) -> None:
         self._cluster = Cluster(folder)
@@ -40,7 +40,7 @@ class Servers:
 
 
 class Client:
-    """Implements `queue_clients.Client`. `address` is a comma-separated list of node URLs."""
+    """The queue benchmark's client for DSS. `address` is a comma-separated list of node URLs."""
 
     def __init__(self, address: str) -> None:
         self._connection = connect(address)

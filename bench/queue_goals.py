@@ -21,7 +21,7 @@ denominator's workload, minimum ratio to reach).
 
 
 def evaluate(workloads: Sequence[Workload]) -> list[Goal]:
-    """Return the queue goals that this run measured, each with its measured value."""
+    """Return the queues' performance goals that this run measured, with the measured values."""
     ratios = [
         (title, ratio(workloads, numerator, denominator), goal)
         for title, numerator, denominator, goal in RATIOS

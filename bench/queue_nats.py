@@ -1,4 +1,7 @@
-"""NATS JetStream in the queue benchmark: three servers, three replicas, fsync on every write."""
+"""The queue benchmark's adapter for NATS JetStream.
+
+It runs three servers, with three replicas of each stream and an fsync on every write.
+"""
 
 from __future__ import annotations
 
@@ -66,7 +69,7 @@ cluster {{ name: bench, listen: "127.0.0.1:{routes[i]}", routes: [{known}] }}
 
 
 class Client:
-    """Implements `queue_clients.Client` with nats-py. Batches use atomic batch publishing."""
+    """The queue benchmark's client for NATS, built on nats-py. It publishes batches atomically."""
 
     def __init__(self, address: str) -> None:
         self._address = address

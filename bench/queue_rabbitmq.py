@@ -1,4 +1,7 @@
-"""RabbitMQ in the queue benchmark: a three-node quorum queue, publisher confirms, manual acks."""
+"""The queue benchmark's adapter for RabbitMQ.
+
+It uses a three-node quorum queue, with publisher confirms and manual acks.
+"""
 
 from __future__ import annotations
 
@@ -101,7 +104,7 @@ class Servers:
 
 
 class Client:
-    """Implements `queue_clients.Client` with aio-pika."""
+    """The queue benchmark's client for RabbitMQ, built on aio-pika."""
 
     def __init__(self, address: str) -> None:
         self._address = address

@@ -1,4 +1,7 @@
-"""Redis Streams in the queue benchmark: one unreplicated server with `appendfsync always`."""
+"""The queue benchmark's adapter for Redis Streams.
+
+It runs one unreplicated server with `appendfsync always`.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +56,7 @@ class Servers:
 
 
 class Client:
-    """Implements `queue_clients.Client` with redis-py."""
+    """The queue benchmark's client for Redis Streams, built on redis-py."""
 
     def __init__(self, address: str) -> None:
         self._redis = redis.from_url(address)

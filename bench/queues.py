@@ -1,7 +1,7 @@
 """Benchmark DSS queues, through the SDK, beside NATS JetStream, RabbitMQ and Redis Streams.
 
-Each system has one producer process and one consumer process. A missed goal does not change the
-exit code, because the results depend on the machine's load.
+Each system has one producer process and one consumer process. A missed performance goal does not
+change the exit code, because the results depend on the machine's load.
 """
 
 from __future__ import annotations

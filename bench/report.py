@@ -47,7 +47,7 @@ def parse_choices(
 
 
 def warn_if_busy(console: Console) -> float:
-    """Return the one-minute load average, and print a warning if it is too high to measure."""
+    """Return the one-minute load average, and warn if the machine is too busy for a benchmark."""
     load = os.getloadavg()[0]
     if load > BUSY_PER_CPU * (os.cpu_count() or 1):
         console.print(

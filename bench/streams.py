@@ -52,7 +52,7 @@ async def _request(stream: Stream, op: str, args: dict[str, Any]) -> Any:
 
 
 class StreamQueues:
-    """Generates queue load over the stream protocol: send, receive and acknowledge one message."""
+    """Generates queue load over a WebSocket. An iteration sends, receives and acks a message."""
 
     def __init__(self, urls: list[str]) -> None:
         self._streams = [Stream([url], path="/v1/queues:stream") for url in urls]
@@ -72,7 +72,7 @@ class StreamQueues:
 
 
 class StreamCache:
-    """Generates cache hits over the stream protocol, on the keys that `HttpCache.fill` wrote."""
+    """Generates cache hits over a WebSocket, on the keys that `HttpCache.fill` wrote."""
 
     def __init__(self, url: str) -> None:
         self._stream = Stream([url], path="/v1/cache:stream")

@@ -46,7 +46,10 @@ SESSION_TTL_MS = 30_000
 
 
 def base_urls(host: str, role: str, environ: dict[str, str] | None = None) -> list[str]:
-    """Return the base URLs of the lock, queue or cache nodes (`role`), or that of an ingress."""
+    """Return the base URLs of the lock, queue or cache nodes (`role`).
+
+    If `host` is not local or has a port, treat it as an ingress and return only its URL.
+    """
     env = dict(os.environ) if environ is None else environ
     parts = urlsplit(host)
     if parts.hostname not in LOCAL_HOSTS or parts.port is not None:
@@ -126,7 +129,10 @@ class DssUser(HttpUser):
     def call(
         self, method: str, path: str, name: str, *, accept: tuple[int, ...] = (200,), **options: Any
     ) -> Any:
-        """Send a request, reported under `name`. A status not in `accept` counts as a failure."""
+        """Send a request, which Locust's statistics list under `name`.
+
+        A status that is not in `accept` counts as a failure.
+        """
         url = options.pop("base", self.base) + path
         with self.client.request(
             method, url, name=name, catch_response=True, **options
@@ -139,7 +145,7 @@ class DssUser(HttpUser):
 
 
 class LockUser(DssUser):
-    """Acquires private and contended locks within one session, which it keeps alive."""
+    """A Locust user that acquires both its own lock and contended locks, in one lock session."""
 
     role = "lock"
     weight = 3

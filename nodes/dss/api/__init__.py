@@ -9,7 +9,7 @@ Shared by all roles:
 * `hosts.py`: protection against DNS rebinding
 * `connections.py`: connection limits and timeouts
 * `openapi.py`, `docs.html`: `/openapi.json` and `/docs`
-* `reference/`: their descriptions and examples
+* `reference/`: the OpenAPI descriptions and examples
 * `cluster.py`: cluster and Raft status, and their administration
 * `backup.py`: the export of a Raft group's state
 * `stream.py`: the stream protocol over a WebSocket
@@ -40,5 +40,5 @@ Cache:
 * `cache_keys.py`: keys in paths and queries
 * `cache_operations.py`: the table of operations that HTTP and the stream share
 * `cache_stream.py`: `/v1/cache:stream`
-* `cache_near.py`: the stream's ops for near caches
+* `cache_near.py`: the stream's operations for client-side caching
 """

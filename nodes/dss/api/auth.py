@@ -38,7 +38,7 @@ class Guard:
         return self._digests != before
 
     def check(self, authorization: str | None, *, admin: bool) -> TokenSpec:
-        """Authenticate a request and return its token's specification.
+        """Authenticate a request, and return its token's name and role as a TokenSpec.
 
         Args:
             authorization: the value of the Authorization header.

@@ -6,6 +6,9 @@
 | near_get | `key` | 200 as get, and `near`: true if the client may keep the value |
 | near_gone | `number` | 204 |
 
+`near_renew` extends the time for which the client may read its copies. `fresh` is true if the
+client has no copies, and `gone` lists the keys that it has evicted.
+
 To invalidate a client's copy of `key`, the node pushes `{event: "near_drop", number, key}`. A nil
 `key` invalidates all copies. The client acknowledges the push by sending its `number` in a
 `near_gone` request. The coherence rules are in core/mesi/near.py.
@@ -90,7 +93,7 @@ class NearCacheOps:
         }
 
     def end(self) -> None:
-        """Unregister this client's near cache after its connection has closed."""
+        """Stop tracking the values that this client caches locally, because it has disconnected."""
         if self._stream_id:
             self._service.near.unregister(self._stream_id)
 

@@ -168,7 +168,8 @@ class Forget(msgspec.Struct, forbid_unknown_fields=True):
 class ClaimValue(msgspec.Struct, forbid_unknown_fields=True):
     """Read the value at `key`. On a miss, request a lease for single-flight loading.
 
-    Only the client that gets the lease loads the value from its source. Other clients wait for it.
+    Only the client that gets the lease loads the value from its source. Other clients wait until
+    the value is stored.
     """
 
     key: Key

@@ -226,7 +226,7 @@ class _Connection(web.RequestHandler):
 
 
 class Site(web.BaseSite):
-    """An aiohttp listening site that enforces the connection limits."""
+    """An aiohttp listening site that limits the number of open HTTP connections."""
 
     def __init__(self, runner: web.AppRunner, host: str, port: int, keep_alive_s: float) -> None:
         super().__init__(runner)

@@ -122,7 +122,7 @@ REQUESTS: Final[dict[type[msgspec.Struct], type[msgspec.Struct]]] = {
 
 
 async def read_command(request: web.Request, kind: type[Command]) -> Command:
-    """Build a command of type `kind` from the request body and the lock name in the path.
+    """Build a lock command of type `kind` from the request body and the lock name in the path.
 
     Raises:
         Invalid: the path or body is malformed, or the command's own validation fails.
@@ -262,7 +262,8 @@ class LockDetail(msgspec.Struct):
 class LockExplanation(LockDetail):
     """A lock's holders and waiters, with what blocks them.
 
-    Each holder also has the field `waits_for`, and each waiter the field `blocked_by`.
+    A holder's `waits_for` lists the locks that the holder is waiting for. A waiter's `blocked_by`
+    lists the holders or other waiters that block it.
     """
 
     summary: list[str] = []

@@ -12,7 +12,7 @@ from dss.services.locks.service import LockService
 
 
 class LockStream:
-    """One client's lock stream: passes requests to the service, and sends responses and pushes.
+    """Passes one WebSocket's requests to the lock service, and sends responses and notifications.
 
     It tracks the requests that are waiting for a lock, so that they can be cancelled on disconnect.
     Implements `api.stream.StreamSession` and `services.locks.service.LockSink`.

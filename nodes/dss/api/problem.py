@@ -181,7 +181,7 @@ def reject_cursor(request: web.Request) -> None:
 
 
 def path_name(request: web.Request, key: str = "name") -> str:
-    """Return the percent-decoded path parameter `key`, validated as a name.
+    """Return the percent-decoded path parameter `key`, such as a lock or queue name.
 
     Raises:
         Invalid: the name is longer than NAME_BYTES_MAX bytes, is not UTF-8, or has an empty, `.` or

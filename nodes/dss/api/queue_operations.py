@@ -73,7 +73,7 @@ class DeadPageRequest(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class DropDeadRequest(msgspec.Struct, forbid_unknown_fields=True):
-    """Selects dead letters: either those in `ids`, or `all` of them."""
+    """Selects the dead letters to delete: those in `ids`, or every one if `all` is true."""
 
     ids: Ids | None = None
     """The ids of the dead letters. Null if `all` is true."""
@@ -299,7 +299,7 @@ OPERATIONS: Final[dict[str, Operation]] = {
 
 
 class Settlement(msgspec.Struct, frozen=True):
-    """The definition of an operation on received messages: ack, nack, reject, release or extend."""
+    """The request schema and the service method of an ack, nack, reject, release or extend."""
 
     schema: type[AckRequest]
     method: Callable[..., Awaitable[list[Outcome]]]

@@ -254,7 +254,7 @@ class QueueDetail(msgspec.Struct):
 
 
 class QueueStats(msgspec.Struct, omit_defaults=True):
-    """A queue's message counts over all partitions, and its totals since it was created."""
+    """A queue's current message counts and lifetime counters, summed over all partitions."""
 
     name: str
     """The name of the queue."""

@@ -321,7 +321,10 @@ class QueueStream(StreamDispatcher):
     def _start_poll(
         self, queue: str, visibility_ms: int | None, request: _Request, *, skip: bool
     ) -> None:
-        """Start a long poll for a receive request. With `skip`, just send an empty response."""
+        """Start a long poll for a receive request, or with `skip`, respond with no messages.
+
+        `skip` is True if the request was cancelled or does not want to wait.
+        """
         if skip:
             self._finish_receive(request, [])
             return

@@ -44,9 +44,9 @@ _STAMP = r"-\d{8}T\d{6}Z-[0-9a-f]{6}"
 class Backup(Manifest, frozen=True, kw_only=True):
     """A backup's manifest, plus the random ids of the backed-up nodes' data directories.
 
-    A cluster that is recreated keeps its cluster id, but gets new directory ids. Retention compares
-    them so that it does not delete the previous cluster's backups. Nodes and earlier releases
-    ignore the directory ids, and backups made by earlier releases lack them.
+    A recreated cluster keeps its cluster id, but gets new directory ids. `dss backup --keep`
+    compares the directory ids, so that it does not delete the previous cluster's backups. Nodes and
+    earlier releases ignore the directory ids, and backups made by earlier releases lack them.
     """
 
     lock_disks: tuple[str, ...] = ()
@@ -71,7 +71,7 @@ class _Contents(msgspec.Struct):
     queue_disks: tuple[str, ...] = ()
 
     def add(self, group: int, data: bytes) -> None:
-        """Load a Raft group's state as a node would, check its invariants, and update the totals.
+        """Load and check one Raft group's backed-up state, and update the manifest fields from it.
 
         Raises:
             CorruptData: the state cannot be loaded.

@@ -1,8 +1,8 @@
-"""Negotiation of the stream protocol's compact encoding (docs/reference/streams.md).
+"""Negotiates shorter WebSocket responses to queue requests (docs/reference/streams.md).
 
-A client requests compact responses with the header `DSS-Answers: brief` when it opens a stream. A
-node of an older release ignores the header, so the client must detect the encoding of each response
-from its fields.
+A client requests compact responses with the header `DSS-Answers: brief` when it opens the
+WebSocket. A node of an older release ignores the header, so the client must detect the encoding of
+each response from its fields.
 """
 
 from __future__ import annotations

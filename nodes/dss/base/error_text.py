@@ -44,7 +44,7 @@ def is_unknown_route(message: str) -> bool:
 
 
 def is_unknown_op(message: str) -> bool:
-    """Return True if an `invalid` error means that the node does not know the stream operation."""
+    """Return True if an `invalid` error means that the node does not know a WebSocket operation."""
     return "unknown op" in message
 
 
@@ -59,7 +59,7 @@ def is_about_item(message: str, field: str) -> bool:
 
 
 def with_item_index(message: str, field: str, index: int) -> str:
-    """Make an error message name the item `field[index]` instead of another, such as `x[3]`.
+    """Replace the list item that an error message names, such as `x[3]`, with `field[index]`.
 
     The SDK splits large batches, so the index that a node reports is not the caller's index.
     """

@@ -173,7 +173,7 @@ EXIT_CONFIG = 78
 
 
 class RemoteError(DssError):
-    """An error returned by another node, which keeps its original code and status."""
+    """An error that another node returned. The error keeps its original code and status."""
 
     def __init__(self, status: int, body: dict[str, Any]) -> None:
         extra = {

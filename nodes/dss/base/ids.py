@@ -1,4 +1,4 @@
-"""Types for the ids and counters used throughout DSS, and the ids of the fixed Raft groups."""
+"""Types for DSS's ids and counters, and the ids of the metadata, lock and partition Raft groups."""
 
 from typing import Final, NewType
 

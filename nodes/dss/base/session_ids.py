@@ -17,7 +17,7 @@ def short_id(session_id: str) -> str:
 
 
 def is_short_id(session: str) -> bool:
-    """Return True if `session` is a short id, such as `0123abcd` or `0123abcd…`."""
+    """Return True if `session` is a session id shortened for display: `0123abcd` or `0123abcd…`."""
     shown = session.removesuffix("…")
     return len(shown) == SHORT_ID_CHARS and set(shown) <= set(string.hexdigits)
 

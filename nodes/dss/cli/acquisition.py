@@ -90,8 +90,9 @@ class Acquisition:
     def _next_response(self, deadline_s: float, granted: bool) -> dict[str, Any] | CliError:
         """Wait for the next response to an acquire request.
 
-        Meanwhile, keep the lock session alive. If the current long poll would time out before
-        `deadline_s`, start another one before it does, unless the lock is already `granted`.
+        Meanwhile, keep the lock session alive. Each request is a long poll. If the latest poll
+        would time out before `deadline_s`, start an overlapping one. `granted` is True if an
+        earlier poll already got the lock, so that no new poll is needed.
         """
         while True:
             timeout_s = (

@@ -143,7 +143,7 @@ _HEADER = ("node", "role", "url", "state", "level")
 
 
 def _lines(summary: dict[str, Any]) -> list[str]:
-    """Return the lines above the status table: problems first, then the leader."""
+    """Return the lines above the status table: problems first, then the lock nodes' leader."""
     lines = list(summary["problems"])
     if summary["leader"] is not None:
         lines.append(f"leader {summary['leader']}, term {summary['term']}")
@@ -171,7 +171,7 @@ def _state_cell(view: dict[str, Any]) -> Styled:
 
 
 def _level(view: dict[str, Any]) -> str:
-    """Format a node's feature level, the version of the replicated behaviour that it runs.
+    """Format a node's feature level: the version of the Raft state machines' behaviour in use.
 
     `1 of 2` means that the node runs level 1, although its software already supports level 2.
     """

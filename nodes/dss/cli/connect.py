@@ -22,7 +22,10 @@ def http_client(args: argparse.Namespace) -> HttpClient:
 
 
 def sdk_client(args: argparse.Namespace) -> Client:
-    """Return a blocking SDK client for the command's endpoints. Its session is named `host:pid`."""
+    """Return a blocking SDK client for the command's endpoints.
+
+    Other users see the client's lock session under the name `host:pid`.
+    """
     from dss.client.sync import connect
 
     host = os.environ.get("DSS_HOST_HEADER", "")

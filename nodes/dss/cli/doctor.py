@@ -67,7 +67,7 @@ def _group_name(group_id: int) -> str:
 
 
 class _Reporter:
-    """Prints the doctor's events: as text, or with --json as one document per line."""
+    """Prints what `dss doctor` finds and does: as text, or with --json as one document per line."""
 
     def __init__(self, as_json: bool) -> None:
         self._as_json = as_json
@@ -111,7 +111,7 @@ class _LockNodes:
         self._pool = ThreadPoolExecutor(max_workers=16)
 
     def sample_all(self) -> list[Sample]:
-        """Query all members concurrently, and return one sample for each."""
+        """Query all lock nodes concurrently, and return one sample of Raft status for each."""
         at_ms = time.monotonic_ns() // 1_000_000
         missing = [member for member in self.members if member not in self.urls]
         urls = [*self.urls.values(), *(self._unidentified if missing else [])]

@@ -94,7 +94,10 @@ class StateFetcher:
         return response or f"{url} is not responding"
 
     def _verify(self, group: int, response: Response) -> Part:
-        """Check a downloaded state's cluster id and checksum, and return its manifest entry."""
+        """Check the cluster id and checksum of a Raft group's downloaded state.
+
+        Return the group's entry for the backup manifest.
+        """
         headers, sha256 = response.headers, digest(response.body)
         if headers.get("dss-cluster-id") != self.cluster_id:
             raise CliError(

@@ -11,7 +11,7 @@ from dss.cli.output import style_of
 
 
 class LiveOutput:
-    """A context manager that owns the display. Call `update` to redraw it."""
+    """A context manager for a terminal table that is redrawn in place by each call to `update`."""
 
     def __init__(self) -> None:
         from rich.console import Console

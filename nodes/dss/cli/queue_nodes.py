@@ -35,7 +35,7 @@ class QueueClient:
         """Send a request to `/v1/queues/{queue}{path}`, or to `/v1/queues` if `queue` is "".
 
         Raises:
-            Problem: the node returned an error. Its hints are rewritten as runnable commands.
+            Problem: the node returned an error. Advice in its message is rewritten as commands.
             UnsupportedRoute: the node is too old for this request.
         """
         route = f"/v1/queues{queue and '/'}{segment(queue)}{path}"

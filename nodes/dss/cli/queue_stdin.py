@@ -25,7 +25,10 @@ Batch = Sequence[tuple[int, str]]
 
 
 def send_lines(args: argparse.Namespace) -> int:
-    """Send the lines in order. Stop at the first failed batch, and report the unsent lines."""
+    """Send each line of standard input as a message, in order.
+
+    Stop at the first batch that fails, and report the unsent lines.
+    """
     progress = _Progress(args)
     try:
         with sdk_client(args) as client:
@@ -58,7 +61,7 @@ class _Progress:
         self._shown = False
 
     def messages(self, batch: Batch) -> list[NewMessage]:
-        """Convert a batch to messages. One bad line fails the batch with Invalid or TooLarge."""
+        """Convert input lines to messages. Raise Invalid or TooLarge if any line is bad."""
         args, found = self._args, []
         check_dedup_id(args, self.read + len(batch))
         for number, text in batch:
@@ -80,7 +83,7 @@ class _Progress:
         return found
 
     def record(self, batch: Batch, results: Sequence[Result]) -> None:
-        """Record a batch's results. If any message failed, raise an error that lists the lines."""
+        """Record a batch's results. If a send failed, raise an error that lists unsent lines."""
         before, self.read = self.read, self.read + len(results)
         more = {"duplicate": True}
         good = [

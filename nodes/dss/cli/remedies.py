@@ -41,7 +41,7 @@ _LOOPBACK: Final = ("127.0.0.1", "localhost", "::1")
 
 
 class _ActionFailed(Exception):
-    """An action could not be completed. The message gives the reason in one sentence."""
+    """A repair by `dss doctor --fix` failed. The message gives the reason in one sentence."""
 
 
 class _Process(msgspec.Struct, frozen=True):
@@ -72,7 +72,7 @@ class Remediator:
         self._proc = proc
 
     def execute(self, action: Action, url: str) -> str:
-        """Execute `action` on the node at `url`. Return "done", or the reason why it failed.
+        """Apply the repair `action` to the node at `url`. Return "done" or the failure's reason.
 
         Raises:
             Problem: the user's token lacks permission. This is not returned like other failures,

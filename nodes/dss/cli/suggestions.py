@@ -1,4 +1,4 @@
-"""Formats the commands that hints suggest, so that the user can paste and run them unchanged."""
+"""Formats the `dss` commands that error messages and hints suggest, ready to paste and run."""
 
 from __future__ import annotations
 

@@ -44,8 +44,8 @@ class Affinity:
     """Records the event loop, thread and process in which a client may be used.
 
     Create it on the client's event loop. When this object is garbage-collected, it warns if the
-    client was never closed. The client's lock handles and queues all refer to this object, so the
-    warning cannot appear while one of them is still in use.
+    client was never closed. The objects that `client.lock()` and `client.queue()` return all refer
+    to this object, so the warning cannot appear while one of them is still in use.
 
     Args:
         name: the client's name, for error messages.

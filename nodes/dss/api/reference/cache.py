@@ -1,4 +1,4 @@
-"""The descriptions and examples of the cache operations."""
+"""The OpenAPI descriptions and examples of the cache routes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The descriptions and examples of the health, Raft and membership operations."""
+"""The OpenAPI descriptions and examples of the health, Raft and membership routes."""
 
 from __future__ import annotations
 

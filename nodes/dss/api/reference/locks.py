@@ -1,4 +1,4 @@
-"""The descriptions and examples of the session and lock operations."""
+"""The OpenAPI descriptions and examples of the session and lock routes."""
 
 from __future__ import annotations
 

@@ -8,7 +8,7 @@ import msgspec
 
 
 class Reply(msgspec.Struct, frozen=True):
-    """The description of one success response."""
+    """The OpenAPI description of one of a route's success responses."""
 
     description: str
     example: Any = None

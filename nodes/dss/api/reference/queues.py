@@ -1,4 +1,4 @@
-"""The descriptions and examples of the queue operations."""
+"""The OpenAPI descriptions and examples of the queue routes."""
 
 from __future__ import annotations
 

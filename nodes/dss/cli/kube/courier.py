@@ -36,7 +36,7 @@ _TIMEOUT: Final = aiohttp.ClientTimeout(connect=3, sock_read=60)
 
 
 def application(folder: Path, secret: bytes) -> web.Application:
-    """Build the file server: `GET /files` lists the files, and `GET /files?name=…` returns one."""
+    """Build the backup's HTTP server: `GET /files` lists files; `GET /files?name=…` returns one."""
 
     async def healthz(request: web.Request) -> web.Response:
         return web.Response()

@@ -1,1 +1,1 @@
-"""The cache: reads and writes, single-flight loading, and the near cache."""
+"""The SDK's cache API: reads and writes, single-flight loading, and client-side caching."""

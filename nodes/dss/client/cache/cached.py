@@ -362,9 +362,9 @@ class _ResultType:
         """Return the type that cached results are decoded to, or None if they need no conversion.
 
         Args:
-            receiver: holds the first argument (`self` or `cls`) of the call to the cached function,
-                if any. It is used to resolve a return annotation that names the method's own class.
-                A class that is defined inside a function cannot be found by name.
+            receiver: the cached method's `self` or `cls`, if any, in a tuple. If the return
+                annotation names the method's own class, that class is found through `receiver`,
+                because a class that is defined inside a function cannot be looked up by name.
 
         Raises:
             Invalid: the return annotation cannot be resolved, or JSON cannot be decoded to it.
