@@ -29,7 +29,7 @@ after the backup was taken, and its partitions may then have issued fencing toke
 
 
 def machine_from(group: int, data: bytes) -> AnyMachine:
-    """Create the right state machine for `group` and restore the snapshot `data` into it."""
+    """Load the snapshot `data` into a new metadata, lock or queue machine, depending on `group`."""
     machine: AnyMachine
     if group == META_GROUP:
         machine = MetaMachine()
@@ -60,8 +60,9 @@ def _freed(machine: AnyMachine) -> Iterator[AnyMachine]:
 def initial_state(machine: AnyMachine, log_ms: int, origin: Origin) -> tuple[list[bytes], int]:
     """Convert a Raft group's state from a backup into its first snapshot in the new cluster.
 
-    Return the snapshot's chunks and its feature level. `machine` holds the state from the backup,
-    and is freed by this call. `log_ms` is the timestamp of the last log entry that it had applied.
+    Return the snapshot's chunks and its feature level (state machine version). `machine` holds the
+    state from the backup, and is freed by this call. `log_ms` is the timestamp of the last log
+    entry in that state.
     """
     with _freed(machine):
         if machine.level < RESTORED_LEVEL:

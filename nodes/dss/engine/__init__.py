@@ -1,10 +1,10 @@
-"""Runs all Raft groups of a process and executes their effects, in production and in simulation.
+"""Runs all Raft groups of a process and performs their I/O, in production and in simulation.
 
 Apart from storage, the package is pure: it uses no asyncio, clock or randomness of its own
 (tests/unit/core/test_core_purity.py).
 
-* `engine.py`: the cycle: step, write, sync, apply, respond
-* `group.py`: the engine's state for one group, and the hooks that its host must provide
+* `engine.py`: the main loop: process Raft events, write and sync the WAL, apply entries, respond
+* `group.py`: the state of one Raft group, and the I/O callbacks that the caller must provide
 * `applier.py`: applies committed entries and delivers the results
 * `waits.py`: tracks requests that are blocked inside a state machine
 * `ticker.py`: Raft timers, state machine timers and node-level heartbeats
@@ -12,6 +12,6 @@ Apart from storage, the package is pure: it uses no asyncio, clock or randomness
 * `snapshot_installer.py`: prepares a received snapshot in a thread and swaps it in
 * `copy_slot.py`: allows one in-memory copy of a large state at a time
 * `log_budget.py`: one memory limit for the logs of all groups
-* `levels.py`: feature level checks for stored data, commands and upgrades
+* `levels.py`: checks the state machine version (feature level) for data, commands and upgrades
 * `ports.py`: the interfaces through which services use consensus
 """

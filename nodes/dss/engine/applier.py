@@ -218,7 +218,7 @@ class Applier:
             done(None, False)
 
     def role_changed(self, group: Group, effect: fx.RoleChanged) -> None:
-        """Report a Raft role change to the host. If this node is not leader, fail pending reads.
+        """Call the `role_changed` hook, and fail pending reads if this node is not the Raft leader.
 
         A deposed leader does not fail its proposals yet, because the next leader usually commits
         them. A proposal gets its result when this node applies an entry with the proposal's index

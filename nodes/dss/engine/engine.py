@@ -65,13 +65,13 @@ class Engine:
         recovered: the group states that `Wal.open` returned, by group id.
         snapshots: the store for snapshot files.
         rng: returns a seeded random source for a group id.
-        feature_level: the highest feature level that this node supports. It may be configured lower
-            than the release allows.
+        feature_level: the highest state machine version that this node supports. It may be
+            configured lower than the release allows.
         log_budget_bytes: the memory limit for the logs of all groups. If it is None, only each
             group's own limits apply.
 
     Attributes:
-        admission: the admission check for every command that this node proposes as a leader.
+        admission: a function that may refuse a command before this node, as leader, proposes it.
 
     Raises:
         ConfigProblem: the recovered data needs a higher feature level or a newer release.
@@ -358,9 +358,10 @@ class Engine:
         self.post_event(gid, fx.ChangeMembers(ref, member, remove, feature_level))
 
     def raise_level(self, gid: int, level: int, done: ChangeDone) -> None:
-        """Propose raising the group's feature level, and call `done` with the outcome.
+        """Propose raising the Raft group's feature level (state machine version) to `level`.
 
-        The caller must have checked that all current members support `level`.
+        `done` is called with the outcome. The caller must have checked that all current members
+        support `level`.
         """
         configuration = self.groups[gid].raft.membership.configuration
         members = configuration.voters + configuration.learners
@@ -393,7 +394,10 @@ class Engine:
         return self.ticker.next_tick_ms()
 
     def reclaim(self, *, early: bool = False) -> None:
-        """Enforce the log memory budget, and free unneeded WAL segments and snapshot files."""
+        """Keep the Raft logs within their memory limit, and free old WAL segments and snapshots.
+
+        `early` is True if heavy writing triggered this call ahead of the periodic one.
+        """
         self.log_budget.enforce()
         self.snapshotter.reclaim(early=early)
 

@@ -1,4 +1,4 @@
-"""The engine's state for one Raft group, and the I/O callbacks that the engine needs."""
+"""The state of one Raft group on this node, and the I/O callbacks needed to run the groups."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class IncomingSnapshot(msgspec.Struct):
 
 
 class EngineHooks(Protocol):
-    """The clock, transport and scheduling that the engine needs from the code that runs it."""
+    """The clock, transport and scheduling that a node or the simulator gives its Raft groups."""
 
     def now_ms(self) -> int:
         """Return the monotonic time in milliseconds."""
@@ -50,7 +50,7 @@ class EngineHooks(Protocol):
         """Buffer a message for `peer` until the next `flush`."""
 
     def flush(self) -> None:
-        """Send all buffered messages now."""
+        """Send all buffered Raft messages to the peer nodes now."""
 
     def wake(self) -> None:
         """Schedule a group commit (`Engine.begin`, `sync` and `finish`) to process pending work."""

@@ -38,7 +38,7 @@ def check_recovered(recovered: Mapping[int, GroupState], supported: int) -> None
 
 
 def check_level(gid: int, level: int, supported: int) -> None:
-    """Raise ConfigProblem if the Raft group's feature level is above what this node supports."""
+    """Raise ConfigProblem if this node does not support the Raft group's state machine version."""
     if level <= supported:
         return
     if level <= FEATURE_LEVEL:
@@ -88,7 +88,8 @@ def is_too_new(status: int, body: Any) -> bool:
 def refusal(gid: int, level: int, need: int) -> dict[str, Any]:
     """Return the body of the 409 response to a command that is too new for its Raft group.
 
-    The command requires feature level `need`, but the group is only at `level`.
+    The command requires feature level (state machine version) `need`, but the group is only at
+    `level`.
     """
     return {
         "code": "feature_level",
@@ -101,7 +102,7 @@ def refusal(gid: int, level: int, need: int) -> dict[str, Any]:
 
 
 def target_level(group: Group, own: int, supports: Callable[[Member], int]) -> int:
-    """Return the feature level to raise the Raft group to, or 0 if it cannot be raised.
+    """Return the feature level (state machine version) to raise the Raft group to, or 0 if none.
 
     The target is the highest feature level that all members support.
 

@@ -57,7 +57,7 @@ class LogBudget:
         return sum(_memory(log, log.base_index, log.last_index) for log in logs)
 
     def check_soon(self) -> None:
-        """Check the log memory budget at the end of the next group commit."""
+        """Check the memory limit of the Raft logs at the end of the next group commit."""
         self._check_at_bytes = 0
 
     def enforce_if_due(self) -> None:

@@ -1,7 +1,7 @@
-"""The interfaces through which services use consensus. `consensus/host.py` implements them.
+"""The interfaces through which a node's services, such as locks and queues, use Raft.
 
-Services never access the engine or the WAL directly. They submit commands, request linearizable
-reads, and subscribe to role changes.
+Services never access the Raft groups or the WAL directly. They submit commands, request
+linearizable reads, and subscribe to role changes. `consensus/host.py` implements the interfaces.
 """
 
 from __future__ import annotations

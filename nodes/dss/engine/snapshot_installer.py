@@ -56,7 +56,7 @@ def _identity(chunk: SnapshotChunk) -> tuple[int, int, int, int]:
 
 
 class SnapshotInstaller:
-    """Receives and installs snapshots for all groups of one engine."""
+    """Receives and installs snapshots from the leader, for all Raft groups on this node."""
 
     def __init__(self, engine: Engine, store: SnapshotStore, slot: CopySlot) -> None:
         self._slot = slot

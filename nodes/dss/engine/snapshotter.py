@@ -67,7 +67,7 @@ class Export(msgspec.Struct, frozen=True):
 
 
 class Snapshotter:
-    """Manages the snapshots of all groups of one engine.
+    """Manages the snapshots of all Raft groups on this node.
 
     Args:
         every_entries: a group takes a snapshot after applying this many log entries.
@@ -379,7 +379,10 @@ class Snapshotter:
         self._engine.after_sync.append((effect.peer, response))
 
     def install(self, group: Group, chunk: SnapshotChunk) -> fx.SnapshotInstalled:
-        """Install a prepared snapshot. The caller must pass the returned event to the Raft core."""
+        """Install a snapshot from the leader that has been fully received and decoded.
+
+        The caller must pass the returned event to the Raft core.
+        """
         # The core accepts only snapshots beyond its commit index.
         assert chunk.index > group.applied_index
         assert not group.to_apply or chunk.index > group.to_apply[-1].index

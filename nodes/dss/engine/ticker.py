@@ -1,7 +1,7 @@
 """Fires the timers of all Raft groups: elections, heartbeats and state machine deadlines.
 
-The code that runs the engine provides the clock, and calls `tick` at the time that `next_tick_ms`
-returns.
+The caller (a real node or the simulator) provides the clock, and calls `tick` at the time that
+`next_tick_ms` returns.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class Ticker:
-    """Computes the next deadline across all groups of one engine, and fires due timers."""
+    """Computes the next deadline across all Raft groups on this node, and fires due timers."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine

@@ -43,7 +43,7 @@ class Relay:
 
 
 class Waits:
-    """The requests that are blocked in one state machine, and where to send their responses."""
+    """Tracks one state machine's blocked requests, such as lock waits, and where to respond."""
 
     __slots__ = ("_open", "_unmatched")
 
@@ -91,7 +91,10 @@ class Waits:
         return self._open.pop(command_id, None) is not None
 
     def local(self) -> list[CommandId]:
-        """Return the blocked requests of this node's own clients, without forwarded ones."""
+        """Return the blocked requests, such as lock waits, of this node's own clients.
+
+        Requests that other nodes forwarded to this node are left out.
+        """
         return [
             command_id
             for command_id, (sink, _) in self._open.items()
@@ -99,7 +102,10 @@ class Waits:
         ]
 
     def take_all(self) -> list[tuple[Sink, int]]:
-        """Remove all blocked requests, and return (response destination, request id) for each."""
+        """Remove all blocked requests, such as lock waits.
+
+        Return (response destination, request id) for each.
+        """
         waiting = list(self._open.values())
         self._open.clear()
         return waiting

@@ -42,7 +42,7 @@ AsgiApp = Callable[
 async def _check_request(
     check: Check, lock: str | NameOf, readers: bool, method: str, path: str, header: str | None
 ) -> tuple[int, str, str] | None:
-    """Check a request's token. Return (status, code, detail) to reject it, or None to allow it."""
+    """Check a request's fencing token. Return (status, code, detail) to reject it, else None."""
     name = lock if isinstance(lock, str) else lock(path)
     if name is None or (method in SAFE_METHODS and not (readers and method in READS)):
         return None

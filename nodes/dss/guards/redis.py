@@ -61,7 +61,11 @@ class RedisGuard:
     def run(
         self, name: str, token: int, command: str, key: str, *args: Any, mode: str = "exclusive"
     ) -> Any:
-        """Run `command key *args` and return its reply, or raise StaleToken without running it."""
+        """Run the Redis `command` and return its reply, if the fencing token is still valid.
+
+        `token` is the caller's fencing token for the lock `name`. If it is outdated, raise
+        StaleToken without running the command.
+        """
         return _result(name, token, self._send(name, token, mode, command, key, args))
 
     def _send(
@@ -82,7 +86,11 @@ class AsyncRedisGuard(RedisGuard):
     async def run(
         self, name: str, token: int, command: str, key: str, *args: Any, mode: str = "exclusive"
     ) -> Any:
-        """Run `command key *args` and return its reply, or raise StaleToken without running it."""
+        """Run the Redis `command` and return its reply, if the fencing token is still valid.
+
+        `token` is the caller's fencing token for the lock `name`. If it is outdated, raise
+        StaleToken without running the command.
+        """
         reply: Awaitable[Any] = self._send(name, token, mode, command, key, args)
         return _result(name, token, await reply)
 

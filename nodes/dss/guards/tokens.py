@@ -57,10 +57,10 @@ def check_mode(mode: str) -> bool:
 
 
 class MemoryFences:
-    """A thread-safe, in-memory guard for a resource that lives in the same process.
+    """Rejects stale fencing tokens for a resource in the same process. It is thread-safe.
 
-    It keeps one entry per lock name indefinitely, and loses them all when the process exits. If
-    either is a problem, store the tokens next to the data with SqlGuard or RedisGuard.
+    It keeps one entry per lock name in memory indefinitely, and loses them all when the process
+    exits. If either is a problem, store the tokens next to the data with SqlGuard or RedisGuard.
 
     Example:
         fences = MemoryFences()

@@ -111,7 +111,7 @@ class DataDir:
             self._lock = None
 
     def saved_counts(self) -> NodeCounts | None:
-        """Return the saved node counts, or None if the directory is new.
+        """Return the saved numbers of lock, queue and cache nodes, or None for a new directory.
 
         Raises:
             ConfigProblem: `cluster.json` is invalid or has an unknown format version.
@@ -156,7 +156,7 @@ class DataDir:
             )
 
     def save_counts(self, lock: int, queue: int, cache: int) -> None:
-        """Save the node counts. Call this before any node writes data."""
+        """Save the numbers of lock, queue and cache nodes. Call this before nodes write data."""
         counts = NodeCounts(lock, queue, cache)
         if self.saved_counts() != counts:
             text = msgspec.json.format(msgspec.json.encode(counts))

@@ -32,7 +32,7 @@ class NodeView(msgspec.Struct, frozen=True):
         return not self.problem
 
     def state(self) -> str:
-        """Return the text for the `state` column of the node table."""
+        """Return the text for this node's `state` column in the table that `dss up` prints."""
         if self.problem:
             return self.problem
         if self.role == "lock":
@@ -45,7 +45,7 @@ class NodeView(msgspec.Struct, frozen=True):
 
 
 async def probe_all(session: aiohttp.ClientSession, nodes: Sequence[NodeView]) -> list[NodeView]:
-    """Probe all nodes concurrently, and return their updated views."""
+    """Query the readiness of all nodes concurrently, and return the result for each."""
     return list(await asyncio.gather(*(_probe(session, node) for node in nodes)))
 
 

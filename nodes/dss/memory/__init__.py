@@ -47,7 +47,9 @@ def open_memory(url: str, cluster_id: str) -> Memory:
 
 
 def update_credentials(memory: Memory, old: str, new: str) -> bool:
-    """Use the credentials in URL `new` for future connections. Return True if they changed.
+    """Use the credentials in URL `new` for future connections to the backing store.
+
+    Return True if the credentials changed.
 
     Args:
         old: the URL that `memory` currently uses. Both URLs must be valid.

@@ -83,7 +83,7 @@ def unix_ms() -> int:
 
 
 class Operation:
-    """One queued or in-flight operation: its `kind`, its arguments, and its result's future."""
+    """One queued or in-flight backing store operation, with the future for its result."""
 
     __slots__ = (
         "future",
@@ -155,7 +155,7 @@ class Operation:
 
 
 class OperationQueue:
-    """A FIFO queue of store operations, and the base class of both `ports.Memory` implementations.
+    """A FIFO queue of backing store operations. The base class of the Redis and SQLite stores.
 
     Args:
         wake: is called on the event loop after an operation has been queued.
@@ -211,9 +211,10 @@ class OperationQueue:
             operation.fail(OwnershipLost("another process has become the home of these keys"))
 
     def finish_acquire(self, operation: Operation, numbers: dict[int, int] | None) -> None:
-        """Complete an operation that acquires hash slots.
+        """Complete an operation that makes this process the owner of hash slots.
 
-        `numbers` maps each acquired slot to its sequence number, or is None if the store refused.
+        `numbers` maps each acquired slot to the version number that new writes must exceed. It is
+        None if the backing store refused.
         """
         if numbers is None:
             operation.fail(OwnershipLost("another node owns these slots under a newer epoch"))

@@ -29,12 +29,12 @@ _READS: Final = (batching.READ, batching.KEYS, batching.OWNER)
 
 
 class EmbeddedMemory(OperationQueue):
-    """The SQLite implementation of `ports.Memory`.
+    """The cache's backing store in a SQLite file.
 
     Args:
         path: the database file. Its directory is created if needed.
         cluster_id: this cluster's id. A file that belongs to another cluster is refused.
-        timeout_ms: how long a batch may take before its outcome counts as unknown.
+        timeout_ms: how long a batch of operations may take before its outcome counts as unknown.
         max_mib: the size above which the least recently written values are evicted. 0 means no
             limit.
 

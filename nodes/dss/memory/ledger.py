@@ -146,6 +146,6 @@ class Ledger:
         )
 
     def acknowledge(self, slot: int, version: int) -> None:
-        """Record that the backing store has acknowledged the write numbered `version` in `slot`."""
+        """Record that the backing store has acknowledged write `version` in this hash slot."""
         if version > self._acknowledged[slot]:
             self._acknowledged[slot] = version

@@ -45,7 +45,7 @@ class MemoryUnknown(Unavailable):
 
 
 class OwnershipLost(Unavailable):
-    """Another process owns the key's hash slot, so this process must stop serving its keys."""
+    """Another process owns the key's hash slot, so this process must stop serving that slot."""
 
     code = "memory_lost"
 

@@ -60,10 +60,10 @@ _GLOB: Final = re.compile(r"[*?\[\]\\]")
 
 
 class RedisMemory(OperationQueue):
-    """The implementation of `ports.Memory` for Redis 6 or newer, or a compatible server (Valkey).
+    """The cache's backing store in Redis 6 or newer, or in a compatible server such as Valkey.
 
     Args:
-        timeout_ms: how long a batch may take before the outcome of its writes counts as unknown.
+        timeout_ms: how long a pipeline may take before the outcome of its writes counts as unknown.
     """
 
     kind = "redis"

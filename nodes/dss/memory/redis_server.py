@@ -36,7 +36,8 @@ class RedisServer:
     """Locates one Redis server, directly or through Sentinels, and opens connections to it.
 
     Args:
-        timeout_s: the timeout for each step. A whole `connect` call may take longer.
+        timeout_s: the timeout for connecting to one address. A `connect` call may try several
+            addresses, and so take longer.
     """
 
     def __init__(self, place: RedisLocation, credentials: Credentials, timeout_s: float) -> None:

@@ -3,9 +3,14 @@
 This module manages no threads or files, so the simulation can run it on an in-memory database.
 ledger.py explains how each operation checks for lost data and for a change of owner.
 
-Schema version 1 (`PRAGMA user_version`) has the tables `slots(slot, epoch, owner, sequence)`,
-`floors(slot, floor)`, `lines(key, version, value, content_type, expires_unix_ms)` and `meta(name,
-value)`. Older releases ignore `floors`, and can share the file with this one.
+Schema version 1 (`PRAGMA user_version`) has these tables:
+
+* `lines(key, version, value, content_type, expires_unix_ms)`: the cached values.
+* `slots(slot, epoch, owner, sequence)`: the process that owns each hash slot, the version of its
+  hash ring (`epoch`), and the newest value version used in the slot (`sequence`).
+* `floors(slot, floor)`: after a data loss, values with a version up to `floor` count as missing.
+  Older releases ignore this table, and can share the file with this release.
+* `meta(name, value)`: the cluster's id.
 """
 
 from __future__ import annotations
@@ -220,8 +225,8 @@ def sweep(database: sqlite3.Connection, now_unix_ms: int) -> bool:
 def evict_oldest(database: sqlite3.Connection, written: Iterable[str], bytes_max: int) -> None:
     """Evict the least recently written values until the database's data fits in `bytes_max`.
 
-    One call evicts a limited number, so check `excess_bytes` to see whether more must go. The
-    tables `slots` and `floors` are never evicted from, because failover and the rejection of
+    One call evicts a limited number, so check `excess_bytes` to see whether more must go. The hash
+    slots' ownership and version records are never evicted, because failover and the rejection of
     delayed writes depend on them.
 
     Args:

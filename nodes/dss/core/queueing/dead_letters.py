@@ -76,8 +76,8 @@ class DeadLetters(Partition):
         """Remove a message whose TTL has expired while it was not leased.
 
         The message is normally deleted. If a consumer has already failed to process it, it becomes
-        a dead letter instead, so that the failure is not lost (from feature level BACKLOG_LEVEL
-        on).
+        a dead letter instead, so that the failure is not lost. State machine versions below
+        BACKLOG_LEVEL always delete it.
         """
         if record.tries and self.level >= BACKLOG_LEVEL:
             self._dead_letter(queue, record, TTL, TTL_REASON)

@@ -79,7 +79,10 @@ def _check_metadata(queue: Queue, context: str) -> None:
 
 
 def _check_batches(queue: Queue, context: str) -> None:
-    """Assert that `queue.records` lists each batch under exactly its messages' sequence numbers."""
+    """Assert that each `RecordBatch` (several messages stored together) is indexed correctly.
+
+    `queue.records` must list the batch under exactly the sequence numbers of its messages.
+    """
     for sequence, batch in queue.records.items():
         if isinstance(batch, RecordBatch):
             assert queue.key_queues is None, context

@@ -189,15 +189,18 @@ class QueueMachine(Sends, Receives, Settlements):
 
     @property
     def counter_max(self) -> int:
-        """The newest fencing token or the newest message sequence number, whichever is larger."""
+        """The highest number that this partition has issued.
+
+        That is either a message's sequence number or a delivery's fencing token.
+        """
         return max(self._token, self._sequence)
 
     def reset_for_restore(self, log_ms: int, floor: int) -> None:
         """Adapt this partition, just loaded from a backup, for use in a new cluster.
 
-        All leased messages become visible again. New sequence numbers and fencing tokens will be
-        greater than `floor`, so that they cannot collide with those that the old cluster issued
-        after the backup.
+        All leased messages become visible again. Each new message's sequence number and each new
+        delivery's fencing token will be greater than `floor`, so that they cannot collide with
+        those that the old cluster issued after the backup.
         """
         assert self.counter_max < floor, (self.counter_max, floor)
         self._log_ms = log_ms

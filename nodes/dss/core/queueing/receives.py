@@ -94,7 +94,7 @@ class Receives(DeadLetters, RecordBatches):
             del self._abandoned[next(iter(self._abandoned))]
 
     def take_orphaned(self) -> list[tuple[str, list[Delivered]]]:
-        """Return the messages that were leased but have no consumer, and clear that list.
+        """Return the leased messages that no consumer will get. Each is returned only once.
 
         This happens when a receive command is applied after this node has stopped waiting for its
         result. The caller should release the messages. Each item is (queue name, messages).

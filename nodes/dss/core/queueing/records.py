@@ -293,15 +293,20 @@ class Queue:
         """False once the queue is deleted. Its remaining timers are then ignored."""
 
     def expanded(self, newest: bool = False) -> Iterator[Record]:
-        """Yield a `Record` for every message, including those stored in batches. Do not modify it.
+        """Yield a `Record` for every message, including those stored together in a `RecordBatch`.
 
-        The order is insertion order, or the reverse if `newest` is set.
+        The order is insertion order, or the reverse if `newest` is set. The caller must not modify
+        the records.
         """
         for sequence, one in reversed(self.records.items()) if newest else self.records.items():
             yield one.record(sequence) if isinstance(one, RecordBatch) else one
 
     def distinct(self) -> Iterator[Record | RecordBatch]:
-        """Yield each record or batch once, although `records` has a key per batched message."""
+        """Yield each `Record` and each `RecordBatch` (several messages stored together) once.
+
+        `records` itself lists a batch repeatedly, under the sequence number of each of its
+        messages.
+        """
         return (one for sequence, one in self.records.items() if one.sequence == sequence)
 
     def count_metadata(self, item: Record | DeadLetter, sign: int) -> int:
@@ -344,7 +349,10 @@ class Queue:
         self.key_queues, self.dead, self.moved, self.dedup_ids = None, {}, {}, {}
 
     def index_moved(self, record: Record) -> None:
-        """Index a message that was dead-lettered into this queue by its original queue's name."""
+        """Add a message that was dead-lettered into this queue to the index `moved`.
+
+        The index key is the name of the queue that the message came from.
+        """
         self.moved.setdefault(origin_of(record.message), {})[record.sequence] = record
 
     def unindex_moved(self, record: Record) -> None:
@@ -374,7 +382,7 @@ class Queue:
             self.tombstones -= 1
 
     def rebuild_indexes(self) -> None:
-        """Rebuild the delivery-order and per-key indexes from `records`, without tombstones."""
+        """Rebuild the delivery-order and per-key indexes, dropping entries for removed messages."""
         self.tombstones = 0
         ready = [record for record in self.distinct() if record.state == READY]
         ready.sort(key=_sequence)

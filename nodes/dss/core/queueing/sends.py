@@ -46,7 +46,10 @@ from dss.core.queueing.records import (
 
 
 class Sends(RecordBatches):
-    """The handlers for send, withdraw and purge, including deduplication and capacity checks."""
+    """Applies the commands that send messages, and those that delete messages without an ack.
+
+    Sends are checked for duplicates and against the partition's capacity.
+    """
 
     def _send(self, command: Send) -> Result:
         queue = self._queues.get(command.queue)

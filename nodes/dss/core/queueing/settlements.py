@@ -1,6 +1,7 @@
-"""The commands that ack, nack, reject, release or extend a leased message, and the timers.
+"""The commands that end or extend a message's lease, and the timers of a partition.
 
-The timers end leases, delays and TTLs.
+Ack deletes a message, nack records a failed attempt, reject dead-letters the message, and release
+requeues it without counting an attempt. The timers end leases, delivery delays and TTLs.
 """
 
 from __future__ import annotations
@@ -37,7 +38,10 @@ from dss.core.queueing.records import (
 
 
 class Settlements(DeadLetters, RecordBatches):
-    """The handlers for ack, nack, reject, release, extend and expired timers."""
+    """Applies the commands that end or extend a message's lease, such as ack and nack.
+
+    It also handles the expiry of leases, delivery delays and message TTLs.
+    """
 
     def _ack(self, command: Ack) -> Result:
         queue = self._queues.get(command.queue)

@@ -1,8 +1,8 @@
 """Estimates of the memory that a partition's messages occupy, for admission control.
 
-The estimates are derived from the state and are not part of it: no command's result depends on
-them, so they may change between releases. tests/unit/core/queueing/test_queue_memory.py compares
-them with what CPython allocates.
+The estimates are not replicated state. No command's result depends on them, so the formulas may
+change between releases. tests/unit/core/queueing/test_queue_memory.py compares the estimates with
+what CPython allocates.
 """
 
 from __future__ import annotations
@@ -100,6 +100,9 @@ def send_memory(command: Send | SendBodies | SendWithOptions) -> int:
 
 
 def payload_bytes(item: Message | MessageWithOptions) -> int:
-    """Return the bytes of a message's body, key and headers, which count towards `max_bytes`."""
+    """Return the bytes of a message's body, key and headers.
+
+    These bytes count towards a queue's size limit, `max_bytes`.
+    """
     message = item if isinstance(item, Message) else item.message
     return len(message.body) + metadata_size(message, ordered=False)[0]

@@ -95,7 +95,9 @@ def state_pieces(
 ) -> Iterator[bytes]:
     """Yield an encoded `PartitionState` in chunks of bounded size.
 
-    The format is the newest one that all nodes at feature level `level` can read.
+    `sequence` and `token` are the partition's newest message sequence number and delivery fencing
+    token. `level` is its feature level (state machine version). The snapshot uses the newest format
+    that every node at that level can read.
     """
     tail: tuple[int, ...]
     if level >= QUEUES_LEVEL:

@@ -200,7 +200,11 @@ class RaftBase:
         self._restart_timer()
 
     def _restart_timer(self) -> None:
-        """Restart the election timer. It runs at least until any current backoff has ended."""
+        """Restart the election timer.
+
+        If this node was asked not to campaign for a while (`Backoff`), the timer runs at least that
+        long.
+        """
         self._election_ms = max(self.now_ms + self._timeout_ms, self._backoff_until_ms)
 
     def has_live_leader(self) -> bool:

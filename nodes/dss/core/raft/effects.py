@@ -184,14 +184,14 @@ class Append(msgspec.Struct, frozen=True, gc=False):
 
 
 class Send(msgspec.Struct, frozen=True, gc=False):
-    """Send `message` to `peer` without waiting for the fsync."""
+    """Send `message` to `peer` without waiting for the WAL to be synced to disk."""
 
     peer: str
     message: RaftMessage
 
 
 class SendAfterSync(msgspec.Struct, frozen=True, gc=False):
-    """Send `message` to `peer` only after everything persisted so far has been synced."""
+    """Send `message` to `peer` only after all earlier WAL writes have been synced to disk."""
 
     peer: str
     message: RaftMessage

@@ -154,10 +154,10 @@ class Leadership(Replication):
         raft.emit(fx.ChangeProposed(event.ref, self._reconfigure(configuration)))
 
     def on_raise_level(self, event: fx.RaiseLevel) -> None:
-        """Append an entry that raises the group's feature level, or refuse the request.
+        """Append an entry that raises the Raft group's feature level (state machine version).
 
-        It is refused if the members have changed since the caller checked that they all support the
-        new feature level.
+        Refuse the request if the members have changed since the caller checked that they all
+        support the new level.
         """
         raft = self._raft
         configuration = raft.membership.configuration

@@ -100,7 +100,7 @@ class Membership:
             del history[0]
 
     def reset(self, index: int, configuration: Configuration) -> None:
-        """Discard the history and adopt the configuration of a snapshot installed at `index`."""
+        """Replace all known member configurations with that of a snapshot installed at `index`."""
         self._history = [(0, effective_configuration(self.configuration, index, configuration))]
         self._activate_latest()
 
@@ -115,12 +115,18 @@ def decode(payload: bytes) -> Configuration:
 
 
 def encode_level(level: int) -> bytes:
-    """Encode a feature level as a log entry's payload: an array, so fields can be added later."""
+    """Encode a feature level (state machine version) as the payload of a log entry.
+
+    The payload is an array, so that fields can be added later.
+    """
     return _encoder.encode((level,))
 
 
 def apply_change(configuration: Configuration, entry: Entry) -> Configuration:
-    """Return the configuration that results from applying a CONFIGURATION or LEVEL entry."""
+    """Return `configuration` updated by an entry that sets the members or the feature level.
+
+    The feature level is the version of the state machine's behaviour.
+    """
     if entry.kind == CONFIGURATION:
         return effective_configuration(configuration, entry.index, decode(entry.payload))
     return replace(configuration, feature_level=level_in(entry))
@@ -131,10 +137,11 @@ def effective_configuration(
 ) -> Configuration:
     """Return the membership to use after reading the configuration `found` at log `index`.
 
-    That is normally `found`. The exception is a node that was removed from the Raft group, was
-    added again, and is now replaying the log. Entries from before its removal (`before.left_at`)
-    may list it as a voter, but it must not act as one while its log is incomplete. From those
-    entries it therefore takes only the feature level, and keeps the members of `before`.
+    That is normally `found`, which replaces `before`. The exception is a node that was removed from
+    the Raft group, was added again, and is now replaying the log. Entries from before its removal
+    (`before.left_at`) may list it as a voter, but it must not act as one while its log is
+    incomplete. From those entries it therefore takes only the feature level (state machine
+    version), and keeps the members of `before`.
     """
     if index <= before.left_at:
         return replace(before, feature_level=found.feature_level)
@@ -142,7 +149,7 @@ def effective_configuration(
 
 
 def level_in(entry: Entry) -> int:
-    """Return the feature level stored in a LEVEL entry."""
+    """Return the feature level (state machine version) that a LEVEL log entry switches to."""
     (level,) = _level_decoder.decode(entry.payload)
     return level
 

@@ -41,7 +41,7 @@ class Member(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Configuration(msgspec.Struct, frozen=True, array_like=True):
-    """A group's members, sorted by node id, and its feature level."""
+    """A Raft group's members, sorted by node id, and its feature level (state machine version)."""
 
     voters: tuple[Member, ...]
     learners: tuple[Member, ...] = ()

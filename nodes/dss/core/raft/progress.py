@@ -25,7 +25,8 @@ class Progress:
     Attributes:
         match: the highest index known to be durable on the follower.
         next: the index of the next entry to send.
-        probe_sent: True if, in PROBE, the leader is waiting for a response.
+        probe_sent: True if the leader awaits the response to a probe, an append request that tests
+            where the two logs match.
         contact_ms: when the follower last responded; initially when tracking began.
         has_responded: True if the follower has responded at all in this term.
         read_context: the last ReadIndex round that the follower confirmed.
@@ -111,7 +112,7 @@ class Progress:
         self._clear_window()
 
     def become_snapshot(self, index: int, size: int, now_ms: int) -> None:
-        """Enter SNAPSHOT, because the follower needs entries that have been compacted."""
+        """Start sending the follower a snapshot, because the entries it needs were compacted."""
         self.state = SNAPSHOT
         self.probe_sent = False
         self._clear_window()
@@ -137,7 +138,10 @@ class Progress:
         self.inflight_bytes += size
 
     def acknowledged(self, index: int) -> bool:
-        """Record that the follower has the log up to `index`. Return True if `match` advances."""
+        """Record that the follower has the log up to `index`.
+
+        Return True if `index` is higher than any that the follower has acknowledged before.
+        """
         if index <= self.match:
             return False
         self.match = index

@@ -95,7 +95,10 @@ class Raft(Follower):
 
     @property
     def snapshot_in_transfer(self) -> int | None:
-        """The index of the oldest snapshot being sent to a follower. Its file must be kept."""
+        """The index of the oldest snapshot being sent to a follower, or None.
+
+        The file of that snapshot must not be deleted.
+        """
         return self._leading.snapshot_in_transfer() if self._leading is not None else None
 
     @property

@@ -84,11 +84,11 @@ class Replication:
     def _notify_removed(self) -> None:
         """Send removed members their remaining entries, so that they learn of their removal.
 
-        This is best effort, and must wait until the removal is committed. Suppose that a group has
-        two voters, and the follower learns of its removal early. The leader then crashes before it
-        has synced the removal entry, so it still needs the follower's vote. The follower would
-        refuse, because its own log is longer. It would not campaign either, so no leader could be
-        elected.
+        This is best effort, and must wait until the removal is committed. Otherwise a group of two
+        voters could get stuck. Suppose that the follower learns of its own removal, and the leader
+        crashes before syncing that entry. After a restart, the old leader still needs the
+        follower's vote. The follower refuses, because it has the longer log. A removed member does
+        not campaign either, so no leader can be elected.
         """
         removed, self._removed = self._removed, []
         for progress in removed:
@@ -178,7 +178,8 @@ class Replication:
     def _backtrack(self, progress: Progress, response: msg.AppendResponse) -> None:
         """Handle a rejected append request by retrying from an earlier index (Raft thesis §3.5).
 
-        The follower's hint lets the leader go back by whole terms instead of one entry at a time.
+        The rejection names the follower's last entry that could still match the leader's log. The
+        leader can therefore go back by whole terms instead of one entry at a time.
         """
         if progress.state == SNAPSHOT or progress.is_stale_rejection(response.index):
             return

@@ -38,8 +38,8 @@ def next_step(
 
     Changes are made in this order:
 
-    1. Remove a member whose node has lost its disk. It cannot vote, and the node cannot rejoin with
-       a new disk until then.
+    1. Remove a member whose node has lost its disk. It cannot vote, and it must be removed before
+       the node can rejoin with a new disk.
     2. Add the missing members, one at a time. If the one being added is unreachable while a
        reachable one is waiting, remove the unreachable one again.
     3. Remove the members that are not in `desired`. This waits until all new members are voters, so

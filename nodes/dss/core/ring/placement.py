@@ -118,9 +118,10 @@ def _move_new(new: dict[str, list[list[str]]], source: str, target: str) -> bool
 
 
 def _move_any(rows: list[list[str]], source: str, target: str) -> bool:
-    """Move any one replica from `source` to `target`. Return False if none can move.
+    """Move any one replica from node `source` to node `target`. Return False if none can move.
 
-    A follower replica is preferred, to avoid a leadership transfer.
+    Each row lists one partition's nodes, leader first. A follower replica is preferred, to avoid a
+    leadership transfer.
     """
     fitting = [row for row in rows if source in row and target not in row]
     if fitting:

@@ -37,7 +37,10 @@ def slot_of(key: str) -> int:
 
 
 def load_max(items: int, nodes: int) -> int:
-    """Return the most items that one node may be assigned: 1.25 times the mean, rounded up."""
+    """Return the most hash slots, replicas or leaderships that one node may be assigned.
+
+    The limit is 1.25 times the mean (`items / nodes`), rounded up.
+    """
     return -(-items * LOAD_PERCENT_MAX // (100 * nodes))
 
 
@@ -66,7 +69,7 @@ class Ring:
         self._owners = self._assign_slots()
 
     def owner(self, slot: int) -> str:
-        """Return the node that owns `slot` (0 <= slot < SLOTS)."""
+        """Return the node that owns the hash slot `slot` (0 <= slot < SLOTS)."""
         return self._owners[slot]
 
     def home(self, key: str) -> str:
