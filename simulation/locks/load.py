@@ -197,10 +197,10 @@ class LockWorkload:
             self.sim.world.after(self._rng.uniform(0.1, 3.0) * self.sim.plan.ttl_ms, client.unpause)
 
     def withdraw(self, node: SimNode, places: list[tuple[int, int]]) -> None:
-        """Propose a command that cancels queued lock requests, as a node does when it shuts down.
+        """Propose, on the Raft leader `node`, a command that cancels queued lock requests.
 
-        `node` is the Raft leader, not necessarily the node that shuts down. `places` identifies
-        each request by its log index and its position within that log entry.
+        A real node sends this command to the leader when it shuts down. `places` identifies each
+        request by its log index and its position within that log entry.
         """
         command = Withdraw(places)
         node.run_now(lambda: node.propose(self.gid, 0, command, self))

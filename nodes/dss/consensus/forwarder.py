@@ -1,14 +1,15 @@
 """Routes proposals to their Raft group's leader, whether it is local, remote or not yet known.
 
 A batch of commands for a remote leader is sent as the client's original bytes in a one-way message
-(a cast), and the responses come back in casts too. The leader also reports which requests are
-blocked in the state machine, such as acquires of a held lock. The forwarding node responds to a
-blocked request when it applies the log entry that unblocks the request. A blocked request therefore
+(a cast), and the responses come back in casts too. The exception is a request that blocks in the
+state machine, such as an acquire of a held lock. The leader reports only that the request is
+blocked. The forwarding node then builds the response from its own copy of the log, so the request
 survives the failure of the leader (see engine/waits.py).
 
 While no leader is known, or messages to the leader are being lost (see link_monitor.py), a batch is
 held for one election timeout and then fails with 503 `no_quorum`. Nodes that disagree about the
-leader could forward a batch in a loop, so a batch that exceeds a hop limit is delayed.
+leader could forward a batch in a loop. A batch that exceeds a hop limit therefore waits briefly,
+while the nodes learn who leads, before it is routed again.
 """
 
 from __future__ import annotations

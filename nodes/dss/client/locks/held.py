@@ -151,7 +151,7 @@ class Held:
         return Guard(self)
 
     async def upgrade(self, *, wait: float = 5.0) -> int:
-        """Make a shared lock exclusive once the other readers have left, and return the new token.
+        """Make a shared lock exclusive once other readers have left. Return the new fencing token.
 
         Raises:
             Conflict: `deadlock` if another reader is already upgrading, or `lock_timeout`.

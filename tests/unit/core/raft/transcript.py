@@ -5,7 +5,7 @@ Lines that start with `#` are comments. The format follows the testdata of etcd-
 
 | command | effect |
 |---|---|
-| `cluster n1 n2 n3 [learners=z] [n1=1,1,2] [setting=value]` | starts; `n1=…`: n1's log terms |
+| `cluster n1 n2 n3 [learners=z] [n1=1,1,2] [setting=value]` | creates the cluster |
 | `campaign n1` | advances the clock past the election timeout, and ticks only n1 |
 | `settle`, `settle quietly` | delivers all messages; `quietly` prints only roles and members |
 | `deliver n1 n2 [times]` | delivers the oldest message from n1 to n2 |
@@ -22,6 +22,9 @@ Lines that start with `#` are comments. The format follows the testdata of etcd-
 | `add n1 n4 [incarnation]`, `remove n1 n3 [incarnation]` | makes n1 change the membership |
 | `transfer n1 [n2]` | makes n1 transfer leadership |
 | `status`, `elections n1` | prints one line per node; prints n1's election counters |
+
+`n1=1,1,2` gives n1 a log of three entries with those terms. An `incarnation` is the id of a node's
+data directory.
 """
 
 from __future__ import annotations
