@@ -314,7 +314,7 @@ class Cache:
     async def get_many(self, keys: Iterable[str]) -> dict[str, Any]:
         """Return the values of these keys as a dict. Missing keys are left out."""
         found: dict[str, Any] = {}
-        listed = _key_list(keys)
+        listed = key_list(keys)
         starts = range(0, len(listed), BATCH_ITEMS_MAX)
         parts = [listed[start : start + BATCH_ITEMS_MAX] for start in reversed(starts)]
         while parts:
@@ -377,7 +377,7 @@ class Cache:
         request = Request(
             "delete_many", "keys", lambda key: (key, 0), _deleted, self.delete, idempotent=True
         )
-        return sum((await many(self._requests, request, _key_list(keys))).values())
+        return sum((await many(self._requests, request, key_list(keys))).values())
 
     # --- tags and prefixes ----------------------------------------------------------------
 
@@ -416,7 +416,7 @@ class Cache:
         return await self.delete_prefix("")
 
 
-def _key_list(keys: Iterable[str]) -> list[str]:
+def key_list(keys: Iterable[str]) -> list[str]:
     """Return the keys as a list. Raise Invalid for a single string, which is also an iterable."""
     if isinstance(keys, str | bytes | bytearray):
         raise Invalid(

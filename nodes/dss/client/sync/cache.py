@@ -10,7 +10,6 @@ from asyncio import CancelledError
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, ParamSpec, TypeVar
 
-from dss.base.errors import Invalid
 from dss.client.cache import cache as caches
 from dss.client.cache.cached import Cached, CacheSpec
 from dss.client.cache.single_flight import LoadOptions, checked_tags
@@ -150,7 +149,7 @@ class Cache(Wrapper[caches.Cache]):
 
     def get_many(self, keys: Iterable[str]) -> dict[str, Any]:
         """Return the values of these keys as a dict. Missing keys are left out."""
-        return self._loop.run(self._inner.get_many(_listed(keys)))
+        return self._loop.run(self._inner.get_many(caches.key_list(keys)))
 
     def set_many(
         self, values: Mapping[str, Any], *, ttl: float | None = None, tags: Iterable[str] = ()
@@ -163,7 +162,7 @@ class Cache(Wrapper[caches.Cache]):
 
     def delete_many(self, keys: Iterable[str]) -> int:
         """Delete keys and return how many had a value."""
-        return self._loop.run(self._inner.delete_many(_listed(keys)))
+        return self._loop.run(self._inner.delete_many(caches.key_list(keys)))
 
     def forget(self, *tags: str) -> None:
         """Invalidate every value that was stored with one of these tags."""
@@ -180,12 +179,3 @@ class Cache(Wrapper[caches.Cache]):
     def clear(self) -> int:
         """Delete every key in the cluster's cache, and return how many were deleted."""
         return self._loop.run(self._inner.clear())
-
-
-def _listed(keys: Iterable[str]) -> list[str]:
-    """Return the keys as a list. Raise Invalid for a single string, which is also an iterable."""
-    if isinstance(keys, str | bytes | bytearray):
-        raise Invalid(
-            f"keys takes a list of strings, not one {type(keys).__name__}: [{keys!r:.60}]"
-        )
-    return list(keys)
