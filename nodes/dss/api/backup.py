@@ -1,48 +1,67 @@
-"""The route from which `dss backup` reads a Raft group's state on the group's leader."""
+"""The routes from which `dss backup` reads a Raft group's state and a partition's payloads."""
 
 from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import Sequence
+import re
+from collections.abc import Iterable, Sequence
 
 from aiohttp import web
 
 from dss.api.problem import path_name
 from dss.api.routes import Route
-from dss.base.errors import NotFound, Overloaded
+from dss.base.errors import Invalid, NotFound, Overloaded
 from dss.base.limits import BACKUP_IDLE_MS_MAX, BACKUP_READERS_MAX, SNAPSHOT_CHUNK_BYTES
-from dss.consensus.export import export
+from dss.consensus.export import export, export_payloads
 from dss.consensus.host import Host
+from dss.storage.payloads import encode_file
 
 
 def routes(host: Host, cluster_id: str) -> list[Route]:
-    """Return the route that exports a Raft group's state for a backup.
+    """Return the routes that export a Raft group's data for a backup.
 
-    It needs an admin token, because the state contains all queued messages or lock session ids.
+    They need an admin token, because the data contains all queued messages or lock session ids.
     """
     readers = asyncio.Semaphore(BACKUP_READERS_MAX)
+    common = {
+        "Content-Type": "application/octet-stream",
+        "Cache-Control": "no-store",
+        "Server": "dss",
+        "DSS-Cluster-Id": cluster_id,
+    }
 
-    async def state(request: web.Request) -> web.StreamResponse:
+    def admit(request: web.Request, groups: Iterable[int], kind: str) -> int:
         name = path_name(request, "group_id")
-        if name not in map(str, host.engine.groups):
-            raise NotFound(f"{host.node_id} has no group {name!r}: see /v1/raft/status")
+        if name not in map(str, groups):
+            raise NotFound(f"{host.node_id} has no {kind} {name!r}: see /v1/raft/status")
         if readers.locked():
             raise Overloaded(
                 f"{BACKUP_READERS_MAX} backups are already reading from {host.node_id}",
                 retry_after_ms=1_000,
             )
-        async with readers, export(host, int(name)) as exported:
-            headers = {
-                "Content-Type": "application/octet-stream",
-                "Cache-Control": "no-store",
-                "Server": "dss",
-                "DSS-Cluster-Id": cluster_id,
+        return int(name)
+
+    async def state(request: web.Request) -> web.StreamResponse:
+        group = admit(request, host.engine.groups, "group")
+        async with readers, export(host, group) as exported:
+            headers = common | {
                 "DSS-Index": str(exported.index),
                 "DSS-Log-Ms": str(exported.log_ms),
                 "DSS-SHA256": await asyncio.to_thread(_digest, exported.pieces),
             }
             return await _send(request, web.StreamResponse(headers=headers), exported.pieces)
+
+    async def payloads(request: web.Request) -> web.StreamResponse:
+        group = admit(request, host.engine.payloads.groups, "queue partition with group id")
+        after, through = _sequence(request, "after"), _sequence(request, "through")
+        if through <= after:
+            raise Invalid("query parameter 'through' must be above 'after'", field="through")
+        async with readers:
+            end, found = await export_payloads(host, group, after, through)
+            pieces = await asyncio.to_thread(list, encode_file(group, after, end, found))
+            del found
+            return await _send(request, web.StreamResponse(headers=common), pieces)
 
     return [
         Route(
@@ -50,7 +69,23 @@ def routes(host: Host, cluster_id: str) -> list[Route]:
             errors=(429, 503), admin=True, response=bytes,
             summary="Export the state of a Raft group that this node leads, for a backup",
         ),
+        Route(
+            method="GET", path="/v1/raft/groups/{group_id}/payloads", handler=payloads,
+            errors=(429, 503), admin=True, response=bytes,
+            summary="Export some of a queue partition's stored payloads, for a backup",
+            query={
+                "after": "The sequence number after which the range starts. Required.",
+                "through": "The last sequence number of the range. Required.",
+            },
+        ),
     ]  # fmt: skip
+
+
+def _sequence(request: web.Request, name: str) -> int:
+    text = request.query.get(name, "")
+    if not re.fullmatch("[0-9]{1,16}", text):
+        raise Invalid(f"query parameter {name!r} must be a sequence number", field=name)
+    return int(text)
 
 
 def _digest(pieces: Sequence[bytes]) -> str:

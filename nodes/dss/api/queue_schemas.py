@@ -41,8 +41,8 @@ from dss.core.queueing.commands import (
     TtlMs,
     VisibilityMs,
 )
-from dss.core.queueing.dead_letters import DEAD_LETTER_HEADERS
 from dss.core.queueing.receipts import message_id, receipt
+from dss.core.queueing.records import DEAD_HEADERS
 from dss.services.queues.base import Outcome
 from dss.services.queues.leased import Leased
 
@@ -425,8 +425,8 @@ def _without_dead_letter_headers(
 
     Producers may not set the dead-letter headers.
     """
-    if not headers.keys().isdisjoint(DEAD_LETTER_HEADERS):
-        headers = {name: text for name, text in headers.items() if name not in DEAD_LETTER_HEADERS}
+    if not headers.keys().isdisjoint(DEAD_HEADERS):
+        headers = {name: text for name, text in headers.items() if name not in DEAD_HEADERS}
         message = msgspec.structs.replace(message, headers=headers or None)
     if len(headers) > HEADERS_MAX:
         field, count = f"{field_prefix}headers", len(headers)

@@ -49,7 +49,7 @@ from dss.base.errors import Invalid, Overloaded, RemoteError, TooLarge
 from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX
 from dss.core.machine import Result
 from dss.services.queues.base import AnyMessage, Bodies, Outcome
-from dss.services.queues.leased import Leased, LeasedBuffer
+from dss.services.queues.leased import Leased
 from dss.services.queues.service import QueueService
 
 PATH: Final = "/v1/queues:stream"
@@ -309,14 +309,15 @@ class QueueStream(StreamDispatcher):
             self._start_poll(queue, visibility_ms, request, skip=skip)
 
     def _distribute(self, queue: str, waiting: deque[_Request], taken: Sequence[Leased]) -> None:
-        """Share the `taken` messages among the waiting receive requests, and requeue the rest."""
-        remaining = LeasedBuffer(taken)
-        while waiting and remaining:
+        """Distribute leased messages to the waiting receive requests, and requeue any surplus."""
+        given = 0
+        while waiting and given < len(taken):
             request = waiting.popleft()
             max_messages = 0 if self._batched_receives[request.request_id] else len(request.items)
-            self._finish_receive(request, remaining.take(max_messages))
-        if remaining:
-            self._service.release_undelivered(queue, remaining.take(BATCH_ITEMS_MAX))
+            self._finish_receive(request, taken[given : given + max_messages])
+            given += max_messages
+        if given < len(taken):
+            self._service.release_undelivered(queue, taken[given:])
 
     def _start_poll(
         self, queue: str, visibility_ms: int | None, request: _Request, *, skip: bool

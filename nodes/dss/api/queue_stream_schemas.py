@@ -22,7 +22,7 @@ from dss.base.limits import BATCH_ITEMS_MAX
 from dss.core.queueing.commands import Message
 from dss.core.queueing.receipts import message_id, receipt
 from dss.services.queues.base import AnyMessage, Bodies
-from dss.services.queues.leased import Leased, expand_batches
+from dss.services.queues.leased import Leased
 
 _Bodies = Annotated[list[bytes], msgspec.Meta(max_length=BATCH_ITEMS_MAX)]
 _check_json: Final = msgspec.json.Decoder(msgspec.Raw).decode
@@ -152,7 +152,7 @@ def render_stream_body(body: bytes, base64: bool) -> dict[str, Any]:
 def render_received(taken: Sequence[Leased]) -> StreamReceivedMessages:
     """Build the response to a `receive` for a client that did not request the compact format."""
     messages = []
-    for each in expand_batches(taken):
+    for each in taken:
         one = each.delivered
         deliveries = one.deliveries
         messages.append(

@@ -56,7 +56,6 @@ from dss.api.queue_stream import stream_route
 from dss.api.routes import Handler, Route
 from dss.core.queueing.commands import QueueSettings
 from dss.core.ring.ring import LOAD_PERCENT_MAX, VIRTUAL_NODES
-from dss.services.queues.leased import expand_batches
 from dss.services.queues.service import QueueService
 
 _PEEK_QUERY: Final = {
@@ -127,9 +126,7 @@ class _Handlers:
         taken = await self._service.receive(
             name, body.max, body.wait_ms, body.visibility_ms, partial(is_disconnected, request)
         )
-        return result_response(
-            200, ReceivedMessages([render_received(one) for one in expand_batches(taken)])
-        )
+        return result_response(200, ReceivedMessages([render_received(one) for one in taken]))
 
     def settlement(self, op: str) -> Handler:
         """Return the HTTP handler for `op`, which is ack, nack, reject, release or extend."""

@@ -1,7 +1,8 @@
-"""Writes and verifies one backup: a state file per Raft group, and a manifest.
+"""Writes and verifies one backup: a state file per Raft group, payload files, and a manifest.
 
 The manifest is written last and deleted first, so a backup that has a manifest is complete. Only
-one group's state is in memory at a time, and no temporary files are created outside the backup.
+one group's state and one payload file are in memory at a time, and no temporary files are created
+outside the backup.
 """
 
 from __future__ import annotations
@@ -11,34 +12,59 @@ import re
 import secrets
 from collections.abc import Callable, Set
 from datetime import UTC, datetime
+from typing import Final, Protocol
 
 import msgspec
 
 import dss
 from dss.backup.locations import Location
 from dss.base.errors import ConfigProblem, CorruptData, DssError, NotFound, Unavailable
-from dss.base.ids import META_GROUP
+from dss.base.ids import FIRST_PARTITION_GROUP, META_GROUP
 from dss.base.levels import BASE_LEVEL, FEATURE_LEVEL
 from dss.core.locks.machine import LockMachine
 from dss.core.meta.machine import MetaMachine
+from dss.core.payloads import LivePayloads, Payloads
 from dss.core.queueing.machine import QueueMachine
+from dss.core.queueing.snapshots import LiveBlocks
 from dss.core.restoring import loaded
 from dss.storage.manifest import (
     MANIFEST_NAME,
     Manifest,
     Part,
+    PayloadPart,
     decode_manifest,
+    digest,
     encode_manifest,
     groups_of,
+    verified,
 )
+from dss.storage.payloads import encode_file, file_name
 
-FetchState = Callable[[int], tuple[Part, bytes]]
-"""A function that takes a Raft group id and returns the group's manifest entry and state.
+Progress = Callable[[int], None]
+"""Is called with the size of each file that was copied or verified."""
 
-The state must include every write that was acknowledged before the call.
-"""
+EXPORT_ATTEMPTS: Final = 3
+"""How many times a partition is exported if its payloads are deleted before they are copied."""
+
+
+class Source(Protocol):
+    """The cluster that is being backed up."""
+
+    def state(self, group: int) -> tuple[Part, bytes]:
+        """Return a Raft group's manifest entry and its state, with every acknowledged write."""
+        ...
+
+    def payloads(self, group: int, after: int, through: int) -> tuple[int, Payloads]:
+        """Return the first part of a range: the part's last sequence number, and its payloads."""
+        ...
+
+
+def no_progress(size: int) -> None:
+    """Report no progress."""
+
 
 _STAMP = r"-\d{8}T\d{6}Z-[0-9a-f]{6}"
+_PART_NAME: Final = re.compile(r"group-[0-9]+\.state|[0-9-]+\.pay")
 
 
 class Backup(Manifest, frozen=True, kw_only=True):
@@ -105,10 +131,11 @@ class _Contents(msgspec.Struct):
 def create_backup(
     location: Location,
     cluster_id: str,
-    fetch: FetchState,
+    source: Source,
     *,
     has_queues: bool = True,
     lock_disks: Callable[[], Set[str]] = frozenset,
+    progress: Progress = no_progress,
 ) -> Backup:
     """Create a backup in a new folder under `location`. On failure, try to remove its files.
 
@@ -120,7 +147,7 @@ def create_backup(
     name = f"{_safe_name(cluster_id)}-{created:%Y%m%dT%H%M%SZ}-{secrets.token_hex(3)}"
     folder = location.child(name)
     contents = _Contents()
-    contents.add(META_GROUP, fetch(META_GROUP)[1])
+    contents.add(META_GROUP, source.state(META_GROUP)[1])
     if has_queues and not contents.partitions:
         raise Unavailable(
             "no backup was created: the cluster has no partitions yet, because not all queue "
@@ -130,10 +157,8 @@ def create_backup(
     parts: list[Part] = []
     try:
         for group in groups_of(contents.partitions):
-            part, data = fetch(group)
+            part = _copy_group(source, group, folder, progress)
             parts.append(part)
-            folder.write(part.file, data)
-            del data
             contents.add(group, read_part(folder, part))
         manifest = Backup(
             name=name,
@@ -149,8 +174,55 @@ def create_backup(
         return read_manifest(folder)
     except BaseException:
         with contextlib.suppress(DssError):  # a cleanup error must not hide the original one
-            folder.remove([MANIFEST_NAME, *(part.file for part in parts)])
+            folder.remove([MANIFEST_NAME, *filter(_PART_NAME.fullmatch, folder.file_sizes())])
         raise
+
+
+def _copy_group(source: Source, group: int, folder: Location, progress: Progress) -> Part:
+    """Copy a Raft group's state, and the payloads that this state needs, into `folder`."""
+    for _ in range(EXPORT_ATTEMPTS):
+        part, data = source.state(group)
+        folder.write(part.file, data)
+        progress(part.size)
+        live = _live_payloads(group, data)
+        del data
+        payloads = _copy_payloads(source, group, live, folder, progress)
+        if payloads is not None:
+            return msgspec.structs.replace(part, payloads=payloads)
+    raise Unavailable(
+        f"no backup was created: group {group} repeatedly deleted payloads before they were "
+        "copied, which happens when its nodes restart. Try again"
+    )
+
+
+def _live_payloads(group: int, data: bytes) -> LivePayloads:
+    try:
+        return LiveBlocks.of_snapshot(data) if group >= FIRST_PARTITION_GROUP else LiveBlocks(0, ())
+    except ValueError as error:
+        raise CorruptData(f"the state of group {group} cannot be loaded: {error}") from error
+
+
+def _copy_payloads(
+    source: Source, group: int, live: LivePayloads, folder: Location, progress: Progress
+) -> tuple[PayloadPart, ...] | None:
+    """Copy the payloads in `live`. Return None, and leave no files, if the cluster lacks some."""
+    parts: list[PayloadPart] = []
+    [(left, _)], after = live.usage([live.through]), 0
+    while left:
+        through, found = source.payloads(group, after, live.through)
+        wanted = live.sequences(after, through)
+        if not all(map(found.__contains__, wanted)):
+            folder.remove(part.file for part in parts)
+            return None
+        if wanted:
+            data = b"".join(encode_file(group, after, through, {n: found[n] for n in wanted}))
+            part = PayloadPart(file_name(group, after, through), len(data), digest(data))
+            folder.write(part.file, data)
+            read_part(folder, part)
+            parts.append(part)
+            progress(part.size)
+        after, left = through, left - len(wanted)
+    return tuple(parts)
 
 
 def read_manifest(folder: Location) -> Backup:
@@ -176,16 +248,19 @@ def read_manifest(folder: Location) -> Backup:
     return msgspec.json.decode(data, type=_ManifestFile).backup
 
 
-def read_part(folder: Location, part: Part) -> bytes:
-    """Read one Raft group's state file. Raise CorruptData if it is missing or damaged."""
-    return part.verify(folder.read(part.file), folder.address)
+def read_part(folder: Location, part: Part | PayloadPart) -> bytes:
+    """Read one file of a backup. Raise CorruptData if it is missing or damaged."""
+    return verified(part, folder.read(part.file), folder.address)
 
 
-def verify(folder: Location) -> Manifest:
-    """Check that every state file of a backup is intact and loads, and return the manifest."""
+def verify(folder: Location, progress: Progress = no_progress) -> Manifest:
+    """Check that every file of a backup is intact and that every state loads."""
     manifest = read_manifest(folder)
-    for part in manifest.parts:
-        _Contents().add(part.group, read_part(folder, part))
+    for part in manifest.files:
+        data = read_part(folder, part)
+        if isinstance(part, Part):
+            _Contents().add(part.group, data)
+        progress(part.size)
     return manifest
 
 

@@ -1,6 +1,7 @@
 """Copies a backup into a node's data directory, as the state from which the node bootstraps.
 
-The copy is staged in a temporary folder and then renamed, so a crash at any point is safe.
+The copy is staged in a temporary folder and then renamed, so a crash at any point is safe. A
+restore that is run again keeps the files that it has already copied.
 """
 
 from __future__ import annotations
@@ -10,19 +11,19 @@ import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
-from dss.backup.archive import read_manifest, read_part
+from dss.backup.archive import Progress, no_progress, read_manifest, read_part
 from dss.backup.locations import Folder, Location, file_errors
 from dss.base.errors import ConfigProblem
 from dss.base.ids import FIRST_PARTITION_GROUP
 from dss.consensus.seeding import check_restorable
 from dss.storage.files import OsFiles
 from dss.storage.identity import DataDir
-from dss.storage.manifest import MANIFEST_NAME, Manifest, encode_manifest
+from dss.storage.manifest import MANIFEST_NAME, Manifest, digest, encode_manifest
 from dss.storage.seed import SEED_NAME, STAGING_NAME, has_data
 from dss.topology.nodes import NodeConfig
 
 
-def write_seed(source: Location, config: NodeConfig) -> Manifest:
+def write_seed(source: Location, config: NodeConfig, progress: Progress = no_progress) -> Manifest:
     """Copy a backup into a node's empty data directory, as the state to bootstrap from.
 
     Only the Raft groups that this kind of node (lock or queue) runs are copied. A queue node gets
@@ -30,25 +31,32 @@ def write_seed(source: Location, config: NodeConfig) -> Manifest:
     """
     manifest = read_manifest(source)
     check_restorable(manifest, config)
+    is_queue = config.role == "queue"
+    parts = [part for part in manifest.parts if (part.group >= FIRST_PARTITION_GROUP) == is_queue]
+    files = [file for part in parts for file in part.files]
     with _empty_data_dir(config) as path:
         staging = Folder(path / STAGING_NAME)
+        staging.remove(sorted(staging.file_sizes().keys() - {file.file for file in files}))
         staging.write(MANIFEST_NAME, encode_manifest(manifest))
-        for part in manifest.parts:
-            if (part.group >= FIRST_PARTITION_GROUP) == (config.role == "queue"):
-                staging.write(part.file, read_part(source, part))
+        for file in files:
+            copied = staging.read(file.file)
+            if copied is None or digest(copied) != file.sha256:
+                staging.write(file.file, read_part(source, file))
+            progress(file.size)
         (path / STAGING_NAME).rename(path / SEED_NAME)
     return manifest
 
 
 def discard_partial_seed(config: NodeConfig) -> None:
     """Delete an unfinished restore, so that the node starts with an empty data directory."""
-    with _empty_data_dir(config):
-        pass
+    with _empty_data_dir(config) as path:
+        if (path / STAGING_NAME).exists():
+            shutil.rmtree(path / STAGING_NAME)
 
 
 @contextlib.contextmanager
 def _empty_data_dir(config: NodeConfig) -> Iterator[Path]:
-    """Lock the node's data directory for a restore, and yield its path.
+    """Lock the node's empty data directory, and yield the path.
 
     Raise ConfigProblem if the directory already has data. Files left by an interrupted restore are
     deleted first, and the directory is fsynced after the `with` block.
@@ -62,7 +70,5 @@ def _empty_data_dir(config: NodeConfig) -> Iterator[Path]:
             raise ConfigProblem(
                 f"DATA_DIR {path} already has data: a restore needs an empty directory"
             )
-        if (path / STAGING_NAME).exists():
-            shutil.rmtree(path / STAGING_NAME)
         yield path
         OsFiles(str(path)).sync_dir()

@@ -54,7 +54,7 @@ def prune(location: Location, newest: Backup, keep: int) -> Pruned:
     own, *others = _incarnations([newest, *older])
     expired = own[keep:][::-1]
     for each in expired:
-        location.child(each.name).remove([MANIFEST_NAME, *(part.file for part in each.parts)])
+        location.child(each.name).remove([MANIFEST_NAME, *(part.file for part in each.files)])
     previous = [backups[0] for backups in others]
     unknown = [each for each in previous if not each.lock_disks]
     return Pruned([each.name for each in expired], [b for b in previous if b not in unknown[1:]])
@@ -93,5 +93,5 @@ def _read_if_complete(location: Location, name: str) -> Backup | None:
     except (NotFound, CorruptData, ConfigProblem):
         return None
     sizes = folder.file_sizes()
-    is_complete = all(sizes.get(part.file) == part.size for part in manifest.parts)
+    is_complete = all(sizes.get(part.file) == part.size for part in manifest.files)
     return manifest if is_complete and manifest.name == name else None

@@ -559,11 +559,6 @@ PARTITION_BYTES_MAX: Final = 128 * MIB
 """Message bodies are held in memory and in the partition's snapshot. Above this size, sends fail
 with `queue_full`.
 """
-PARTITION_SMALL_QUEUE_DIVISOR: Final = 32
-PARTITION_OVERDRAFT_DIVISOR: Final = 8
-"""A full partition still accepts messages for small queues, until it is 1/8 over its size limit. A
-queue counts as small if it holds at most 1/32 of the partition's size limit.
-"""
 QUEUE_BYTES_MAX: Final = 2**53 - 1
 """The largest `max_bytes` of a queue: the largest integer that a JSON number represents exactly."""
 RECEIVE_BYTES_MAX: Final = 8 * MIB
@@ -632,6 +627,24 @@ NODE_BASE_BYTES: Final = 56 * MIB
 LOG_BUDGET_BYTES_MAX: Final = 64 * MIB
 """The memory in which a queue node keeps the recent Raft log of all its partitions. A node with
 less than 512 MiB uses 1/8 of its memory instead, and takes snapshots more often.
+"""
+PAYLOAD_BUFFER_DIVISOR: Final = 2
+"""A queue node keeps the payloads of new messages in memory, up to half of its memory for the Raft
+log. Beyond that, it writes them to payload files.
+"""
+PAYLOAD_SPILL_BYTES_MIN: Final = 256 * KIB
+"""A snapshot contains a partition's newest payloads if they take less than this. Otherwise they are
+first written to a payload file. A queue whose consumers keep up therefore creates no files.
+"""
+PAYLOAD_FILE_BYTES: Final = 8 * MIB
+"""The size of a payload file. A file is built in memory, and is deleted or rewritten as a whole."""
+PAYLOAD_PAGE_BYTES: Final = 32 * KIB
+"""A payload file is read and verified in pages of this size."""
+PAYLOAD_CACHE_BYTES: Final = 4 * MIB
+"""The memory in which a queue node keeps the payloads that it has read ahead."""
+PAYLOAD_SCRUB_EVERY_MS: Final = 24 * 3_600_000
+"""A node verifies each payload file this often, so that it finds damage while other replicas still
+have a good copy.
 """
 LOG_ENTRY_BYTES: Final = 200
 """The memory of a log entry apart from its payload."""

@@ -8,14 +8,17 @@ import json
 import os
 import signal
 import sys
+import time
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
+from typing import Final
 
 from dss.backup import archive
 from dss.backup.locations import file_errors, open_location
 from dss.backup.retention import Pruned, prune
 from dss.base.errors import DssError, StorageFailed
+from dss.base.limits import MIB
 from dss.cli import connect
 from dss.cli.group_states import StateFetcher
 from dss.cli.http import CliError, HttpClient
@@ -25,6 +28,8 @@ from dss.storage.manifest import Manifest
 from dss.storage.seed import has_data
 from dss.topology.config import load_node_config
 from dss.topology.nodes import NodeConfig
+
+PROGRESS_EVERY_S: Final = 5.0
 
 
 def backup(args: argparse.Namespace) -> int:
@@ -36,9 +41,10 @@ def backup(args: argparse.Namespace) -> int:
         manifest = archive.create_backup(
             location,
             states.cluster_id,
-            states.fetch,
+            states,
             has_queues=states.has_queues,
             lock_disks=partial(_lock_disks, client),
+            progress=_progress("copied"),
         )
     address = location.child(manifest.name).address
     try:
@@ -68,6 +74,20 @@ def backup(args: argparse.Namespace) -> int:
     return 0
 
 
+def _progress(verb: str) -> archive.Progress:
+    """Return a callback that prints the bytes done so far to stderr, every few seconds."""
+    total, printed_s = 0, time.monotonic()
+
+    def report(size: int) -> None:
+        nonlocal total, printed_s
+        total += size
+        if time.monotonic() - printed_s >= PROGRESS_EVERY_S:
+            printed_s = time.monotonic()
+            print(f"{verb} {total // MIB:,} MiB so far", file=sys.stderr, flush=True)
+
+    return report
+
+
 def _lock_disks(client: HttpClient) -> frozenset[str]:
     """Return the ids of the lock nodes' data directories, or an empty set if the request fails."""
     try:
@@ -84,7 +104,7 @@ def restore(args: argparse.Namespace) -> int:
         return 0
     source = open_location(args.source, os.environ)
     if args.check:
-        print(f"verified: {_summary(archive.verify(source))}")
+        print(f"verified: {_summary(archive.verify(source, _progress('verified')))}")
         return 0
     # Imported here because it needs POSIX, and `dss backup` must work on Windows.
     from dss.local.restore import restore_all
@@ -96,7 +116,8 @@ def restore(args: argparse.Namespace) -> int:
         data_dir=args.data_dir,
         program=program(),
     )
-    print(f"restored: {_summary(restore_all(source, options))}\nStart it: {options.command_line()}")
+    manifest = restore_all(source, options, _progress("copied"))
+    print(f"restored: {_summary(manifest)}\nStart it: {options.command_line()}")
     return 0
 
 
@@ -111,7 +132,7 @@ def _restore_node(source: str, config: NodeConfig) -> str:
         if has_data(path):
             return f"{node_id}: nothing to restore: {path} already has data"
     try:
-        manifest = write_seed(open_location(source, os.environ), config)
+        manifest = write_seed(open_location(source, os.environ), config, _progress("copied"))
     except DssError as error:
         # This runs before every start of the node. A node that loses its disk long after the backup
         # was deleted must still start, so that it can rejoin the running cluster.

@@ -1,4 +1,4 @@
-"""Downloads each Raft group's state from its leader, for `dss backup`."""
+"""Downloads each Raft group's state and payloads from its leader, for `dss backup`."""
 
 from __future__ import annotations
 
@@ -9,7 +9,9 @@ from typing import Final
 from dss.base.errors import EXIT_TRY_AGAIN
 from dss.base.limits import BACKUP_IDLE_MS_MAX
 from dss.cli.http import CliError, HttpClient, Problem, Response, parse_node_list
+from dss.core.payloads import Payloads
 from dss.storage.manifest import Part, digest
+from dss.storage.payloads import decode_file
 
 _STATUS_TIMEOUT_S: Final = 3.0
 _RETRY_DELAY_S: Final = 0.2
@@ -33,9 +35,11 @@ class StateFetcher:
         # endpoint may be a single load balancer.
         self._urls = list(dict.fromkeys([*listed, *client.endpoints]))
         self._groups_by_leader: dict[str, list[int] | None] = {}
+        self._exporter = ""
+        """The node that exported the last state. It keeps that state's payloads for the backup."""
         self._refresh_leaders()
 
-    def fetch(self, group: int) -> tuple[Part, bytes]:
+    def state(self, group: int) -> tuple[Part, bytes]:
         """Download a Raft group's state, retrying until the group's leader responds.
 
         Return the group's entry for the backup manifest, and the state.
@@ -47,8 +51,9 @@ class StateFetcher:
         while True:
             reason = "no reachable node is its leader"
             for url in [url for url, led in self._groups_by_leader.items() if group in (led or ())]:
-                found = self._request_state(url, group)
+                found = self._request(url, f"/v1/raft/groups/{group}/state")
                 if isinstance(found, Response):
+                    self._exporter = url
                     return self._verify(group, found), found.body
                 reason = found
             if time.monotonic() >= deadline_s:
@@ -61,6 +66,29 @@ class StateFetcher:
                     EXIT_TRY_AGAIN,
                     "no_quorum",
                 )
+            time.sleep(_RETRY_DELAY_S)
+            self._refresh_leaders()
+
+    def payloads(self, group: int, after: int, through: int) -> tuple[int, Payloads]:
+        """Download the first part of a range of a partition's payloads. See `archive.Source`.
+
+        If the node that exported the state fails, the download continues from the new leader.
+
+        Raises:
+            CliError: no replica supplied the payloads in time.
+        """
+        path = f"/v1/raft/groups/{group}/payloads?after={after}&through={through}"
+        deadline_s = time.monotonic() + self._wait_s
+        while True:
+            leaders = [url for url, led in self._groups_by_leader.items() if group in (led or ())]
+            for url in dict.fromkeys([self._exporter, *leaders]):
+                found = self._request(url, path)
+                if isinstance(found, Response):
+                    self._exporter = url
+                    return self._verify_payloads(group, after, found)
+            if time.monotonic() >= deadline_s:
+                message = f"no backup was created: group {group}: {found}"
+                raise CliError(message, EXIT_TRY_AGAIN, "unavailable")
             time.sleep(_RETRY_DELAY_S)
             self._refresh_leaders()
 
@@ -80,9 +108,8 @@ class StateFetcher:
             return None
         return [row["group_id"] for row in response.json()["groups"] if row["role"] == "leader"]
 
-    def _request_state(self, url: str, group: int) -> Response | str:
-        """Request a group's state. Return the response, or the reason for a retryable failure."""
-        path = f"/v1/raft/groups/{group}/state"
+    def _request(self, url: str, path: str) -> Response | str:
+        """Request an export. Return the response, or the reason for a retryable failure."""
         try:
             response = self._client.get_from(url, path, BACKUP_IDLE_MS_MAX / 1_000)
         except Problem as problem:
@@ -93,16 +120,26 @@ class StateFetcher:
             return str(problem)
         return response or f"{url} is not responding"
 
-    def _verify(self, group: int, response: Response) -> Part:
-        """Check the cluster id and checksum of a Raft group's downloaded state.
-
-        Return the group's entry for the backup manifest.
-        """
-        headers, sha256 = response.headers, digest(response.body)
-        if headers.get("dss-cluster-id") != self.cluster_id:
+    def _check_cluster(self, response: Response) -> None:
+        if response.headers.get("dss-cluster-id") != self.cluster_id:
             raise CliError(
                 f"{response.endpoint} is not in cluster {self.cluster_id!r}: check --endpoints"
             )
+
+    def _verify_payloads(self, group: int, after: int, response: Response) -> tuple[int, Payloads]:
+        self._check_cluster(response)
+        try:
+            start, through, payloads = decode_file(group, response.body)
+            if start != after or through <= after:
+                raise ValueError("another range")
+        except ValueError as error:
+            raise CliError(f"group {group}: {error} from {response.endpoint}") from error
+        return through, payloads
+
+    def _verify(self, group: int, response: Response) -> Part:
+        """Check a downloaded state's cluster id and checksum, and return its manifest entry."""
+        self._check_cluster(response)
+        headers, sha256 = response.headers, digest(response.body)
         if headers["dss-sha256"] != sha256:
             raise CliError(f"group {group}: checksum mismatch from {response.endpoint}")
         index, log_ms = int(headers["dss-index"]), int(headers["dss-log-ms"])

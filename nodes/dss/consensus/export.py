@@ -9,10 +9,13 @@ from functools import partial
 from typing import Final
 
 from dss.base.errors import Unavailable
+from dss.base.limits import PAYLOAD_FILE_BYTES
 from dss.consensus.host import Host
+from dss.core.payloads import BUFFER_ENTRY_BYTES, Payloads
 from dss.engine.snapshotter import Export
 
-POLL_INTERVAL_S: Final = 0.5
+PIECE_BYTES: Final = PAYLOAD_FILE_BYTES // 2
+"""About how many bytes of payloads one request of a backup gets."""
 
 
 @asynccontextmanager
@@ -32,18 +35,49 @@ async def export(host: Host, gid: int) -> AsyncIterator[Export]:
         raise host.no_quorum(gid)
     host.engine.snapshotter.export(group, future.set_result)
     try:
-        while not future.done() and not host.stopped:
-            await asyncio.wait([future], timeout=POLL_INTERVAL_S)
-        exported = future.result() if future.done() else None
+        exported = await host.unless_stopped(future)
         if exported is None:
             raise Unavailable(
-                f"{host.node_id} is busy with another snapshot of group {gid}, or is stopping",
+                f"{host.node_id} is busy with another snapshot of group {gid}",
                 retry_after_ms=500,
             )
         yield exported
     finally:
         # After a cancellation the copy may not exist yet.
         future.add_done_callback(partial(_release, host))
+
+
+async def export_payloads(host: Host, gid: int, after: int, through: int) -> tuple[int, Payloads]:
+    """Read the first part of a range of a partition's payloads, and keep the rest for a while.
+
+    Return the part's last sequence number, and its payloads.
+
+    Raises:
+        Unavailable: no replica supplied the start of the range, or the node is stopping.
+    """
+    manager, payloads, memory, cursor = host.engine.payloads, Payloads(), 0, after
+    manager.hold(host.engine.groups[gid])
+    while cursor < through and memory < PIECE_BYTES:
+        end, chunk = await _read_range(host, gid, cursor, through)
+        if not end:
+            break
+        payloads |= chunk
+        memory += sum(map(len, chunk.values())) + len(chunk) * BUFFER_ENTRY_BYTES
+        cursor = end
+    if cursor == after:
+        raise Unavailable(
+            f"no replica of group {gid} supplied the payloads after message {after}",
+            retry_after_ms=1_000,
+        )
+    return cursor, payloads
+
+
+async def _read_range(host: Host, gid: int, after: int, through: int) -> tuple[int, Payloads]:
+    future: asyncio.Future[tuple[int, Payloads]] = host.loop.create_future()
+    host.engine.payloads.reader.read_range(
+        gid, after, through, lambda *read: future.set_result(read)
+    )
+    return await host.unless_stopped(future)
 
 
 def _release(host: Host, future: asyncio.Future[Export | None]) -> None:

@@ -6,11 +6,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
-from typing import Any, Final
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, Final, TypeVar
 
 from dss.base.errors import NoQuorum, Unavailable
 from dss.consensus.forwarder import Forwarder
+from dss.core.payloads import Payloads
 from dss.core.raft import effects as fx
 from dss.core.raft.messages import Configuration, Member
 from dss.core.raft.settings import RaftSettings
@@ -22,6 +23,9 @@ from dss.transport.links import Links
 
 CHANGE_TIMEOUT_MS: Final = 5_000
 """How long to wait for a membership change, which takes only a single commit."""
+STOP_POLL_S: Final = 0.5
+
+_Result = TypeVar("_Result")
 
 
 class GroupViews:
@@ -67,6 +71,19 @@ class GroupViews:
             ok = False
         if not ok:
             raise self.no_quorum(group)
+
+    async def read_payloads(self, group: int, sequences: Sequence[int]) -> Payloads:
+        future: asyncio.Future[Payloads] = self.loop.create_future()
+        self.engine.payloads.reader.read(group, sequences, future.set_result)
+        return await self.unless_stopped(future)
+
+    async def unless_stopped(self, future: asyncio.Future[_Result]) -> _Result:
+        """Await a result of the engine. Raise Unavailable if the engine stops without one."""
+        while not future.done():
+            if self.stopped:
+                raise Unavailable(f"{self.node_id} is stopping", retry_after_ms=500)
+            await asyncio.wait([future], timeout=STOP_POLL_S)
+        return future.result()
 
     def no_quorum(self, group: int) -> NoQuorum:
         """Return a NoQuorum error that explains why no leader can serve a request for `group`."""

@@ -27,7 +27,7 @@ from dss.consensus.group_views import GroupViews
 from dss.consensus.split_vote import SplitVote
 from dss.consensus.sync_policy import SyncPolicy
 from dss.core.machine import Machine
-from dss.core.raft.messages import Configuration, RaftMessage, VoteRequest
+from dss.core.raft.messages import Configuration, GroupMessage, VoteRequest
 from dss.core.raft.settings import RaftSettings
 from dss.engine import levels
 from dss.engine.engine import Engine
@@ -149,7 +149,7 @@ class Host(GroupViews):
     def now_ms(self) -> int:
         return time.monotonic_ns() // 1_000_000
 
-    def send(self, peer: str, message: RaftMessage) -> None:
+    def send(self, peer: str, message: GroupMessage) -> None:
         if self.split_vote is not None and isinstance(message, VoteRequest):
             self.loop.call_later(self.split_vote.vote_delay_s, self.links.send, peer, message)
             return
@@ -387,7 +387,7 @@ class Host(GroupViews):
         """True once this node's Raft groups have stopped writing, sending and responding."""
         return self._stopped
 
-    def _received(self, peer: Peer, messages: list[RaftMessage]) -> None:
+    def _received(self, peer: Peer, messages: list[GroupMessage]) -> None:
         if self._stopped:
             return
         try:

@@ -62,6 +62,11 @@ def register(registry: Registry, host: Host) -> None:
         "Idle groups whose heartbeats and timers are suspended.",
         lambda: sum(group.raft.quiescent for group in engine.groups.values()),
     )
+    registry.gauge(
+        "dss_raft_payload_file_bytes",
+        "The size of this node's payload files, which hold the waiting queue messages.",
+        lambda: sum(group.size for group in engine.payloads.groups.values()),
+    )
     registry.counter_callback(
         "dss_raft_elections_total",
         "Elections of this node by outcome, over all groups.",
@@ -95,6 +100,21 @@ def register(registry: Registry, host: Host) -> None:
             "dss_raft_snapshots_installed_total",
             "Snapshots received from a leader.",
             lambda: engine.snapshotter.installed,
+        ),
+        (
+            "dss_raft_payload_spilled_bytes_total",
+            "Bytes of queue payloads that were moved from memory to payload files.",
+            lambda: engine.payloads.spilled_bytes,
+        ),
+        (
+            "dss_raft_payload_damaged_total",
+            "Payload files that were found to be damaged or missing.",
+            lambda: engine.payloads.reader.damaged,
+        ),
+        (
+            "dss_raft_payload_repaired_total",
+            "Damaged or missing payload files that were repaired from another replica.",
+            lambda: engine.payloads.repaired,
         ),
         (
             "dss_raft_forwarded_total",

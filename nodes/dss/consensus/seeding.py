@@ -16,6 +16,7 @@ import logging
 import time
 from collections.abc import Callable, Mapping
 from functools import partial
+from pathlib import Path
 from typing import Final
 
 import msgspec
@@ -169,6 +170,10 @@ class Seeding:
         pieces, level = initial_state(old, log_ms, origin)
         members = msgspec.structs.replace(configuration, feature_level=level)
         snapshots = self._host.engine.snapshots
+        payloads = self._host.engine.payloads.store
+        payloads.remove_group(group)
+        payloads.register(self._seed.link_payloads(group, Path(payloads.files.where)))
+        payloads.files.sync_dir()
         snapshots.save(group, FIRST_INDEX, FIRST_TERM, log_ms, members, pieces)
         del pieces
         data = snapshots.load(group, FIRST_INDEX)

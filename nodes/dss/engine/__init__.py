@@ -10,6 +10,10 @@ Apart from storage, the package is pure: it uses no asyncio, clock or randomness
 * `ticker.py`: Raft timers, state machine timers and node-level heartbeats
 * `snapshotter.py`: takes, sends and receives snapshots
 * `snapshot_installer.py`: prepares a received snapshot in a thread and swaps it in
+* `payloads.py`: spills queue payloads to files, and deletes, compacts and repairs those files
+* `payload_files.py`: the payload files of one group, and which of them need work
+* `payload_builder.py`: builds one payload file from intact pages, local or remote
+* `payload_reader.py`: reads payloads from the files, or from other replicas
 * `copy_slot.py`: allows one in-memory copy of a large state at a time
 * `log_budget.py`: one memory limit for the logs of all groups
 * `levels.py`: checks the state machine version (feature level) for data, commands and upgrades

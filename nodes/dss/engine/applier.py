@@ -112,6 +112,7 @@ class Applier:
             self.release_reads(group)
         self._engine.hooks.applied(group.gid)
         self._engine.snapshotter.take_if_due(group)
+        self._engine.payloads.spill_if_due(group)
 
     def _resume_applying(self, group: Group) -> None:
         self.apply(group)

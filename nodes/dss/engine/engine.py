@@ -27,7 +27,9 @@ from dss.core.raft.messages import (
     RESPONSES,
     AppendRequest,
     Configuration,
+    GroupMessage,
     Member,
+    PayloadMessage,
     RaftMessage,
     SnapshotChunk,
 )
@@ -45,9 +47,11 @@ from dss.engine.group import (
     refuse,
 )
 from dss.engine.log_budget import LogBudget
+from dss.engine.payloads import PayloadManager
 from dss.engine.ports import Admission, Sink
 from dss.engine.snapshotter import Snapshotter
 from dss.engine.ticker import Ticker
+from dss.storage.payloads import PayloadStore
 from dss.storage.snapshots import SnapshotStore
 from dss.storage.wal import GroupState, Wal
 
@@ -108,6 +112,11 @@ class Engine:
             self, snapshots, snapshot_every_entries, snapshot_every_bytes
         )
         self.log_budget = LogBudget(self, log_budget_bytes)
+        self.payloads = PayloadManager(
+            self,
+            PayloadStore(snapshots.files),
+            (log_budget_bytes or limits.LOG_BUDGET_BYTES_MAX) // limits.PAYLOAD_BUFFER_DIVISOR,
+        )
         self.admission: Admission | None = None
         self._rng = rng
         self.hooks = hooks
@@ -132,6 +141,7 @@ class Engine:
         # Every log starts at the base level, whatever level the members support by now.
         configuration = msgspec.structs.replace(configuration, feature_level=BASE_LEVEL)
         self.wal.create_group(gid, configuration)
+        self.payloads.store.remove_group(gid)
         self.start_logged(GroupState(gid, configuration, 0, None, 0, 0, 0, []), machine)
 
     def start_logged(self, state: GroupState, machine: Machine) -> None:
@@ -222,6 +232,7 @@ class Engine:
         group.applied_index = group.snapshot_index = state.snapshot_index
         group.applied_log_ms = state.snapshot_log_ms
         self.groups[state.group] = group
+        self.payloads.attach(group)
         self.ticker.changed_groups[group] = None
 
     # --- input --------------------------------------------------------------------------
@@ -238,13 +249,16 @@ class Engine:
             group.dirty = True
             self._dirty.append(group)
 
-    def receive(self, peer: str, incarnation: str, messages: Sequence[RaftMessage]) -> None:
+    def receive(self, peer: str, incarnation: str, messages: Sequence[GroupMessage]) -> None:
         """Dispatch messages from an authenticated peer to their groups, in order."""
         groups = self.groups
         self.ticker.record_contact(peer)
         for message in messages:
             group = groups.get(message.group)
             if group is None:
+                continue
+            if isinstance(message, PayloadMessage):
+                self.payloads.reader.receive(group, peer, message)
                 continue
             if group.members.get(peer) != incarnation and isinstance(message, RESPONSES):
                 self._drop_from_non_member(group, peer, incarnation)
@@ -387,6 +401,7 @@ class Engine:
 
     def tick(self) -> None:
         """Fire the timers that are due in all groups."""
+        self.payloads.tick()
         self.ticker.tick()
 
     def next_tick_ms(self) -> int:

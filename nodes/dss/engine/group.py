@@ -9,7 +9,7 @@ import msgspec
 
 from dss.core.machine import Machine, Result
 from dss.core.raft import effects as fx
-from dss.core.raft.messages import Configuration, Entry, RaftMessage, SnapshotChunk
+from dss.core.raft.messages import Configuration, Entry, GroupMessage, SnapshotChunk
 from dss.core.raft.raft import Raft
 from dss.engine.ports import Sink
 from dss.engine.waits import Waits
@@ -36,6 +36,8 @@ class IncomingSnapshot(msgspec.Struct):
     """The last chunk, which is withheld from the Raft core until the snapshot is decoded."""
     replace: Callable[[], None] | None = None
     """Swaps the decoded state into the state machine. None until the snapshot is decoded."""
+    holds_slot: bool = False
+    """True while the decoded state occupies the engine's `CopySlot`."""
     ready: bool = False
     """True once the snapshot is decoded and its last chunk is queued for the Raft core."""
 
@@ -46,7 +48,7 @@ class EngineHooks(Protocol):
     def now_ms(self) -> int:
         """Return the monotonic time in milliseconds."""
 
-    def send(self, peer: str, message: RaftMessage) -> None:
+    def send(self, peer: str, message: GroupMessage) -> None:
         """Buffer a message for `peer` until the next `flush`."""
 
     def flush(self) -> None:

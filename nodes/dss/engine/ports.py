@@ -13,6 +13,7 @@ import msgspec
 
 from dss.core.machine import Machine, Result
 from dss.core.meta.commands import Origin
+from dss.core.payloads import Payloads
 from dss.core.raft.messages import Configuration, Member
 
 Admission = Callable[[int, Any], Result | None]
@@ -87,6 +88,13 @@ class Consensus(Protocol):
         Raises:
             NoQuorum: this node is not the leader, or could not confirm its leadership. The error's
                 `leader` field names the leader if one is known.
+        """
+        ...
+
+    def read_payloads(self, group: int, sequences: Sequence[int]) -> Awaitable[Payloads]:
+        """Return the payloads of a queue partition's messages, from memory, a file or a peer.
+
+        The result omits a payload if its message was deleted, or if no replica has an intact copy.
         """
         ...
 

@@ -6,6 +6,10 @@ thread does that work. Meanwhile the node keeps running, and the leader resends 
 chunk. When the thread is done, the installer passes the chunk to the Raft core. If the core still
 needs the snapshot, the snapshot is installed before the core handles any further event (see
 core/raft/raft.py).
+
+A queue partition's snapshot may need payloads that this node lacks. The installer keeps withholding
+the last chunk until they are fetched and durable, so a replica never acknowledges a state that it
+cannot serve. If fetching fails, the leader sends the snapshot again, and the fetched files remain.
 """
 
 from __future__ import annotations
@@ -21,6 +25,7 @@ from dss.core.raft import effects as fx
 from dss.core.raft.messages import SnapshotChunk
 from dss.engine.copy_slot import CopySlot
 from dss.engine.group import Group, IncomingSnapshot
+from dss.engine.payload_files import Range
 from dss.storage.snapshots import SnapshotReceiver, SnapshotStore
 
 if TYPE_CHECKING:
@@ -114,18 +119,35 @@ class SnapshotInstaller:
     ) -> None:
         group.receiver = None
         group.incoming = incoming
+
+        def finish_file() -> None:
+            receiver.write_chunk(incoming.chunk.offset, incoming.chunk.data)
+            receiver.finish()
+
+        self._decode(group, incoming, finish_file)
+
+    def _decode(self, group: Group, incoming: IncomingSnapshot, before: Callable[[], None]) -> None:
+        """In a thread, call `before`, and decode the snapshot unless it lacks payloads."""
         chunk, machine = incoming.chunk, group.machine
+        find_missing = self._engine.payloads.missing_from(group)
+        missing: list[Range] = []
 
         def work() -> None:
-            receiver.write_chunk(chunk.offset, chunk.data)
-            receiver.finish()
+            before()
             data = self._store.load(group.gid, chunk.index)
+            missing.extend(find_missing(data))
+            if missing:
+                return
             if isinstance(machine, PreparedMachine):
                 incoming.replace = _prepare(machine, data)
             else:
                 incoming.replace = lambda: machine.restore(data)
 
         def done() -> None:
+            if missing:
+                self._release_slot(incoming)
+                self._fetch(group, incoming, missing)
+                return
             incoming.ready = True
             self._engine.push(group, fx.Receive(incoming.peer, chunk))
             self._engine.hooks.wake()
@@ -134,7 +156,22 @@ class SnapshotInstaller:
         if chunk.size < LARGE_BYTES:
             start()
         else:
+            incoming.holds_slot = True
             self._slot.acquire(start)
+
+    def _fetch(self, group: Group, incoming: IncomingSnapshot, missing: list[Range]) -> None:
+        def done(complete: bool) -> None:
+            if complete and incoming.chunk.index > group.raft.commit_index:
+                self._decode(group, incoming, lambda: None)
+            else:
+                group.incoming = None
+
+        self._engine.payloads.fetch(group, missing, done)
+
+    def _release_slot(self, incoming: IncomingSnapshot) -> None:
+        if incoming.holds_slot:
+            incoming.holds_slot = False
+            self._slot.release()
 
     def is_ready(self, group: Group, chunk: SnapshotChunk) -> bool:
         incoming = group.incoming
@@ -159,8 +196,4 @@ class SnapshotInstaller:
         def free() -> None:
             incoming.replace = None
 
-        def done() -> None:
-            if incoming.chunk.size >= LARGE_BYTES:
-                self._slot.release()
-
-        self._engine.hooks.offload(free, done)
+        self._engine.hooks.offload(free, partial(self._release_slot, incoming))

@@ -155,9 +155,25 @@ class Snapshotter:
           record (consensus/bootstrap.py).
         * The group's state is large, and another large state is already being copied in memory.
         """
-        machine = self._large(group.machine)
-        if not group.configuration.voters or (machine is not None and self._slot.busy):
+        if not self._may_start(group):
             return False
+        if self._engine.payloads.should_spill(group):
+            group.snapshot_busy = True
+            self._engine.payloads.spill(group, partial(self._take_after_spill, group))
+            return False
+        return self._take(group)
+
+    def _may_start(self, group: Group) -> bool:
+        must_wait = self._slot.busy and self._large(group.machine) is not None
+        return bool(group.configuration.voters) and not must_wait
+
+    def _take_after_spill(self, group: Group) -> None:
+        group.snapshot_busy = False
+        if self.can_take(group) and self._may_start(group):
+            self._take(group)
+
+    def _take(self, group: Group) -> bool:
+        machine = self._large(group.machine)
         index, log_ms = group.applied_index, group.applied_log_ms
         term = group.raft.log.term_at(index)
         assert term is not None, "the applied entry must be in the log or the snapshot"
@@ -219,6 +235,7 @@ class Snapshotter:
         Nothing is saved to disk. `deliver` receives None if the group is already taking a snapshot,
         or if its state is replaced meanwhile, for example by a snapshot from the leader.
         """
+        self._engine.payloads.hold(group)
         machine = self._large(group.machine)
         if machine is None:
             deliver(Export(group.applied_index, group.applied_log_ms, [group.machine.snapshot()]))
@@ -232,6 +249,7 @@ class Snapshotter:
             self._slot.release()
             deliver(None)
             return
+        self._engine.payloads.hold(group)
         group.snapshot_busy = group.encoding_snapshot = True
         encoded: list[bytes] = []
         exported = Export(
@@ -260,6 +278,8 @@ class Snapshotter:
             release()
             return
         self._retry_at.pop(group.gid, None)
+        # The state is still the one that `pieces` holds, because no entry was applied since.
+        live = self._engine.payloads.live_now(group)
         resume_at_bytes = self._engine.wal.bytes_written + LOG_PER_SNAPSHOT * size
         self._early_snapshot_at_bytes = max(self._early_snapshot_at_bytes, resume_at_bytes)
 
@@ -272,6 +292,7 @@ class Snapshotter:
             if index <= group.snapshot_index:
                 return  # A newer snapshot from the leader was installed in the meantime.
             group.snapshot_index = index
+            self._engine.payloads.snapshot_saved(group, live)
             self.taken += 1
             self._engine.wal.snapshot(group.gid, index, term, log_ms, configuration)
             self._engine.unsynced = True
@@ -319,6 +340,8 @@ class Snapshotter:
             in_transfer = group.raft.snapshot_in_transfer
             if in_transfer is not None:
                 keep_index = min(keep_index, in_transfer)
+            if group.incoming is not None:
+                keep_index = min(keep_index, group.incoming.chunk.index)
             if keep_index:
                 self._store.prune(gid, keep_index)
             elif not group.snapshot_busy and group.incoming is None and not group.snapshot_index:
@@ -393,6 +416,7 @@ class Snapshotter:
         level = chunk.configuration.feature_level
         assert group.machine.level == level, (group.gid, group.machine.level, level)
         group.applied_index = group.snapshot_index = chunk.index
+        self._engine.payloads.snapshot_saved(group, self._engine.payloads.live_now(group))
         group.applied_log_ms = chunk.log_ms
         group.entries_since_snapshot = group.applied_bytes = 0
         group.configuration = effective_configuration(

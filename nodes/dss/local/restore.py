@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from dss.backup.archive import read_manifest
+from dss.backup.archive import Progress, no_progress, read_manifest
 from dss.backup.locations import Location
 from dss.backup.restore import write_seed
 from dss.base.errors import ConfigProblem
@@ -17,7 +17,7 @@ from dss.topology.model import cluster_of
 from dss.topology.render_local import render_local
 
 
-def restore_all(source: Location, options: UpOptions) -> Manifest:
+def restore_all(source: Location, options: UpOptions, progress: Progress = no_progress) -> Manifest:
     """Restore a backup into the data directory of every lock and queue node of `dss up`.
 
     An interrupted restore can be rerun.
@@ -41,7 +41,7 @@ def restore_all(source: Location, options: UpOptions) -> Manifest:
             )
         for node in render_local(cluster, data.path, cluster_secret=data.secret()):
             if node.role != "cache" and not _is_seeded(data.path / node.id, manifest):
-                write_seed(source, load_node_config(node.env))
+                write_seed(source, load_node_config(node.env), progress)
         data.save_counts(options.lock, options.queue, options.cache)
     return manifest
 

@@ -8,6 +8,7 @@
 * `durable_mark.py`: a side file that stores the same position outside the WAL
 * `recovery.py`: replays the WAL, and distinguishes torn writes from corruption
 * `snapshots.py`: state machine snapshots, one file each
+* `payloads.py`: the payloads of waiting queue messages, in immutable files
 * `identity.py`: locks the data directory and records which node owns it
 * `manifest.py`: the manifest of a backup
 * `seed.py`: a restored backup that waits in the data directory for bootstrap

@@ -15,7 +15,15 @@ MANIFEST_NAME: Final = "manifest.json"
 FORMAT_VERSION: Final = 1
 
 
-class Part(msgspec.Struct, frozen=True):
+class PayloadPart(msgspec.Struct, frozen=True):
+    """Describes a backup file that holds some of a queue partition's payloads."""
+
+    file: Annotated[str, msgspec.Meta(pattern=r"^[0-9-]+\.pay\Z")]
+    size: int
+    sha256: str
+
+
+class Part(msgspec.Struct, frozen=True, omit_defaults=True):
     """Describes the backup file that holds one Raft group's state as of log entry `index`."""
 
     group: int
@@ -23,29 +31,36 @@ class Part(msgspec.Struct, frozen=True):
     log_ms: int
     size: int
     sha256: str
+    payloads: tuple[PayloadPart, ...] = ()
+    """The files with the payloads that the state lacks. There are none below feature level 4."""
 
     @property
     def file(self) -> str:
         return f"group-{self.group:04d}.state"
 
-    def verify(self, data: bytes | None, where: str) -> bytes:
-        """Return `data` after verifying it against this part's checksum.
+    @property
+    def files(self) -> list[Part | PayloadPart]:
+        return [self, *self.payloads]
 
-        Args:
-            data: the contents of the part's file, or None if the file is missing.
-            where: the backup's location, for error messages.
 
-        Raises:
-            CorruptData: the file is missing or damaged.
-        """
-        if data is None:
-            raise CorruptData(f"{where}/{self.file} is missing: use another backup")
-        if digest(data) != self.sha256:
-            raise CorruptData(
-                f"{where}/{self.file} is damaged (checksum mismatch, {len(data)} of {self.size} "
-                "bytes): use another backup"
-            )
-        return data
+def verified(part: Part | PayloadPart, data: bytes | None, where: str) -> bytes:
+    """Return `data` after verifying it against the checksum of `part`.
+
+    Args:
+        data: the contents of the part's file, or None if the file is missing.
+        where: the backup's location, for error messages.
+
+    Raises:
+        CorruptData: the file is missing or damaged.
+    """
+    if data is None:
+        raise CorruptData(f"{where}/{part.file} is missing: use another backup")
+    if digest(data) != part.sha256:
+        raise CorruptData(
+            f"{where}/{part.file} is damaged (checksum mismatch, {len(data)} of {part.size} "
+            "bytes): use another backup"
+        )
+    return data
 
 
 class Manifest(msgspec.Struct, frozen=True, kw_only=True):
@@ -69,8 +84,13 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     parts: tuple[Part, ...]
 
     @property
+    def files(self) -> list[Part | PayloadPart]:
+        """All files of the backup except the manifest."""
+        return [file for part in self.parts for file in part.files]
+
+    @property
     def size(self) -> int:
-        return sum(part.size for part in self.parts)
+        return sum(file.size for file in self.files)
 
 
 class _Version(msgspec.Struct):

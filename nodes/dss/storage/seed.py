@@ -6,13 +6,14 @@ and does not make the node a member of any group (consensus/seeding.py).
 
 from __future__ import annotations
 
+import contextlib
 import shutil
 from pathlib import Path
 from typing import Final
 
 from dss.base.errors import ConfigProblem
 from dss.storage.files import OsFiles
-from dss.storage.manifest import MANIFEST_NAME, Manifest, decode_manifest
+from dss.storage.manifest import MANIFEST_NAME, Manifest, decode_manifest, verified
 
 SEED_NAME: Final = "restore"
 STAGING_NAME: Final = "restore.tmp"
@@ -60,7 +61,25 @@ class Seed:
             CorruptData: the backup file is missing or damaged.
         """
         [part] = [part for part in self.manifest.parts if part.group == group]
-        return part.verify(_read(self._path / part.file), str(self._path)), part.log_ms
+        return verified(part, _read(self._path / part.file), str(self._path)), part.log_ms
+
+    def link_payloads(self, group: int, directory: Path) -> list[str]:
+        """Give a group's payload files a second name in `directory`, and return those names.
+
+        The caller must sync the directory.
+        """
+        [part] = [part for part in self.manifest.parts if part.group == group]
+        for each in part.payloads:
+            source, target = self._path / each.file, directory / each.file
+            target.unlink(missing_ok=True)
+            try:
+                target.hardlink_to(source)
+            except OSError:  # Some file systems have no hard links.
+                data = verified(each, _read(source), str(self._path))
+                with contextlib.closing(OsFiles(directory).open(each.file, create=True)) as file:
+                    file.pwrite(data, 0)
+                    file.datasync()
+        return [each.file for each in part.payloads]
 
     def remove(self) -> None:
         """Delete this copy of the backup, renaming it first so a crash leaves no partial copy."""

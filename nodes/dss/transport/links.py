@@ -23,7 +23,7 @@ import msgspec
 from dss.base.errors import DssError, Unavailable
 from dss.base.limits import PEER_HANDSHAKES_MAX
 from dss.core.machine import DECODE_ERRORS
-from dss.core.raft.messages import RaftMessage
+from dss.core.raft.messages import GroupMessage
 from dss.observe.logs import log_unexpected
 from dss.topology.nodes import NodeSpec
 from dss.transport.accept import (
@@ -53,7 +53,7 @@ FALLBACK_DIAL_AFTER_S: Final = 0.5
 """The minimum delay before dialing a peer with a higher id, which normally dials first."""
 REFUSALS_REMEMBERED_MAX: Final = 64
 """How many distinct handshake failures are remembered, so that each is logged only once."""
-RaftListener = Callable[[Peer, list[RaftMessage]], None]
+RaftListener = Callable[[Peer, list[GroupMessage]], None]
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -382,7 +382,7 @@ class Links:
         assert peer is not None
         self.frames_received += 1
         link.frames += 1
-        raft: list[RaftMessage] = []
+        raft: list[GroupMessage] = []
         for message in messages:
             if isinstance(message, Call):
                 self._handle_call(link, peer, message)

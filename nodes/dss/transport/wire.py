@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import msgspec
 
-from dss.core.raft.messages import RaftMessage
+from dss.core.raft.messages import GroupMessage
 
 
 class Call(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=False):
@@ -35,4 +35,4 @@ class Cast(msgspec.Struct, frozen=True, array_like=True, tag=22, gc=False):
     body: bytes
 
 
-Message = RaftMessage | Call | Return | Cast
+Message = GroupMessage | Call | Return | Cast

@@ -144,6 +144,12 @@ OPERATIONS: Final = {
             )
         },
     ),
+    "GET /v1/raft/groups/{group_id}/payloads": OperationDoc(
+        "`dss backup` uses this route after it has exported a partition's state. The response may "
+        "cover only the first part of the range. The node keeps the partition's stored payloads "
+        "for a minute after each request, even if their messages are deleted.",
+        {200: Reply("A payload file as `application/octet-stream`, with its own checksums.")},
+    ),
     "GET /v1/raft/members": OperationDoc(
         "Check that all members are up and have caught up before you change the membership.",
         {200: Reply("The current membership.", _MEMBERS)},

@@ -4,16 +4,28 @@ The files, in reading order:
 
 * `commands.py`: the commands that a partition accepts, and their results.
 * `receipts.py`: the text form of message ids and receipts.
-* `records.py`: the in-memory form of a message, a dead letter and a queue.
+* `records.py`: what a partition knows about a message without reading its payload.
 * `machine.py`: `QueueMachine`, which dispatches commands and serves reads.
-* `partition.py`: the shared state, timers and message state transitions.
-* `batches.py`: record batches, which store many body-only messages in one record.
+* `partition.py`: the shared state and the message state transitions.
 * `sends.py`: send, deduplication, withdraw and purge.
 * `receives.py`: leasing messages to consumers.
 * `settlements.py`: ack, nack, reject, release, extend and timeouts.
 * `dead_letters.py`: dead-lettering and redrive.
-* `sizes.py`: memory estimates for admission control.
-* `snapshots.py`: the snapshot format of each feature level.
+
+The data structures:
+
+* `queue.py`: one queue's state.
+* `index.py`: the rows of a queue's messages or dead letters, in sequence order.
+* `blocks.py`: a few hundred rows, stored in columns and compressed.
+* `timers.py`: the earliest deadlines of all queues.
+* `keys.py`: the per-key order of an ordered queue.
+* `dedup.py`: the remembered deduplication ids.
+* `failures.py`: the failure details of dead letters.
+
+Support:
+
+* `sizes.py`: message sizes, and memory estimates for admission control.
+* `snapshots.py`, `legacy_snapshots.py`: the snapshot formats from and below feature level 4.
 * `views.py`: statistics, and the text of "queue full" errors.
-* `invariants.py`: consistency checks for tests and the simulation.
+* `invariants.py`: consistency checks for tests, the simulation and backups.
 """

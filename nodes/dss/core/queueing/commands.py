@@ -8,7 +8,6 @@ Commands are written to the Raft log with their field names, so fields must not 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from itertools import repeat
 from typing import Annotated, ClassVar
 
@@ -121,6 +120,11 @@ class Message(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     headers: StoredHeaders | None = None
     key: Key | None = None
     delay_ms: DelayMs = 0
+
+
+encode_payload = msgspec.msgpack.Encoder().encode
+"""Encodes a `Message` as the payload that a partition stores."""
+decode_payload = msgspec.msgpack.Decoder(Message).decode
 
 
 class MessageWithOptions(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
@@ -433,12 +437,19 @@ class SentWithOptions(msgspec.Struct, frozen=True, gc=False):
     """The positions in the request of the messages that were duplicates."""
 
 
-class Delivered(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A leased message in the result of a `Receive`.
+DeadHeaders = tuple[tuple[str, str], ...]
+"""The (name, value) pairs of the headers that dead-lettering adds to a message."""
 
-    If `more` is not empty, this object stands for a batch of consecutive messages: `body` belongs
-    to the first one, and `more` holds the other bodies.
-    """
+
+class OnDisk(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Marks a message whose payload is in a file, which a state machine cannot read."""
+
+    dead_headers: DeadHeaders | None = None
+    """See `Failure.headers`."""
+
+
+class Delivered(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A leased message in a receive result."""
 
     sequence: int
     deliveries: int
@@ -454,26 +465,15 @@ class Delivered(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The fencing token of this delivery. It increases with every delivery in the partition, so a
     key's later message always has a higher token. It is 0 below feature level 3.
     """
-    more: Sequence[bytes] = ()
-    """If this item is a batch, the bodies of the messages after the first. Their sequence numbers
-    and fencing tokens count up from this item's, and their other fields are the same.
+    more: tuple[bytes, ...] = ()
+    """Only a node of an older release sets this: the bodies of further messages. Their sequence
+    numbers and fencing tokens count up from this message's, and their other fields are the same.
     """
-
-    def subrange(self, begin: int, end: int) -> Delivered:
-        """Return a `Delivered` with only the messages from index `begin` up to `end`.
-
-        Index 0 is `body`, and the bodies in `more` follow it. The range must not be empty.
-        """
-        return msgspec.structs.replace(
-            self,
-            sequence=self.sequence + begin,
-            body=self.more[begin - 1] if begin else self.body,
-            token=self.token + begin,
-            more=self.more[begin : end - 1] or (),
-        )
+    on_disk: OnDisk | None = None
+    """If set, the body, headers and key are missing, and the queue service must read them."""
 
     def expand(self) -> list[Delivered]:
-        """Return one `Delivered` per message: one for `body`, and one for each body in `more`."""
+        """Return a separate `Delivered` for this message and for each body in `more`."""
         return [
             Delivered(
                 self.sequence + at, self.deliveries, body, self.base64, self.headers, self.key,

@@ -14,34 +14,27 @@ from collections.abc import Iterable, Iterator
 from itertools import islice, takewhile
 from typing import Final
 
-import msgspec
-
 from dss.base.limits import SWEEP_ITEMS_MAX
 from dss.core.machine import Result
-from dss.core.queueing.commands import BulkResult, DropDead, Message, Redrive
-from dss.core.queueing.partition import Partition, problem, unknown_queue
+from dss.core.queueing.commands import BulkResult, DeadHeaders, DropDead, Redrive
+from dss.core.queueing.index import MessageIndex
+from dss.core.queueing.partition import ROW_EFFORT, Partition, problem, unknown_queue
+from dss.core.queueing.queue import Queue
 from dss.core.queueing.records import (
     BACKLOG_LEVEL,
     CAUSES,
+    DEAD,
+    DEAD_HEADERS,
     DEAD_QUEUE,
     LEASED,
     QUEUES_LEVEL,
     TTL,
-    DeadLetter,
-    DeliveryOptions,
-    Queue,
+    UNKNOWN_MS,
+    Failure,
     Record,
-    options_for,
-    origin_of,
 )
+from dss.core.queueing.sizes import headers_size
 
-DEAD_CAUSE: Final = "dss-dead-cause"
-DEAD_REASON: Final = "dss-dead-reason"
-DEAD_TRIES: Final = "dss-dead-tries"
-DEAD_LETTER_HEADERS: Final = (DEAD_QUEUE, DEAD_CAUSE, DEAD_REASON, DEAD_TRIES)
-"""The headers added to a message when it moves to a dead-letter queue. Their number must equal
-limits.DEAD_LETTER_HEADERS_ADDED.
-"""
 TTL_REASON: Final = "expired after a failed attempt"
 
 
@@ -54,23 +47,22 @@ class DeadLetters(Partition):
         In an ordered queue, this unblocks the next message with the same key.
         """
         queue.counters.dead_lettered += 1
-        now_ms = self._log_ms
+        self.effort += ROW_EFFORT
+        self._dequeue(queue, queue.messages.row(record.sequence))
+        now_ms, failure = self._log_ms, record.failure
         if self.level < QUEUES_LEVEL:
             now_ms, cause, reason = 0, 0, ""
-        letter = self._to_dead_letter(queue, record, now_ms, cause, reason)
         target = self._queues.get(queue.settings.dead_letter_queue or "")
         # A message is moved at most once, so dead-letter queues cannot form a loop.
-        if (
-            target is not None
-            and target is not queue
-            and target.key_queues is None
-            and not letter.moved
-        ):
-            self._enqueue_letter(target, letter, _with_dead_headers(letter, queue.name), moved=True)
-        else:
-            queue.dead[letter.sequence] = letter
-            queue.bytes += len(letter.message.body)
-            self._metadata_memory += queue.count_metadata(letter, 1)
+        if target is not None and target is not queue and target.keys is None and not failure.moved:
+            details = (queue.name, CAUSES[cause] or "", reason, str(record.tries))
+            headers = tuple(zip(DEAD_HEADERS, details, strict=True))
+            self._enqueue_letter(target, record, headers, moved=True)
+            return
+        record.state, record.due_ms = DEAD, now_ms or UNKNOWN_MS
+        record.not_before_ms = record.expires_ms = 0
+        record.failure = Failure(cause, reason, failure.moved, failure.headers)
+        queue.dead.add(record)
 
     def _expire_message(self, queue: Queue, record: Record) -> None:
         """Remove a message whose TTL has expired while it was not leased.
@@ -83,44 +75,51 @@ class DeadLetters(Partition):
             self._dead_letter(queue, record, TTL, TTL_REASON)
         else:
             queue.counters.lapsed += 1
-            self._delete(queue, record)
+            self._delete(queue, queue.messages.row(record.sequence))
 
     def _enqueue_letter(
-        self, queue: Queue, letter: DeadLetter, message: Message, *, moved: bool
+        self, queue: Queue, record: Record, headers: DeadHeaders | None, *, moved: bool
     ) -> None:
-        """Add a dead letter to `queue` as an ordinary message, with its attempt count reset."""
-        options = options_for(letter.priority if queue.key_queues is None else 0, moved)
-        sequence, sent_ms, deliveries = letter.sequence, letter.sent_ms, letter.deliveries
-        self._enqueue(
-            queue, Record(sequence, message, sent_ms, deliveries=deliveries, options=options)
-        )
+        """Add a failed message to `queue` as an ordinary one, with its attempt count reset.
+
+        `headers` replaces the message's dead-letter headers.
+        """
+        record.metadata_size += headers_size(headers) - headers_size(record.failure.headers)
+        record.failure = Failure(moved=moved, headers=headers)
+        record.tries = record.not_before_ms = record.expires_ms = 0
+        if queue.keys is not None:
+            record.priority = 0
+        self._enqueue(queue, record)
 
     def _redrive(self, command: Redrive) -> Result:
         queue = self._queues.get(command.queue)
         target = self._queues.get(command.to) if command.to is not None else None
         if queue is None or (target is None and command.to is not None):
             return unknown_queue(command.queue if queue is None else str(command.to))
-        if target is not None and target is not queue and target.key_queues is not None:
+        if target is not None and target is not queue and target.keys is not None:
             return problem(
                 409,
                 "ordered_target",
                 f"queue {target.name!r} is ordered and cannot take the dead letters of other "
                 "queues. Receive them and send them to it instead",
             )
-        letters, result = self._select_letters(queue, command)
+        letters, result = self._take_letters(queue, command)
         slots_left = max(0, SWEEP_ITEMS_MAX - len(letters))
         moved = list(islice(self._redrivable_records(queue, command, target), slots_left + 1))
         more = result.more or len(moved) > slots_left
-        for letter in letters:
-            self._remove_letter(queue, letter)
-        letters += [self._to_dead_letter(queue, record) for record in moved[:slots_left]]
+        for record in moved[:slots_left]:
+            self._dequeue(queue, queue.messages.row(record.sequence))
+            letters.append(record)
         # In sequence order, to keep each key's messages in FIFO order.
         for letter in sorted(letters, key=lambda one: one.sequence):
-            origin = self._queues.get(origin_of(letter.message)) if letter.moved else None
+            failure = letter.failure
+            origin = self._queues.get(failure.origin) if failure.moved else None
             to = target or origin or queue
-            message = letter.message if to is queue else _without_dead_headers(letter.message)
-            self._enqueue_letter(to, letter, message, moved=letter.moved and to is queue)
+            keeps_headers = to is queue or DEAD_QUEUE not in dict(failure.headers or ())
+            headers = failure.headers if keeps_headers else ()
+            self._enqueue_letter(to, letter, headers, moved=failure.moved and to is queue)
         queue.counters.redriven += len(letters)
+        self.effort += ROW_EFFORT * len(letters)
         return 200, BulkResult(len(letters), more, result.until)
 
     def _redrivable_records(
@@ -131,97 +130,66 @@ class DeadLetters(Partition):
         Leased messages are skipped. If `target` is None, each message returns to its original
         queue, so a message is also skipped if that queue has been deleted.
         """
-        if target is queue:
-            return iter(())
+        named = _select(queue.messages, command.sequences)
         # Sort by name, because the dict's insertion order can differ between replicas.
-        origins = [
-            name
-            for name in sorted(queue.moved)
-            if (target or self._queues.get(name, queue)) is not queue
-        ]
-        return (
-            record
-            for name in origins
-            for record in _select_records(queue.moved[name], command.sequences)
-            if record.state != LEASED
-        )
-
-    def _to_dead_letter(
-        self, queue: Queue, record: Record, died_ms: int = 0, cause: int = 0, reason: str = ""
-    ) -> DeadLetter:
-        """Remove `record` from the queue and return it as a dead letter."""
-        options = record.options or DeliveryOptions()
-        return DeadLetter(
-            record.sequence,
-            self._dequeue(queue, record),
-            record.sent_ms,
-            record.deliveries,
-            record.tries,
-            options.priority,
-            died_ms,
-            cause,
-            reason,
-            options.moved,
-        )
+        for origin in sorted(queue.messages.failures.origins):
+            if (target or self._queues.get(origin, queue)) is queue:
+                continue
+            for record in named if command.sequences else _moved_from(queue.messages, origin):
+                if record.state != LEASED and _is_from(record, origin):
+                    yield record
 
     def _drop_dead(self, command: DropDead) -> Result:
         queue = self._queues.get(command.queue)
         if queue is None:
             return unknown_queue(command.queue)
-        letters, result = self._select_letters(queue, command)
-        for letter in letters:
-            self._remove_letter(queue, letter)
-            self._messages -= 1
-            self._bytes -= len(letter.message.body)
+        letters, result = self._take_letters(queue, command)
+        self.payloads.drop([letter.sequence for letter in letters])
         queue.counters.dropped += len(letters)
         return 200, result
 
-    def _remove_letter(self, queue: Queue, letter: DeadLetter) -> None:
-        del queue.dead[letter.sequence]
-        queue.bytes -= len(letter.message.body)
-        self._metadata_memory += queue.count_metadata(letter, -1)
-
-    def _select_letters(
+    def _take_letters(
         self, queue: Queue, command: Redrive | DropDead
-    ) -> tuple[list[DeadLetter], BulkResult]:
-        """Return the dead letters to redrive or drop, and the response that reports their count."""
+    ) -> tuple[list[Record], BulkResult]:
+        """Remove the dead letters that `command` selects. Return them and the command's result."""
         if command.sequences:
-            sequences = dict.fromkeys(command.sequences)
-            letters = [queue.dead[each] for each in sequences if each in queue.dead]
-            return letters, BulkResult(len(letters))
-        until_ms = self._log_ms if command.until_ms is None else command.until_ms
-        due = takewhile(lambda letter: letter.died_ms <= until_ms, queue.dead.values())
-        found = list(islice(due, SWEEP_ITEMS_MAX + 1))
-        letters = found[:SWEEP_ITEMS_MAX]
-        return letters, BulkResult(len(letters), len(found) > len(letters), until_ms)
+            letters = _select(queue.dead, command.sequences)
+            result = BulkResult(len(letters))
+        else:
+            until_ms = self._log_ms if command.until_ms is None else command.until_ms
+            found = list(islice(_died_by(queue.dead, until_ms), SWEEP_ITEMS_MAX + 1))
+            letters = found[:SWEEP_ITEMS_MAX]
+            result = BulkResult(len(letters), len(found) > len(letters), until_ms)
+        for letter in letters:
+            queue.dead.remove(queue.dead.row(letter.sequence))
+        self.effort += ROW_EFFORT * len(letters)
+        return letters, result
 
 
-def _select_records(records: dict[int, Record], sequences: tuple[int, ...]) -> Iterable[Record]:
-    """Return the records with the given sequence numbers, or all if `sequences` is empty."""
-    if not sequences:
-        return records.values()
-    return [records[each] for each in dict.fromkeys(sequences) if each in records]
+def _select(index: MessageIndex, sequences: Iterable[int]) -> list[Record]:
+    """Return the records of those `sequences` that are in the index, each only once."""
+    return [record for record in map(index.get, dict.fromkeys(sequences)) if record is not None]
 
 
-def _with_dead_headers(letter: DeadLetter, queue: str) -> Message:
-    """Return the message with headers that record where and why it was dead-lettered."""
-    details = {
-        DEAD_QUEUE: queue,
-        DEAD_CAUSE: CAUSES[letter.cause] or "",
-        DEAD_REASON: letter.reason,
-        DEAD_TRIES: str(letter.tries),
-    }
-    message = letter.message
-    return msgspec.structs.replace(message, headers={**(message.headers or {}), **details})
+def _is_from(record: Record, origin: str) -> bool:
+    return record.failure.moved and record.failure.origin == origin
 
 
-def _without_dead_headers(message: Message) -> Message:
-    """Return the message without the headers that dead-lettering added."""
-    if DEAD_QUEUE not in (message.headers or ()):
-        return message
-    headers = {
-        name: text
-        for name, text in (message.headers or {}).items()
-        if name not in DEAD_LETTER_HEADERS
-    }
-    return msgspec.structs.replace(message, headers=headers or None)
+def _moved_from(index: MessageIndex, origin: str) -> Iterator[Record]:
+    """Yield the messages that were moved from queue `origin` to this dead-letter queue."""
+    failures = index.failures
+    in_sequence = index.arrival is None
+    records = index.records(failures.moved_from[origin] - 1) if in_sequence else index.in_order()
+    found = islice((one for one in records if _is_from(one, origin)), failures.origins[origin])
+    for number, record in enumerate(found):
+        if in_sequence and not number:
+            failures.moved_from[origin] = record.sequence  # The next search starts here.
+        yield record
+
+
+def _died_by(dead: MessageIndex, until_ms: int) -> Iterator[Record]:
+    """Yield the dead letters that were dead-lettered at or before `until_ms`."""
+    if dead.arrival is not None:
+        return takewhile(lambda letter: letter.died_ms <= until_ms, dead.in_order())
+    blocks = (block for block in dead.blocks if (block.earliest() or (0, 0))[0] <= until_ms)
+    return (letter for letter in dead.records(blocks=blocks) if letter.died_ms <= until_ms)

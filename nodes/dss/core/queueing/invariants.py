@@ -2,123 +2,122 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections import Counter
+from collections.abc import Iterator
+from itertools import pairwise
 
+from dss.core.payloads import PayloadBuffer
+from dss.core.queueing.blocks import CODES, SEQUENCE, state_code
+from dss.core.queueing.commands import decode_payload
+from dss.core.queueing.index import BLOCK_ROWS, MessageIndex
+from dss.core.queueing.queue import Queue
 from dss.core.queueing.records import (
     BEHIND,
     DEAD,
     DELAYED,
-    GONE,
     LEASED,
+    NO_FAILURE,
     READY,
-    STATES,
-    Queue,
+    Failure,
     Record,
-    RecordBatch,
-    origin_of,
+    key_hash,
+    with_dead_headers,
 )
+from dss.core.queueing.sizes import metadata_size
 
 
-def check_queue(queue: Queue, newest: int) -> int:
-    """Assert the invariants of `queue`, and return how many of its messages have a timer.
+def check_queue(queue: Queue, newest: int, payloads: PayloadBuffer) -> int:
+    """Assert the invariants of `queue`, and return how many of its payloads are buffered.
 
     `newest` is the partition's highest sequence number.
     """
     context = f"queue {queue.name!r}, incarnation {queue.incarnation}"
-    assert queue.alive, context
-    counts = [0] * len(STATES)
-    size = due = 0
-    for sequence, record in zip(queue.records, queue.expanded(), strict=True):
-        assert 0 < sequence == record.sequence <= newest, (context, record)
-        has_ttl = record.options is not None and record.options.expires_ms > 0
-        assert (record.due_ms > 0) == (has_ttl or record.state in (LEASED, DELAYED)), (
-            context,
-            record,
-        )
-        assert record.state != LEASED or record.tries > 0, (context, record)
-        assert 0 <= record.tries <= record.deliveries, (context, record)
-        counts[record.state] += 1
-        size += len(record.message.body)
-        due += record.due_ms > 0
-    assert (counts[DEAD], counts[GONE]) == (0, 0), context
-    assert queue.counts == counts, f"{context}: counts are {queue.counts}, expected {counts}"
-    moved: dict[str, list[Record]] = {}
-    for one in queue.expanded():
-        if one.options is not None and one.options.moved:
-            moved.setdefault(origin_of(one.message), []).append(one)
-    assert moved == {name: list(own.values()) for name, own in queue.moved.items()}, context
-    died_ms = [letter.died_ms for letter in queue.dead.values()]
-    assert died_ms == sorted(died_ms), context
-    for sequence, letter in queue.dead.items():
-        assert sequence == letter.sequence not in queue.records, f"{context}: {letter}"
-        size += len(letter.message.body)
-    assert queue.bytes == size, context
-    _check_metadata(queue, context)
-    sent_ms = [at_ms for _, at_ms in queue.dedup_ids.values()]
+    buffered = 0
+    for index in (queue.messages, queue.dead):
+        for record in _checked_rows(index, context):
+            assert 0 < record.sequence <= newest, (context, record)
+            assert 0 <= record.tries <= record.deliveries, (context, record)
+            assert (record.state == DEAD) == (index is queue.dead), (context, record)
+            if index is queue.dead:
+                assert queue.messages.find(record.sequence) is None, (context, record)
+            else:
+                has_timer = record.expires_ms > 0 or record.state in (LEASED, DELAYED)
+                assert (record.due_ms > 0) == has_timer, (context, record)
+                assert record.state != LEASED or record.tries > 0, (context, record)
+            if record.sequence > payloads.spilled:
+                _check_payload(record, payloads, context)
+                buffered += 1
+    for block in queue.messages.blocks:
+        earliest = block.earliest()
+        assert earliest is None or block.timer[0] <= earliest, f"{context}: a timer is missing"
+    _check_keys(queue, context)
+    sent_ms = [entry[2] for entry in queue.dedup_ids.entries(-1)]
     assert sent_ms == sorted(sent_ms), context
-    _check_batches(queue, context)
-    _check_indexes(queue, context)
-    return due
+    return buffered
 
 
-def sequences_of(record: Record | RecordBatch) -> Iterable[int]:
-    """Return the sequence numbers of the messages in a record or record batch."""
-    return record.sequences() if isinstance(record, RecordBatch) else (record.sequence,)
-
-
-def _check_metadata(queue: Queue, context: str) -> None:
-    """Assert that the queue's size totals for keys, headers and failure reasons match a recount."""
-    counted = Queue(queue.name, queue.incarnation, queue.version, queue.settings)
-    for record in queue.distinct():
-        if isinstance(record, Record):
-            counted.count_metadata(record, 1)
-    for letter in queue.dead.values():
-        counted.count_metadata(letter, 1)
-    assert queue.metadata_bytes == counted.metadata_bytes, context
-    assert queue.metadata_memory == counted.metadata_memory, context
-
-
-def _check_batches(queue: Queue, context: str) -> None:
-    """Assert that each `RecordBatch` (several messages stored together) is indexed correctly.
-
-    `queue.records` must list the batch under exactly the sequence numbers of its messages.
-    """
-    for sequence, batch in queue.records.items():
-        if isinstance(batch, RecordBatch):
-            assert queue.key_queues is None, context
-            assert sequence in batch.sequences(), context
-            assert queue.records.get(batch.sequence) is batch, context
-            if sequence == batch.sequence:
-                assert all(queue.records.get(at) is batch for at in batch.sequences()), context
-                assert batch.size == sum(map(len, batch.bodies)), context
-
-
-def _check_indexes(queue: Queue, context: str) -> None:
-    """Assert that the queue's indexes list each message that awaits delivery exactly once.
-
-    This covers visible messages, and messages that wait behind an earlier one with the same key.
-    Also check the queue's count of tombstones (removed messages that are still in an index).
-    """
-    fresh = [record.sequence for record in queue.fresh]
-    assert fresh == sorted(fresh), context
-    indexed = list(queue.fresh)
-    indexed += [record for _, record in queue.requeued]
-    indexed += [record for _, _, record in queue.by_priority]
-    visible = [at for one in indexed if one.state == READY for at in sequences_of(one)]
-    assert len(visible) == len(dict.fromkeys(visible)) == queue.counts[READY], context
-    tombstones = sum(one.state != READY for one in indexed)
-    if queue.key_queues is not None:
-        heads = dict.fromkeys(queue.key_queues, 0)
-        for record in queue.expanded():
-            if record.message.key is not None and record.state != BEHIND:
-                heads[record.message.key] += 1
-                assert record is queue.key_heads[record.message.key], context
-        assert all(count == 1 for count in heads.values()), f"{context}: heads per key: {heads}"
-        assert len(queue.key_heads) == len(heads), context
-        behind = [record for key_queue in queue.key_queues.values() for _, record in key_queue]
-        alive = sum(record.state == BEHIND for record in behind)
-        assert alive == queue.counts[BEHIND], context
-        tombstones += len(behind) - alive
-    assert tombstones == queue.tombstones, (
-        f"{context}: {tombstones} tombstones, {queue.tombstones} counted"
+def _checked_rows(index: MessageIndex, context: str) -> Iterator[Record]:
+    """Yield the rows of `index`, and assert that its blocks and counts are consistent with them."""
+    counts = [0] * CODES
+    failures: Counter[Failure] = Counter()
+    size = metadata = last = 0
+    first_ready: Record | None = None
+    for block in index.blocks:
+        sequences = block.columns[SEQUENCE]
+        assert 0 < len(block) <= BLOCK_ROWS, context
+        assert all(len(column) in (0, len(block)) for column in block.columns), context
+        assert last < block.first == sequences[0], context
+        assert all(left < right for left, right in pairwise(sequences)), context
+        last = sequences[-1]
+        for code, record in zip(block.states, index.records(blocks=[block]), strict=True):
+            assert code == state_code(record.state, record.priority), (context, record)
+            assert index.arrival is None or record.sequence in index.arrival, (context, record)
+            counts[code] += 1
+            size += record.size
+            metadata += record.metadata_size
+            if record.failure is not NO_FAILURE:
+                failures[record.failure] += 1
+            if record.state == READY and (
+                not first_ready or record.priority > first_ready.priority
+            ):
+                first_ready = record
+            yield record
+        block.shrink()
+    assert index.counts == counts, f"{context}: counts are {index.counts}, expected {counts}"
+    totals = index.totals
+    assert (len(index), totals.bytes, totals.metadata_bytes) == (sum(counts), size, metadata), (
+        context
     )
+    assert index.arrival is None or len(index.arrival) == len(index), context
+    assert dict(index.failures.counted()) == failures, context
+    span = index.next_ready(1)
+    found = span and span.values(SEQUENCE)[0]
+    assert found == (first_ready and first_ready.sequence), f"{context}: next is {found}"
+
+
+def _check_payload(record: Record, payloads: PayloadBuffer, context: str) -> None:
+    [payload] = payloads.get((record.sequence,))
+    assert payload is not None, f"{context}: {record} has no payload"
+    message = with_dead_headers(decode_payload(payload), record.failure.headers)
+    found = (len(message.body), metadata_size(message), key_hash(message.key))
+    assert found == (record.size, record.metadata_size, record.key), (context, record)
+
+
+def _check_keys(queue: Queue, context: str) -> None:
+    """Assert that each key of an ordered queue has one head, and that the rest is blocked."""
+    keys = queue.keys
+    if keys is None:
+        assert not queue.messages.counts[BEHIND], context
+        return
+    heads = 0
+    blocked = {key: keys.blocked(key) for key in keys.heads}
+    for block in queue.messages.blocks:
+        for record in queue.messages.records(blocks=[block]):
+            if record.state == BEHIND:
+                assert next(blocked[record.key], None) == record.sequence, (context, record)
+            elif record.key:
+                assert keys.heads[record.key] == record.sequence, (context, record)
+                heads += 1
+        block.shrink()
+    assert heads == len(keys.heads), f"{context}: {heads} heads for {len(keys.heads)} keys"
+    assert all(next(rest, None) is None for rest in blocked.values()), context

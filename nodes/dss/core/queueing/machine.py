@@ -9,23 +9,27 @@ timer fires when the first log entry at or after its deadline is applied, before
 commands run. If no entry arrives, the leader proposes an `Expire` command (see `due`). Log time
 does not advance during a failover, so a lease may end late, but never early.
 
+The machine holds only an index of the messages. It puts their payloads into a buffer, from which
+the engine spills them to files (core/payloads.py). No state change depends on a payload, so it does
+not matter which payloads a replica has spilled.
+
 The command handlers are in sends.py, receives.py, settlements.py and dead_letters.py. Choosing a
-partition and long polling belong to the queue service. Message bodies are stored only in `Record`,
-`RecordBatch` and `DeadLetter`, so that a future release could store WAL offsets there instead.
+partition, long polling and reading spilled payloads belong to the queue service.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from heapq import heappop
 from typing import Any, Final
 
 import msgspec
 
-from dss.base.limits import EXPIRY_RETRY_MS, KIB, QUEUES_MAX
+from dss.base.limits import EXPIRY_RETRY_MS, KIB, MIB, QUEUES_MAX
 from dss.core.machine import CommandCodec, Result, SnapshotData, Wake, swap_state
-from dss.core.queueing import views
+from dss.core.payloads import LivePayloads, PayloadBuffer, Payloads
+from dss.core.queueing import legacy_snapshots, sizes, snapshots, views
+from dss.core.queueing.blocks import ROW_OVERHEAD_BYTES, SEQUENCE, Deadline
 from dss.core.queueing.commands import (
     Ack,
     AckRanges,
@@ -47,29 +51,25 @@ from dss.core.queueing.commands import (
     Withdraw,
     queue_codec,
 )
-from dss.core.queueing.invariants import check_queue, sequences_of
+from dss.core.queueing.invariants import check_queue
 from dss.core.queueing.partition import DONE, problem
+from dss.core.queueing.queue import Queue
 from dss.core.queueing.receives import Receives
-from dss.core.queueing.records import LEASED, QUEUES_LEVEL, DeadLetter, Queue, Record
-from dss.core.queueing.sends import Sends
+from dss.core.queueing.records import BACKLOG_LEVEL, LEASED, QUEUES_LEVEL, Record
+from dss.core.queueing.sends import DEDUP_SWEEP_IDS, Sends
 from dss.core.queueing.settlements import Settlements
-from dss.core.queueing.sizes import DEDUP_ID_BYTES, MESSAGE_BYTES
-from dss.core.queueing.snapshots import QueueState, decode_state, restore_queue, state_pieces
 
+SNAPSHOT_BUFFER_BYTES: Final = MIB
+"""About the most buffered payloads that a snapshot holds, because a spill precedes it."""
 _REPLACED: Final = (
-    "level", "_sequence", "_token", "_queues", "_messages", "_bytes", "_dedup_id_count", "_timers",
-    "_timer_serial", "_timer_records", "_expire_proposed_ms", "_became_ready", "_metadata_memory",
-    "_dedup_sweep_ms",
+    "level", "payloads", "_sequence", "_token", "_queues", "_totals", "_timers",
+    "_expire_proposed_ms", "_became_ready", "_dedup_sweep_ms",
 )  # fmt: skip
 """The attributes that are replaced when a snapshot is restored."""
 
 
-def _memory(payload: int, messages: int, ids: int) -> int:
-    return payload + messages * MESSAGE_BYTES + ids * DEDUP_ID_BYTES
-
-
 class QueueMachine(Sends, Receives, Settlements):
-    """The state machine of one queue partition. Implements `core.machine.Machine`."""
+    """The state machine of one queue partition. Implements `Machine` and `PayloadMachine`."""
 
     def __init__(self, partition: int, prioritized: dict[str, None] | None = None) -> None:
         super().__init__(partition, {} if prioritized is None else prioritized)
@@ -78,18 +78,17 @@ class QueueMachine(Sends, Receives, Settlements):
         """When the leader last proposed an `Expire` command, so that it can retry a lost one. None
         if a log entry has been applied since.
         """
-        self._shrunk_at_ms = 0
         self._handlers: dict[type, Callable[[Any], Result]] = {
             Configure: self._configure,
             Drop: self._drop,
             Send: self._send,
-            SendBodies: self._send_bodies,
+            SendBodies: self._send,
             SendWithOptions: self._send_with_options,
             Withdraw: self._withdraw,
             Purge: self._purge,
             Receive: self._receive,
             Ack: self._ack,
-            AckRanges: self._ack_ranges,
+            AckRanges: self._ack,
             Nack: self._nack,
             Fail: self._nack,
             Reject: self._reject,
@@ -105,10 +104,9 @@ class QueueMachine(Sends, Receives, Settlements):
     def apply(self, index: int, log_ms: int, commands: Sequence[Any]) -> list[Result]:
         self._log_ms = log_ms
         self._expire_proposed_ms = None
-        if self._timers and self._timers[0][0] <= log_ms:
-            self._fire_timers()
+        self._fire_timers()
         if self._dedup_sweep_ms <= log_ms:
-            self._expire_ids()
+            self._expire_ids(DEDUP_SWEEP_IDS)
         handlers = self._handlers
         return [handlers[type(command)](command) for command in commands]
 
@@ -122,28 +120,24 @@ class QueueMachine(Sends, Receives, Settlements):
         """
 
     def set_level(self, index: int, log_ms: int, level: int) -> None:
-        """Switch to a newer feature level, the version of the state machine's behaviour.
-
-        See core.machine.Machine.set_level.
-        """
-        if self.level < QUEUES_LEVEL <= level:
-            for queue in self._queues.values():
+        """Raise the feature level. See core.machine.Machine.set_level."""
+        for queue in self._queues.values():
+            if level >= BACKLOG_LEVEL:
+                queue.messages.forget_arrival()
+                queue.dead.forget_arrival()
+            elif self.level < QUEUES_LEVEL <= level and queue.dead.arrival:
                 # Older dead letters have no timestamp, and a restored replica has them in sequence
                 # order. Sort them so that all replicas agree.
-                queue.dead = dict(sorted(queue.dead.items()))
+                queue.dead.arrival = dict.fromkeys(sorted(queue.dead.arrival))
         self.level = level
 
     def next_due_ms(self) -> int | None:
         if self._expire_proposed_ms is not None:
             return self._expire_proposed_ms + EXPIRY_RETRY_MS
-        due = self._timers
-        while due:
-            due_ms, _, queue, records = due[0]
-            if queue.alive and any(record.due_ms == due_ms for record in records):
-                return min(due_ms, self._dedup_sweep_ms)
-            self._timer_records -= len(records)
-            heappop(due)
-        return self._dedup_sweep_ms if self._dedup_id_count else None
+        due_ms = self._timers.next_ms()
+        if due_ms is not None:
+            return min(due_ms, self._dedup_sweep_ms)
+        return self._dedup_sweep_ms if self._totals.dedup_ids else None
 
     def due(self, log_ms: int) -> list[Any]:
         at_ms = self.next_due_ms()
@@ -157,12 +151,15 @@ class QueueMachine(Sends, Receives, Settlements):
 
     def snapshot_rows(self) -> int:
         """Estimate the cost of a snapshot: one unit per message, dedup id and KiB of payload."""
-        return self._messages + self._dedup_id_count + (self._bytes + self._metadata_memory) // KIB
+        return self._totals.messages + self._totals.dedup_ids + self.payloads.size // KIB
 
     def snapshot_pieces(self) -> Iterator[bytes]:
         """Encode a snapshot incrementally. See core.machine.PiecewiseMachine."""
         queues = [self._queues[name] for name in sorted(self._queues)]
-        return state_pieces(self._sequence, queues, self.level, self._token, self._log_ms)
+        state = (self._sequence, queues, self.level, self._token, self.payloads)
+        if self.can_spill:
+            return snapshots.state_pieces(*state)
+        return legacy_snapshots.state_pieces(*state, self._log_ms)
 
     def restore(self, data: SnapshotData) -> None:
         self.prepare(data)()
@@ -180,12 +177,48 @@ class QueueMachine(Sends, Receives, Settlements):
 
     def _load(self, data: SnapshotData) -> None:
         """Load a snapshot into this machine, which must be empty."""
-        state = decode_state(data)
-        self.level = state.level
-        self._sequence = state.sequence
-        self._token = state.token
+        state = snapshots.decode_state(data)
+        self.level, self._sequence, self._token = state.level, state.sequence, state.token
+        payloads: Payloads = {}
         for saved in state.queues:
-            self._restore_queue(saved)
+            queue = self._add_queue(saved.name, saved.incarnation, saved.version, saved.settings)
+            queue.counters = saved.counters
+            if isinstance(saved, snapshots.QueueState):
+                snapshots.load_queue(queue, saved)
+            else:
+                legacy_snapshots.load_queue(queue, saved, payloads)
+            queue.restore_keys()
+            self._schedule_ids(queue)
+            if queue.messages.top_priority:
+                self._prioritized[queue.name] = None
+        if isinstance(state, snapshots.PartitionState):
+            spilled, payloads = state.spilled, snapshots.load_payloads(state)
+        else:
+            spilled, payloads = 0, {each: payloads[each] for each in sorted(payloads)}
+        self.payloads = PayloadBuffer(spilled, state.sequence, payloads)
+
+    # --- PayloadMachine ---
+
+    @property
+    def can_spill(self) -> bool:
+        return self.level >= BACKLOG_LEVEL
+
+    @property
+    def payload_bytes(self) -> int:
+        totals = self._totals
+        return totals.bytes + totals.metadata_bytes + totals.messages * ROW_OVERHEAD_BYTES
+
+    def live_payloads(self, snapshot: SnapshotData | None = None) -> LivePayloads:
+        if snapshot is not None:
+            return snapshots.LiveBlocks.of_snapshot(snapshot)
+        spilled = self.payloads.spilled
+        indexes = [
+            index for queue in self._queues.values() for index in (queue.messages, queue.dead)
+        ]
+        blocks = (block for index in indexes for block in index.blocks if block.first <= spilled)
+        return snapshots.LiveBlocks(spilled, (block.pack() for block in blocks))
+
+    # --- backups and checks ---
 
     @property
     def counter_max(self) -> int:
@@ -206,27 +239,21 @@ class QueueMachine(Sends, Receives, Settlements):
         self._log_ms = log_ms
         self._token = self._sequence = floor
         for queue in self._queues.values():
-            leased = [record for record in queue.expanded() if record.state == LEASED]
+            blocks = [block for block in queue.messages.blocks if LEASED in block.states]
+            leased = [one for one in queue.messages.records(blocks=blocks) if one.state == LEASED]
             self._release(Release(queue.name, tuple((r.sequence, r.deliveries) for r in leased)))
 
     def check_invariants(self) -> None:
-        messages = size = waiting = ids = 0
-        for queue in self._queues.values():
-            waiting += check_queue(queue, self._sequence)
-            messages += len(queue.records) + len(queue.dead)
-            size += queue.bytes
-            ids += len(queue.dedup_ids)
-        assert (self._messages, self._bytes) == (messages, size), self._describe()
-        assert self._dedup_id_count == ids, self._describe()
-        memory = sum(queue.metadata_memory for queue in self._queues.values())
-        assert self._metadata_memory == memory, self._describe()
-        held: dict[int, None] = {}
-        for due_ms, _, queue, records in self._timers:
-            for record in records:
-                if queue.alive and record.due_ms == due_ms:
-                    held.update(dict.fromkeys(sequences_of(record)))
-        assert len(held) == waiting, f"{self._describe()}: {len(held)} timers, expected {waiting}"
-        assert self._timer_records == sum(len(entry[3]) for entry in self._timers), self._describe()
+        queues, totals = self._queues.values(), self._totals
+        buffered = sum(check_queue(queue, self._sequence, self.payloads) for queue in queues)
+        context = f"partition {self.partition} at sequence {self._sequence}: {totals}"
+        assert buffered == len(self.payloads), context
+        assert self.can_spill or not self.payloads.spilled, context
+        assert totals.messages == sum(queue.held for queue in queues), context
+        assert totals.bytes == sum(queue.bytes for queue in queues), context
+        assert totals.bytes + totals.metadata_bytes == sum(queue.size for queue in queues), context
+        assert totals.memory == sum(queue.memory for queue in queues), context
+        assert totals.dedup_ids == sum(len(queue.dedup_ids) for queue in queues), context
 
     # --- reads: may be stale, except on the leader after a ReadIndex round ---
 
@@ -236,42 +263,51 @@ class QueueMachine(Sends, Receives, Settlements):
         return views.ready(found) if found is not None else 0
 
     def top_priority(self, queue: str) -> int:
-        """Return the highest priority among the visible messages of `queue`, or 0.
-
-        The result can be too high, because the priority heap may still contain removed messages.
-        """
+        """Return the highest priority among the visible messages of `queue`, or 0."""
         found = self._queues.get(queue)
-        if found is None or not found.by_priority or found.settings.paused:
-            return 0
-        return -found.by_priority[0][0]
+        return 0 if found is None or found.settings.paused else found.messages.top_priority
 
     @property
     def messages_held(self) -> int:
         """The number of messages in all queues, including dead letters."""
-        return self._messages
+        return self._totals.messages
 
     @property
     def bytes_held(self) -> int:
         """The total length of the bodies of all messages and dead letters."""
-        return self._bytes
+        return self._totals.bytes
 
     @property
     def memory_bytes(self) -> int:
-        """The estimated memory of all messages, dead letters and dedup ids."""
-        return _memory(self._bytes + self._metadata_memory, self._messages, self._dedup_id_count)
+        """The estimated memory of the index, the dedup ids and the buffered payloads."""
+        return self._totals.memory + self.payloads.memory
+
+    @property
+    def copy_bytes(self) -> int:
+        """The estimated extra memory that saving or installing a snapshot needs."""
+        if not self.can_spill:
+            return self.memory_bytes
+        # The copy's rows are compressed. Its keys, failures and dedup ids are not.
+        saved = self._totals.messages * (sizes.ROW_BYTES - sizes.SNAPSHOT_ROW_BYTES)
+        return self._totals.memory - saved + min(self.payloads.memory, SNAPSHOT_BUFFER_BYTES)
 
     def memory_of(self, queue: str) -> int:
-        """Estimate the memory used by the messages, dead letters and dedup ids of `queue`."""
+        """Return the part of `memory_bytes` that `queue` needs for as long as its messages wait."""
         found = self._queues.get(queue)
         if found is None:
             return 0
-        messages = len(found.records) + len(found.dead)
-        return _memory(found.bytes + found.metadata_memory, messages, len(found.dedup_ids))
+        return found.memory + (
+            0 if self.can_spill else sizes.buffered_memory(found.size, found.held)
+        )
 
-    def memory_by_queue(self) -> dict[str, int]:
-        """Return the estimated bytes of memory of each queue that holds anything, by name."""
-        used = (q for q in self._queues.values() if q.records or q.dead or q.dedup_ids)
-        return {queue.name: self.memory_of(queue.name) for queue in used}
+    def disk_of(self, queue: str) -> int:
+        """Return the part of `payload_bytes` that belongs to `queue`."""
+        found = self._queues.get(queue)
+        return found.size + found.held * ROW_OVERHEAD_BYTES if found else 0
+
+    def queues_in_use(self) -> list[str]:
+        """Return the names of the queues that hold any message, dead letter or dedup id."""
+        return [queue.name for queue in self._queues.values() if queue.held or queue.dedup_ids]
 
     def size(self, queue: str) -> int:
         """Return the bytes of bodies, keys and headers that `queue` stores in this partition.
@@ -279,7 +315,7 @@ class QueueMachine(Sends, Receives, Settlements):
         This is the size that the queue's `max_bytes` setting limits.
         """
         found = self._queues.get(queue)
-        return found.bytes + found.metadata_bytes if found else 0
+        return found.size if found else 0
 
     def mean_size(self, queue: str) -> int:
         """Return the mean bytes per message of `queue` in this partition, dead letters included.
@@ -294,19 +330,16 @@ class QueueMachine(Sends, Receives, Settlements):
         return len(found.dedup_ids) if found else 0
 
     def shrink(self) -> None:
-        """Free the memory of dicts that grew during a backlog and are now mostly empty.
-
-        This does not change the replicated state.
-        """
-        if self._shrunk_at_ms != self._log_ms:
-            self._shrunk_at_ms = self._log_ms
-            for queue in self._queues.values():
+        """Free memory that is not needed at the moment. Replicated state is unchanged."""
+        self.payloads.shrink()
+        for queue in self._queues.values():
+            if queue.held or queue.counters.sent or queue.counters.received:
                 queue.shrink()
 
     def length(self, queue: str) -> int:
         """Return the number of messages of `queue` in this partition, excluding dead letters."""
         found = self._queues.get(queue)
-        return len(found.records) if found else 0
+        return len(found.messages) if found else 0
 
     def remembers(self, queue: str, dedup_id: str) -> bool:
         """Return True if a message with this `dedup_id` would be a duplicate."""
@@ -351,15 +384,20 @@ class QueueMachine(Sends, Receives, Settlements):
         found = self._queues.get(queue)
         return views.stats(found) if found is not None else None
 
-    def letters(self, queue: str) -> Iterator[DeadLetter]:
-        """Iterate over the dead letters of `queue` in this partition, oldest failure first."""
+    def letters(self, queue: str, after: int = 0) -> Iterator[Record]:
+        """Iterate over the dead letters of `queue` above sequence number `after`, in that order."""
         found = self._queues.get(queue)
-        return iter(found.dead.values() if found is not None else ())
+        return found.dead.records(after) if found is not None else iter(())
+
+    def oldest_dead(self, queue: str, count: int) -> list[Deadline]:
+        """Return (time of failure, sequence number) of the `count` oldest dead letters."""
+        found = self._queues.get(queue)
+        return views.oldest_dead(found, count) if found is not None else []
 
     def messages(self, queue: str, newest: bool = False) -> Iterator[Record]:
         """Iterate over the messages of `queue` in this partition, oldest first unless `newest`."""
         found = self._queues.get(queue)
-        return found.expanded(newest) if found is not None else iter(())
+        return found.messages.in_order(reverse=newest) if found is not None else iter(())
 
     # --- queues ---
 
@@ -376,9 +414,7 @@ class QueueMachine(Sends, Receives, Settlements):
             return DONE
         else:
             self._delete_queue(queue)
-        self._queues[command.queue] = Queue(
-            command.queue, command.incarnation, command.version, command.settings
-        )
+        self._add_queue(command.queue, command.incarnation, command.version, command.settings)
         return DONE
 
     def _update_settings(self, queue: Queue, command: Configure) -> None:
@@ -389,7 +425,8 @@ class QueueMachine(Sends, Receives, Settlements):
         queue.version, queue.settings = command.version, new
         if old.dedup_window_ms != new.dedup_window_ms:
             # Expired dedup ids must not become valid again when the window grows.
-            self._forget_ids(queue, min(old.dedup_window_ms, new.dedup_window_ms))
+            ids = queue.dedup_ids
+            ids.expired_ms = max(ids.expired_ms, self._log_ms - old.dedup_window_ms)
             self._schedule_ids(queue)
         if old.paused and views.ready(queue):
             self._became_ready[queue.name] = None
@@ -401,31 +438,9 @@ class QueueMachine(Sends, Receives, Settlements):
         return DONE
 
     def _delete_queue(self, queue: Queue) -> None:
-        queue.alive = False
-        self._messages -= len(queue.records) + len(queue.dead)
-        self._bytes -= queue.bytes
-        self._metadata_memory -= queue.metadata_memory
-        self._dedup_id_count -= len(queue.dedup_ids)
+        for index in (queue.messages, queue.dead):
+            for block in index.blocks_after(self.payloads.spilled):
+                self.payloads.drop(block.columns[SEQUENCE])
+        queue.clear()
         del self._queues[queue.name]
-        queue.free()
         self._became_ready.pop(queue.name, None)
-
-    def _restore_queue(self, saved: QueueState) -> None:
-        queue = restore_queue(saved)
-        self._queues[queue.name] = queue
-        self._messages += len(queue.records) + len(queue.dead)
-        self._bytes += queue.bytes
-        self._metadata_memory += queue.metadata_memory
-        self._dedup_id_count += len(queue.dedup_ids)
-        self._schedule_ids(queue)
-        if queue.by_priority:
-            self._prioritized[queue.name] = None
-        for record in queue.records.values():
-            if record.due_ms:
-                self._set_timer(queue, [record], record.state, record.due_ms)
-
-    def _describe(self) -> str:
-        return (
-            f"partition {self.partition} at sequence {self._sequence}: {self._messages} messages, "
-            f"{self._bytes} bytes, {self._timer_records} records in {len(self._timers)} timers"
-        )

@@ -1,28 +1,24 @@
-"""The commands that add messages to a partition, and those that withdraw or purge them.
-
-Duplicates are detected with the deduplication ids in `Queue.dedup_ids`. Expired ids are removed in
-bulk, so replicas can differ in which expired ids they still hold, for example after one has loaded
-a snapshot. They still agree on what is a duplicate, because a lookup ignores expired ids.
-"""
+"""The commands that add messages to a partition, and those that withdraw or purge them."""
 
 from __future__ import annotations
 
-from itertools import islice, takewhile
+from collections.abc import Sequence
+from itertools import islice, repeat, takewhile
+from typing import Final
 
 from dss.base.limits import (
     DEDUP_IDS_MAX,
     DEDUP_SWEEP_MS_MAX,
     PARTITION_BYTES_MAX,
     PARTITION_MESSAGES_MAX,
-    PARTITION_OVERDRAFT_DIVISOR,
-    PARTITION_SMALL_QUEUE_DIVISOR,
     SWEEP_ITEMS_MAX,
 )
 from dss.core.machine import Result
-from dss.core.queueing import views
-from dss.core.queueing.batches import RecordBatches
+from dss.core.queueing import blocks, views
+from dss.core.queueing.blocks import state_code
 from dss.core.queueing.commands import (
     BulkResult,
+    Message,
     MessageWithOptions,
     Purge,
     Send,
@@ -32,108 +28,39 @@ from dss.core.queueing.commands import (
     SentWithOptions,
     Withdraw,
     Withdrawn,
+    encode_payload,
 )
-from dss.core.queueing.partition import NEVER_MS, problem, unknown_queue
+from dss.core.queueing.partition import NEVER_MS, ROW_EFFORT, Partition, problem, unknown_queue
+from dss.core.queueing.queue import Queue
 from dss.core.queueing.records import (
     BACKLOG_LEVEL,
     LEASED,
-    READY,
-    DeliveryOptions,
-    Queue,
+    Failure,
     Record,
-    RecordBatch,
+    dead_headers_of,
+    key_hash,
 )
+from dss.core.queueing.sizes import metadata_size
+
+DEDUP_SWEEP_IDS: Final = 5_000
+"""About how many expired deduplication ids one log entry removes."""
+
+_Columns = dict[int, Sequence[int]]
 
 
-class Sends(RecordBatches):
-    """Applies the commands that send messages, and those that delete messages without an ack.
+class Sends(Partition):
+    """The handlers for send, withdraw and purge, including deduplication and capacity checks."""
 
-    Sends are checked for duplicates and against the partition's capacity.
-    """
-
-    def _send(self, command: Send) -> Result:
+    def _send(self, command: Send | SendBodies) -> Result:
         queue = self._queues.get(command.queue)
         if queue is None or queue.incarnation != command.incarnation:
             return self._wrong_incarnation(command)
-        messages = command.messages
-        size = 0
-        for message in messages:
-            size += len(message.body)
-        if not self._has_capacity(queue, len(messages), size):
-            return self._partition_full(queue)
-        first = sequence = self._sequence + 1
-        now_ms = self._log_ms
-        if queue.key_queues is None:
-            records, fresh = queue.records, queue.fresh
-            visible = len(fresh)
-            for message in messages:
-                record = Record(sequence, message, now_ms)
-                records[sequence] = record
-                self._count_metadata(queue, record, 1)
-                sequence += 1
-                if message.delay_ms:
-                    self._delay(queue, record, now_ms + message.delay_ms)
-                else:
-                    fresh.append(record)
-            queue.bytes += size
-            visible = len(fresh) - visible
-            if visible:
-                queue.counts[READY] += visible
-                self._became_ready[queue.name] = None
-        else:
-            for message in messages:
-                delay_ms = message.delay_ms
-                options = DeliveryOptions(not_before_ms=now_ms + delay_ms) if delay_ms else None
-                self._enqueue(queue, Record(sequence, message, now_ms, options=options))
-                sequence += 1
-        self._count_sent(queue, len(messages), size)
+        messages = (command.expand() if isinstance(command, SendBodies) else command).messages
+        if not self._has_capacity(messages):
+            return self._partition_full()
+        first = self._sequence + 1
+        self._append(queue, messages, {blocks.NOT_BEFORE: [each.delay_ms for each in messages]})
         return 200, Sent(first)
-
-    def _send_bodies(self, command: SendBodies) -> Result:
-        queue = self._queues.get(command.queue)
-        if (
-            queue is None
-            or queue.incarnation != command.incarnation
-            or queue.key_queues is not None
-        ):
-            return self._send(command.expand())
-        count, size = len(command.bodies), sum(map(len, command.bodies))
-        if not self._has_capacity(queue, count, size):
-            return self._partition_full(queue)
-        batch = RecordBatch(
-            self._sequence + 1, list(command.bodies), size, command.base64, self._log_ms
-        )
-        self._index_batch(queue, batch)
-        queue.fresh.append(batch)
-        queue.bytes += size
-        queue.counts[READY] += count
-        self._became_ready[queue.name] = None
-        self._count_sent(queue, count, size)
-        return 200, Sent(batch.sequence)
-
-    def _has_capacity(self, queue: Queue, count: int, size: int) -> bool:
-        held = len(queue.records) + len(queue.dead)
-        fits = self._fits(count, held, self._messages, PARTITION_MESSAGES_MAX)
-        return fits and self._fits(size, queue.bytes, self._bytes, PARTITION_BYTES_MAX)
-
-    def _fits(self, added: int, in_queue: int, in_partition: int, limit: int) -> bool:
-        """Return True if the partition has capacity for `added` more messages, bytes or dedup ids.
-
-        `in_queue` and `in_partition` are the amounts already used. From feature level BACKLOG_LEVEL
-        on, a queue that uses little may exceed the partition's `limit` slightly. This keeps one
-        queue's backlog from blocking sends to all other queues.
-        """
-        return in_partition + added <= limit or (
-            self.level >= BACKLOG_LEVEL
-            and in_queue + added <= limit // PARTITION_SMALL_QUEUE_DIVISOR
-            and in_partition + added <= limit + limit // PARTITION_OVERDRAFT_DIVISOR
-        )
-
-    def _count_sent(self, queue: Queue, count: int, size: int) -> None:
-        self._sequence += count
-        self._messages += count
-        self._bytes += size
-        queue.counters.sent += count
 
     def _send_with_options(self, command: SendWithOptions) -> Result:
         queue = self._queues.get(command.queue)
@@ -143,62 +70,106 @@ class Sends(RecordBatches):
         duplicates: list[int] = []
         new_ids: dict[str, int] = {}
         """The dedup ids that this command adds, with their sequence numbers."""
-        new: list[tuple[int, MessageWithOptions]] = []
-        size = 0
+        new: list[MessageWithOptions] = []
         for position, item in enumerate(command.messages):
             dedup_id = item.dedup_id
-            first = None
+            sequence = None
             if dedup_id is not None:
-                first = new_ids.get(dedup_id) or self._find_duplicate(queue, dedup_id)
-            if first is None:
-                first = self._sequence + len(new) + 1
-                new.append((first, item))
-                size += len(item.message.body)
+                sequence = new_ids.get(dedup_id) or self._find_duplicate(queue, dedup_id)
+            if sequence is None:
+                new.append(item)
+                sequence = self._sequence + len(new)
                 if dedup_id is not None:
-                    new_ids[dedup_id] = first
+                    new_ids[dedup_id] = sequence
             else:
                 duplicates.append(position)
-            sequences.append(first)
-        if new and not self._has_capacity(queue, len(new), size):
-            return self._partition_full(queue)
-        if new_ids and not self._has_dedup_capacity(queue, len(new_ids)):
-            return self._too_many_ids(queue)
-        for sequence, item in new:
-            self._append(queue, self._new_record(sequence, item))
-        self._remember_ids(queue, new_ids)
-        self._count_sent(queue, len(new), size)
+            sequences.append(sequence)
+        if new:
+            messages = [item.message for item in new]
+            if not self._has_capacity(messages):
+                return self._partition_full()
+            if new_ids and not self._has_dedup_capacity(len(new_ids)):
+                return self._too_many_ids(queue)
+            options: _Columns = {
+                blocks.NOT_BEFORE: [item.delay_ms for item in new],
+                blocks.EXPIRES: [item.ttl_ms or 0 for item in new],
+                blocks.PRIORITY: [item.priority for item in new],
+            }
+            self._append(queue, messages, options)
+        if new_ids:
+            queue.dedup_ids.add(zip(new_ids, new_ids.values(), repeat(self._log_ms)))
+            self._schedule_ids(queue)
         queue.counters.duplicates += len(duplicates)
         return 200, SentWithOptions(tuple(sequences), tuple(duplicates))
 
-    def _append(self, queue: Queue, record: Record) -> None:
-        """Add a newly sent message, with a fast path for unordered messages without options."""
-        if record.options is not None or queue.key_queues is not None:
-            self._enqueue(queue, record)
-            return
-        queue.records[record.sequence] = record
-        queue.fresh.append(record)
-        queue.bytes += len(record.message.body)
-        self._count_metadata(queue, record, 1)
-        queue.counts[READY] += 1
-        self._became_ready[queue.name] = None
+    def _append(self, queue: Queue, messages: Sequence[Message], options: _Columns) -> None:
+        """Add new messages to the queue.
 
-    def _new_record(self, sequence: int, item: MessageWithOptions) -> Record:
-        now_ms = self._log_ms
-        options = None
-        if item.delay_ms or item.ttl_ms or item.priority:
-            options = DeliveryOptions(
-                now_ms + item.delay_ms if item.delay_ms else 0,
-                now_ms + item.ttl_ms if item.ttl_ms else 0,
-                item.priority,
-            )
-        return Record(sequence, item.message, now_ms, options=options)
-
-    def _wrong_incarnation(self, command: Send | SendWithOptions) -> Result:
-        """Return the error for a send command whose target queue does not exist in this partition.
-
-        The status is 503 if the partition has not learned of the queue yet. It is 404 if the queue
-        was deleted and another one was created under the same name.
+        `options` has a value per message for the priority column, and durations from now for the
+        delay and TTL columns. It may omit columns.
         """
+        count, now_ms = len(messages), self._log_ms
+        sequences = range(self._sequence + 1, self._sequence + 1 + count)
+        columns: _Columns = {number: values for number, values in options.items() if any(values)}
+        for number in (blocks.NOT_BEFORE, blocks.EXPIRES):
+            if number in columns:
+                columns[number] = [now_ms + each if each else 0 for each in columns[number]]
+        columns[blocks.SEQUENCE] = sequences
+        columns[blocks.SENT] = [now_ms] * count
+        columns[blocks.SIZE] = [len(message.body) for message in messages]
+        has_headers = any([message.headers for message in messages])  # noqa: C419 - faster
+        if [message.key for message in messages].count(None) < count:
+            columns[blocks.KEY] = [key_hash(message.key) for message in messages]
+        if has_headers or blocks.KEY in columns:
+            columns[blocks.METADATA_SIZE] = list(map(metadata_size, messages))
+        queue.messages.append(self._initial_states(queue, columns), columns)
+        if has_headers:
+            self._index_dead_headers(queue, sequences, messages)
+        self.payloads.add(sequences, list(map(encode_payload, messages)))
+        self._sequence += count
+        queue.counters.sent += count
+
+    def _initial_states(self, queue: Queue, columns: _Columns) -> bytes:
+        """Return the state bytes of new rows, and add the rows' deadlines to `columns`."""
+        sequences, keys = columns[blocks.SEQUENCE], queue.keys
+        used = (blocks.PRIORITY, blocks.NOT_BEFORE, blocks.EXPIRES, blocks.KEY)
+        if columns.keys().isdisjoint(used if keys else used[:-1]):
+            self._became_ready[queue.name] = None
+            return bytes((blocks.READY_CODE,)) * len(sequences)
+        states, due = bytearray(), []
+        record = Record(0, 0, 0)
+        rows = zip(sequences, *(columns.get(number) or repeat(0) for number in used), strict=False)
+        for row in rows:
+            record.sequence, record.priority, record.not_before_ms, record.expires_ms, key = row
+            record.key = key
+            if keys is not None and key in keys.heads:
+                self._block(queue, record)
+            else:
+                if keys is not None and key:
+                    keys.set_head(key, record.sequence)
+                self._activate(queue, record)
+            states.append(state_code(record.state, record.priority))
+            due.append(record.due_ms)
+        if any(due):
+            columns[blocks.DUE] = due
+        if keys is None:
+            columns.pop(blocks.NOT_BEFORE, None)  # Only a blocked message needs it later.
+        return bytes(states)
+
+    def _index_dead_headers(
+        self, queue: Queue, sequences: Sequence[int], messages: Sequence[Message]
+    ) -> None:
+        """Copy any dead-letter headers that the producer has set into the index.
+
+        A consumer of a dead-letter queue may send a message on with those headers. Dead-lettering
+        and redrive then replace them, and must know their size without reading the payload.
+        """
+        for sequence, headers in zip(sequences, map(dead_headers_of, messages), strict=True):
+            if headers is not None:
+                queue.messages.set_failure(sequence, Failure(headers=headers))
+
+    def _wrong_incarnation(self, command: Send | SendBodies | SendWithOptions) -> Result:
+        """Return the error for a send whose queue is not configured here yet, or was recreated."""
         queue = self._queues.get(command.queue)
         if queue is None or queue.incarnation < command.incarnation:
             return problem(
@@ -206,79 +177,31 @@ class Sends(RecordBatches):
             )
         return problem(404, "unknown_queue", f"queue {command.queue!r} was deleted and recreated")
 
-    def _partition_full(self, queue: Queue) -> Result:
+    # --- the limits of a partition below feature level 4 ---------------------------------
+
+    def _has_capacity(self, messages: Sequence[Message]) -> bool:
+        return self.level >= BACKLOG_LEVEL or (
+            self._totals.messages + len(messages) <= PARTITION_MESSAGES_MAX
+            and self._totals.bytes + sum(len(each.body) for each in messages) <= PARTITION_BYTES_MAX
+        )
+
+    def _partition_full(self) -> Result:
         return problem(
             429,
             "queue_full",
-            f"partition {self.partition} is full: {self._messages} messages, {self._bytes} bytes "
-            f"(at most {PARTITION_MESSAGES_MAX}, {PARTITION_BYTES_MAX}). "
-            + views.describe_largest(self._queues.values()),
+            f"partition {self.partition} is full: {self._totals.messages} messages, "
+            f"{self._totals.bytes} bytes (at most {PARTITION_MESSAGES_MAX}, "
+            f"{PARTITION_BYTES_MAX}). " + views.describe_largest(self._queues.values()),
             retry_after_ms=1_000,
             resource="partition",
         )
 
-    # --- deduplication -------------------------------------------------------------------
-
-    def _find_duplicate(self, queue: Queue, dedup_id: str) -> int | None:
-        """Return the sequence number of the message that already used `dedup_id`, or None.
-
-        Only messages sent within the queue's deduplication window count.
-        """
-        found = queue.dedup_ids.get(dedup_id)
-        if found is None or found[1] <= self._log_ms - queue.settings.dedup_window_ms:
-            return None
-        return found[0]
-
-    def _has_dedup_capacity(self, queue: Queue, count: int) -> bool:
-        """Return True if the partition can store `count` more deduplication ids for `queue`."""
-        if self._dedup_id_count + count > DEDUP_IDS_MAX:
-            self._expire_ids()
-        return self._fits(count, len(queue.dedup_ids), self._dedup_id_count, DEDUP_IDS_MAX)
-
-    def _remember_ids(self, queue: Queue, sent: dict[str, int]) -> None:
-        before = len(queue.dedup_ids)
-        for dedup_id, sequence in sent.items():
-            # Remove an expired entry first, to keep the dict in time order.
-            queue.dedup_ids.pop(dedup_id, None)
-            queue.dedup_ids[dedup_id] = (sequence, self._log_ms)
-        self._dedup_id_count += len(queue.dedup_ids) - before
-        if not before:
-            self._schedule_ids(queue)
-
-    def _schedule_ids(self, queue: Queue) -> None:
-        """Schedule the removal of the queue's expired deduplication ids.
-
-        The timer is set for a while after the oldest id expires, so that many ids are removed at
-        once. Removing ids only during sends would not work: a node whose memory is full of ids
-        refuses all sends, so it would never remove any.
-        """
-        oldest = next(iter(queue.dedup_ids.values()), None)
-        if oldest is not None:
-            window_ms = queue.settings.dedup_window_ms
-            due_ms = oldest[1] + window_ms + min(window_ms // 4, DEDUP_SWEEP_MS_MAX)
-            self._dedup_sweep_ms = min(self._dedup_sweep_ms, due_ms)
-
-    def _expire_ids(self) -> None:
-        """Remove the expired dedup ids of all queues."""
-        self._dedup_sweep_ms = NEVER_MS
-        for queue in self._queues.values():
-            if queue.dedup_ids:
-                self._forget_ids(queue, queue.settings.dedup_window_ms)
-                self._schedule_ids(queue)
-
-    def _forget_ids(self, queue: Queue, window_ms: int) -> None:
-        """Remove the queue's dedup ids that are older than `window_ms`."""
-        since_ms = self._log_ms - window_ms
-        expired = [
-            dedup_id
-            for dedup_id, _ in takewhile(lambda one: one[1][1] <= since_ms, queue.dedup_ids.items())
-        ]
-        for dedup_id in expired:
-            del queue.dedup_ids[dedup_id]
-        if len(expired) > len(queue.dedup_ids):
-            # Copy the dict. Otherwise finding its first entry would scan all the deleted slots.
-            queue.dedup_ids = dict(queue.dedup_ids)
-        self._dedup_id_count -= len(expired)
+    def _has_dedup_capacity(self, count: int) -> bool:
+        if self.level >= BACKLOG_LEVEL:
+            return True
+        if self._totals.dedup_ids + count > DEDUP_IDS_MAX:
+            self._expire_ids(None)
+        return self._totals.dedup_ids + count <= DEDUP_IDS_MAX
 
     def _too_many_ids(self, queue: Queue) -> Result:
         return problem(
@@ -290,6 +213,40 @@ class Sends(RecordBatches):
             retry_after_ms=1_000,
         )
 
+    # --- deduplication -------------------------------------------------------------------
+
+    def _find_duplicate(self, queue: Queue, dedup_id: str) -> int | None:
+        """Return the sequence number of the message that already used `dedup_id`, or None.
+
+        Only messages sent within the queue's deduplication window count.
+        """
+        return queue.dedup_ids.find(dedup_id, self._log_ms - queue.settings.dedup_window_ms)
+
+    def _schedule_ids(self, queue: Queue) -> None:
+        """Schedule the removal of the queue's expired deduplication ids.
+
+        The removal runs some time after the oldest id expires, so that it removes many ids at once.
+        It needs its own timer and cannot be left to the next send, because a node whose memory is
+        full of deduplication ids refuses all sends.
+        """
+        oldest_ms = queue.dedup_ids.oldest_ms
+        if oldest_ms is not None:
+            window_ms = queue.settings.dedup_window_ms
+            due_ms = oldest_ms + window_ms + min(window_ms // 4, DEDUP_SWEEP_MS_MAX)
+            self._dedup_sweep_ms = min(self._dedup_sweep_ms, due_ms)
+
+    def _expire_ids(self, limit: int | None) -> None:
+        """Remove the expired dedup ids of all queues. After about `limit`, stop and stay due."""
+        removed = 0
+        for queue in self._queues.values():
+            since_ms = self._log_ms - queue.settings.dedup_window_ms
+            removed += queue.dedup_ids.expire(since_ms, None if limit is None else limit - removed)
+        self.effort += removed
+        if limit is None or removed < limit:
+            self._dedup_sweep_ms = NEVER_MS
+            for queue in self._queues.values():
+                self._schedule_ids(queue)
+
     # --- withdraw and purge --------------------------------------------------------------
 
     def _withdraw(self, command: Withdraw) -> Result:
@@ -299,14 +256,15 @@ class Sends(RecordBatches):
         missing: list[int] = []
         leased: list[int] = []
         for position, sequence in enumerate(command.sequences):
-            record = queue.records.get(sequence)
-            if record is None:
+            span = queue.messages.find(sequence)
+            if span is None:
                 missing.append(position)
-            elif record.state == LEASED:
+            elif span.block.states[span.start] == LEASED:
                 leased.append(position)
             else:
-                self._delete(queue, self._single_record(queue, sequence))
+                self._delete(queue, span)
         queue.counters.withdrawn += len(command.sequences) - len(missing) - len(leased)
+        self.effort += ROW_EFFORT * len(command.sequences)
         return 200, Withdrawn(tuple(missing), tuple(leased))
 
     def _purge(self, command: Purge) -> Result:
@@ -314,15 +272,17 @@ class Sends(RecordBatches):
         if queue is None:
             return unknown_queue(command.queue)
         through = self._sequence if command.through is None else command.through
+        records = queue.messages.in_order()
+        if queue.messages.arrival is None:
+            records = takewhile(lambda record: record.sequence <= through, records)
         waiting = (
-            sequence
-            for sequence, record in queue.records.items()
-            if record.state != LEASED and sequence <= through
+            one.sequence for one in records if one.state != LEASED and one.sequence <= through
         )
         found = list(islice(waiting, SWEEP_ITEMS_MAX + 1))
         more = len(found) > SWEEP_ITEMS_MAX
         for sequence in found[:SWEEP_ITEMS_MAX]:
-            self._delete(queue, self._single_record(queue, sequence))
+            self._delete(queue, queue.messages.row(sequence))
         count = len(found) - more
         queue.counters.withdrawn += count
+        self.effort += ROW_EFFORT * count
         return 200, BulkResult(count, more, through)

@@ -6,14 +6,15 @@ requeues it without counting an attempt. The timers end leases, delivery delays 
 
 from __future__ import annotations
 
-from heapq import heappop
+from collections.abc import Iterable, Iterator
 
 from dss.base.limits import DUE_ITEMS_MAX
 from dss.core.machine import Result
-from dss.core.queueing.batches import RecordBatches
+from dss.core.queueing import blocks
 from dss.core.queueing.commands import (
     Ack,
     AckRanges,
+    Delivery,
     Expire,
     Extend,
     Fail,
@@ -23,89 +24,62 @@ from dss.core.queueing.commands import (
     Settled,
 )
 from dss.core.queueing.dead_letters import DeadLetters
-from dss.core.queueing.partition import DONE, unknown_queue
-from dss.core.queueing.records import (
-    EXPIRED,
-    GONE,
-    LEASED,
-    NACKED,
-    NO_MESSAGE,
-    REJECTED,
-    Queue,
-    Record,
-    RecordBatch,
-)
+from dss.core.queueing.index import Span
+from dss.core.queueing.partition import DONE, ROW_EFFORT, unknown_queue
+from dss.core.queueing.queue import Queue
+from dss.core.queueing.records import BACKLOG_LEVEL, EXPIRED, LEASED, NACKED, REJECTED, Record
+
+_Range = tuple[int, int, int]
+"""Deliveries of consecutive messages: (first sequence number, count, their delivery count)."""
 
 
-class Settlements(DeadLetters, RecordBatches):
-    """Applies the commands that end or extend a message's lease, such as ack and nack.
+class Settlements(DeadLetters):
+    """The handlers for ack, nack, reject, release, extend and expired timers."""
 
-    It also handles the expiry of leases, delivery delays and message TTLs.
-    """
-
-    def _ack(self, command: Ack) -> Result:
+    def _ack(self, command: Ack | AckRanges) -> Result:
         queue = self._queues.get(command.queue)
         if queue is None:
             return unknown_queue(command.queue)
-        if queue.key_queues is not None:
-            return self._ack_in_order(queue, command)
-        records, fired = queue.records, queue.moved
+        ranges: Iterable[_Range]
+        if isinstance(command, Ack):
+            ranges = _ranges(command.deliveries)
+        else:
+            ranges = ((first, count, 1) for first, count in command.runs)
         stale = []
-        size = 0
-        for position, (sequence, deliveries) in enumerate(command.deliveries):
-            record = records.get(sequence)
-            if record is None or record.state != LEASED or record.deliveries != deliveries:
-                stale.append(position)
-                continue
-            if isinstance(record, RecordBatch):
-                record = self._single_record(queue, sequence)
-            del records[sequence]
-            if fired:
-                queue.unindex_moved(record)
-            size += len(record.message.body)
-            self._count_metadata(queue, record, -1)
-            record.state, record.due_ms, record.message = GONE, 0, NO_MESSAGE
-        self._count_acked(queue, len(command.deliveries) - len(stale), size)
+        position = 0
+        for first, count, deliveries in ranges:
+            end = first + count
+            while first < end:
+                span = _leased_span(queue, first, end - first, deliveries)
+                if span is None:
+                    stale.append(position)
+                else:
+                    self._delete(queue, span)
+                done = 1 if span is None else span.end - span.start
+                first += done
+                position += done
+                self.effort += ROW_EFFORT + done
+        queue.counters.acked += position - len(stale)
         return (200, Settled(tuple(stale))) if stale else DONE
 
-    def _ack_ranges(self, command: AckRanges) -> Result:
-        """Acknowledge ranges of messages that have consecutive sequence numbers.
+    def _leased_records(
+        self, queue: Queue, deliveries: tuple[Delivery, ...]
+    ) -> tuple[list[Record], tuple[int, ...]]:
+        """Look up the leased messages for (sequence number, delivery count) pairs.
 
-        Messages that are stored together in a leased `RecordBatch` are removed in bulk. As soon as
-        a message is not in such a batch, `_ack` handles it and all remaining messages one by one.
+        Return the messages' records, and the positions in `deliveries` of the stale pairs. A pair
+        is stale if its lease has already ended, or if the same pair appears earlier in the list.
         """
-        queue = self._queues.get(command.queue)
-        if queue is None:
-            return unknown_queue(command.queue)
-        self.effort += sum(count for _, count in command.runs)
-        acked = 0
-        for first, count in command.runs:
-            at, end = first, first + count
-            while at < end:
-                batch = queue.records.get(at)
-                if not isinstance(batch, RecordBatch) or batch.state != LEASED:
-                    _, rest = self._ack(Ack(queue.name, command.expand().deliveries[acked:]))
-                    return 200, Settled(tuple(acked + position for position in rest.stale))
-                part = self._remove_range(queue, batch, at, end - at)
-                self._count_acked(queue, len(part.bodies), part.size)
-                at += len(part.bodies)
-                acked += len(part.bodies)
-        return DONE
-
-    def _count_acked(self, queue: Queue, acked: int, size: int) -> None:
-        queue.counts[LEASED] -= acked
-        queue.counters.acked += acked
-        queue.bytes -= size
-        self._messages -= acked
-        self._bytes -= size
-
-    def _ack_in_order(self, queue: Queue, command: Ack) -> Result:
-        """Acknowledge messages of an ordered queue, unblocking the next message of each key."""
-        leased, stale = self._leased_records(queue, command.deliveries)
-        for record in leased:
-            self._delete(queue, record)
-        queue.counters.acked += len(leased)
-        return 200, Settled(stale)
+        leased: dict[int, Record] = {}
+        stale = []
+        for position, (sequence, number) in enumerate(deliveries):
+            record = None if sequence in leased else queue.messages.get(sequence)
+            if record is None or record.state != LEASED or record.deliveries != number:
+                stale.append(position)
+            else:
+                leased[sequence] = record
+        self.effort += ROW_EFFORT * len(deliveries)
+        return list(leased.values()), tuple(stale)
 
     def _nack(self, command: Nack | Fail) -> Result:
         queue = self._queues.get(command.queue)
@@ -134,10 +108,10 @@ class Settlements(DeadLetters, RecordBatches):
             return unknown_queue(command.queue)
         leased, stale = self._leased_records(queue, command.deliveries)
         queue.counters.released += len(leased)
-        queue.counts[LEASED] -= len(leased)
         for record in leased:
             record.tries -= 1
             self._make_ready(queue, record)
+            queue.messages.update(record)
         return 200, Settled(stale)
 
     def _extend(self, command: Extend) -> Result:
@@ -145,10 +119,9 @@ class Settlements(DeadLetters, RecordBatches):
         if queue is None:
             return unknown_queue(command.queue)
         leased, stale = self._leased_records(queue, command.deliveries)
-        due_ms = self._log_ms + command.visibility_ms
-        changed = [record for record in leased if record.due_ms != due_ms]
-        if changed:
-            self._set_timer(queue, changed, LEASED, due_ms)
+        for record in leased:
+            record.due_ms = self._log_ms + command.visibility_ms
+            queue.messages.update(record)
         return 200, Settled(stale)
 
     def _expire(self, command: Expire) -> Result:
@@ -157,38 +130,27 @@ class Settlements(DeadLetters, RecordBatches):
     # --- timers --------------------------------------------------------------------------
 
     def _fire_timers(self) -> None:
-        """Fire the due lease, delay and TTL timers, stopping after about DUE_ITEMS_MAX messages.
+        """Fire up to DUE_ITEMS_MAX due timers, in order of time and then of sequence number.
 
-        All timers of the same millisecond fire together, in order of the messages' sequence
-        numbers, so that every replica fires them in the same order. The timer heap's own order
-        would not do: it differs between a replica that loaded a snapshot and one that replayed the
-        log.
+        Below feature level 4, all timers of one millisecond fire together, even beyond that limit.
         """
         fired = 0
-        while self._timers and self._timers[0][0] <= self._log_ms and fired < DUE_ITEMS_MAX:
-            at_ms = self._timers[0][0]
-            expired: dict[int, tuple[Queue, Record]] = {}
-            while self._timers and self._timers[0][0] == at_ms:
-                _, _, queue, records = heappop(self._timers)
-                self._timer_records -= len(records)
-                if queue.alive:
-                    for record in records:
-                        if record.due_ms != at_ms:
-                            continue
-                        if isinstance(record, RecordBatch):
-                            # The expanded records get timers for this same millisecond.
-                            self._expand_range(queue, record, record.sequence, len(record.bodies))
-                        else:
-                            expired[record.sequence] = queue, record
-            fired += len(expired)
-            for _, (queue, record) in sorted(expired.items()):
-                if record.due_ms == at_ms:
-                    self._on_timer(queue, record)
+        while fired < DUE_ITEMS_MAX:
+            limit = DUE_ITEMS_MAX - fired if self.level >= BACKLOG_LEVEL else None
+            due_ms, messages = self._timers.first_due(self._log_ms, limit)
+            if not messages:
+                break
+            fired += len(messages)
+            for sequence, name in messages:
+                record = self._queues[name].messages[sequence]
+                # An earlier timer may have unblocked this message, and so changed its deadline.
+                if record.due_ms == due_ms:
+                    self._on_timer(self._queues[name], record)
+        self.effort += ROW_EFFORT * fired
 
     def _on_timer(self, queue: Queue, record: Record) -> None:
         """Handle the end of a message's visibility timeout, delay or TTL."""
-        expires_ms = record.options.expires_ms if record.options is not None else 0
-        if record.state != LEASED and 0 < expires_ms <= record.due_ms:
+        if record.state != LEASED and 0 < record.expires_ms <= record.due_ms:
             self._expire_message(queue, record)
             return
         # A delayed message is dead-lettered here only if `max_deliveries` was lowered after its
@@ -206,8 +168,36 @@ class Settlements(DeadLetters, RecordBatches):
         if record.tries >= queue.settings.max_deliveries:
             self._dead_letter(queue, record, cause, reason)
             return
-        queue.counts[record.state] -= 1
         if delay_ms:
-            self._delay(queue, record, self._log_ms + delay_ms)
+            self._delay(record, self._log_ms + delay_ms)
         else:
             self._make_ready(queue, record)
+        queue.messages.update(record)
+
+
+def _ranges(deliveries: tuple[Delivery, ...]) -> Iterator[_Range]:
+    (first, number), count = deliveries[0], 0
+    for sequence, each in deliveries:
+        if sequence != first + count or each != number:
+            yield first, count, number
+            first, number, count = sequence, each, 0
+        count += 1
+    yield first, count, number
+
+
+def _leased_span(queue: Queue, first: int, count: int, deliveries: int) -> Span | None:
+    """Return as many as possible of `count` consecutive messages, from number `first` on.
+
+    They must all be leased, with the given delivery count. Return None if the first one is not.
+    """
+    span = queue.messages.find(first, count)
+    if span is None:
+        return None
+    block, length = span.block, span.end - span.start
+    states, numbers = block.states[span.start : span.end], span.values(blocks.DELIVERIES)
+    if states[0] != LEASED or numbers[0] != deliveries:
+        return None
+    is_consecutive = block.columns[blocks.SEQUENCE][span.end - 1] == first + length - 1
+    if is_consecutive and states.count(LEASED) == numbers.count(deliveries) == length:
+        return span
+    return span.head(1)

@@ -1,4 +1,4 @@
-"""Estimates of the memory that a partition's messages occupy, for admission control.
+"""Sizes of messages, and estimates of a partition's memory for admission control.
 
 The estimates are not replicated state. No command's result depends on them, so the formulas may
 change between releases. tests/unit/core/queueing/test_queue_memory.py compares the estimates with
@@ -7,38 +7,75 @@ what CPython allocates.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import Final
+from collections.abc import Iterable, Sequence
+from itertools import chain
+from sys import getsizeof
+from typing import Final, TypeVar
 
+import msgspec
+
+from dss.core.payloads import BUFFER_ENTRY_BYTES
 from dss.core.queueing.commands import (
+    DeadHeaders,
     Message,
     MessageWithOptions,
     Send,
     SendBodies,
     SendWithOptions,
 )
+from dss.core.queueing.records import Failure
 
-MESSAGE_BYTES: Final = 400
-"""The memory of a message's record, its index entries, and its timer while leased or delayed."""
-OPTIONS_BYTES: Final = 192
-"""The extra memory of a message that has a delay, a TTL or a priority."""
-DEDUP_ID_BYTES: Final = 320
-"""The memory of a remembered `dedup_id` of up to 64 ASCII characters."""
-DEAD_LETTER_HEADERS_BYTES: Final = 512
-"""The memory of the headers that a message gains in a dead-letter queue, excluding the reason."""
-FREE_REASON_BYTES: Final = 64
-"""A dead letter's failure reason of up to this many ASCII characters is not counted as extra
-memory. It fits in the space that MESSAGE_BYTES allows for a timer, because a dead letter has no
-timer.
+ROW_BYTES: Final = 52
+"""The memory reserved for a message's row in the index.
+
+A waiting message needs far less, because its block is compressed. But a receive or a failure is
+never refused, so the reservation covers a row that is uncompressed and has failed.
 """
+OPTION_BYTES: Final = 12
+"""The extra memory per row for each optional column in use, such as keys or TTLs."""
+SNAPSHOT_ROW_BYTES: Final = 8
+"""The size of a compressed row in a snapshot."""
+ARRIVAL_BYTES: Final = 112
+"""The extra memory per row below feature level 4, which needs the order of arrival."""
+KEY_BYTES: Final = 176
+"""The memory of each distinct key in an ordered queue."""
+BLOCKED_KEY_BYTES: Final = 240
+"""The extra memory of a key that has more than one message."""
+BLOCKED_BYTES: Final = 9
+"""The extra memory of a message that is blocked behind another with the same key."""
+DEDUP_ID_BYTES: Final = 208
+"""The memory of a remembered `dedup_id`, apart from two copies of its text."""
+FAILURE_BYTES: Final = 320
+"""The memory of a distinct `Failure`, apart from its reason and headers."""
+IN_FLIGHT_BYTES: Final = 400
+"""The memory of a message on its way to the Raft log, apart from its payload."""
 
 _STRING_BYTES: Final = 64
-_HEADERS_BYTES: Final = 192
-"""The fixed overhead of a message's header dict."""
-_HEADER_BYTES: Final = 32
-"""The overhead of one entry in a message's header dict."""
-_ORDERED_KEY_BYTES: Final = 192
-"""The overhead of the wait queue that an ordered queue keeps for each key."""
+_HEADER_BYTES: Final = 160
+"""The memory of a decoded header, apart from its text."""
+_SPARSE_BYTES: Final = 512
+"""A dict that uses more bytes per entry than this is at least three quarters empty."""
+
+_Key = TypeVar("_Key")
+_Value = TypeVar("_Value")
+
+
+class Totals(msgspec.Struct, gc=False):
+    """Running totals of one index, or of a whole partition."""
+
+    messages: int = 0
+    bytes: int = 0
+    """The length of the bodies."""
+    metadata_bytes: int = 0
+    """The length of the keys and headers."""
+    memory: int = 0
+    """The estimated memory of everything but the payloads."""
+    dedup_ids: int = 0
+
+
+def shrunk(table: dict[_Key, _Value]) -> dict[_Key, _Value]:
+    """Return a copy of `table` if it is mostly empty, as deletions never shrink a dict."""
+    return dict(table) if getsizeof(table) > _SPARSE_BYTES * (len(table) + 8) else table
 
 
 def text_bytes(text: str) -> int:
@@ -47,53 +84,59 @@ def text_bytes(text: str) -> int:
 
 
 def text_memory(text: str) -> int:
-    """Estimate the memory of a string.
+    """Estimate the memory of a string's characters.
 
     A string that is not ASCII takes up to four bytes per character, and caches its UTF-8 form once
     it has been encoded.
     """
-    if text.isascii():
-        return _STRING_BYTES + len(text) if text else 0
-    return 2 * _STRING_BYTES + 4 * len(text) + text_bytes(text)
+    return len(text) if text.isascii() else _STRING_BYTES + 4 * len(text) + text_bytes(text)
 
 
-def reason_memory(reason: str) -> int:
-    """Estimate the memory of a dead letter's failure reason, beyond the fixed cost per message."""
-    return max(0, text_memory(reason) - _STRING_BYTES - FREE_REASON_BYTES)
+def headers_size(headers: DeadHeaders | None) -> int:
+    return text_bytes("".join(chain.from_iterable(headers or ())))
 
 
-def metadata_size(message: Message, *, ordered: bool) -> tuple[int, int]:
-    """Return the UTF-8 length of a message's key and headers, and an estimate of their memory."""
-    size = memory = 0
-    if message.key is not None:
-        size = text_bytes(message.key)
-        memory = text_memory(message.key) + ordered * _ORDERED_KEY_BYTES
-    if message.headers is not None:
-        memory += _HEADERS_BYTES
-        for name, value in message.headers.items():
-            size += text_bytes(name) + text_bytes(value)
-            memory += _HEADER_BYTES + text_memory(name) + text_memory(value)
-    return size, memory
+def metadata_size(message: Message) -> int:
+    """Return the UTF-8 length of a message's key and headers."""
+    text = message.key or ""
+    if message.headers:
+        text = "".join((text, *message.headers, *message.headers.values()))
+    return text_bytes(text)
+
+
+def failure_memory(failure: Failure) -> int:
+    headers = sum(_HEADER_BYTES + text_memory(value) for _, value in failure.headers or ())
+    return FAILURE_BYTES + text_memory(failure.reason) + headers
+
+
+def dedup_memory(ids: Sequence[str]) -> int:
+    length = sum(map(len, ids)) if "".join(ids).isascii() else sum(map(text_memory, ids))
+    return len(ids) * DEDUP_ID_BYTES + 2 * length
+
+
+def buffered_memory(size: int, messages: int) -> int:
+    """Estimate the memory of payloads that are not in files, given their total `size`."""
+    return size + messages * (BUFFER_ENTRY_BYTES + 16)
 
 
 def bodies_memory(bodies: list[bytes]) -> int:
-    """Estimate the memory of messages that consist of only a body: no key, headers or options."""
-    return sum(map(len, bodies)) + len(bodies) * MESSAGE_BYTES
+    """Estimate the memory of messages without options while they are being sent."""
+    return sum(map(len, bodies)) + len(bodies) * IN_FLIGHT_BYTES
 
 
 def messages_memory(messages: Iterable[Message | MessageWithOptions]) -> int:
-    """Estimate the memory that messages would occupy."""
+    """Estimate the memory of messages while they are being sent."""
     memory = 0
     for item in messages:
         message = item if isinstance(item, Message) else item.message
-        memory += MESSAGE_BYTES + len(message.body) + (0 if item is message else OPTIONS_BYTES)
+        memory += IN_FLIGHT_BYTES + len(message.body)
         if message.key is not None or message.headers is not None:
-            memory += metadata_size(message, ordered=False)[1]
+            memory += metadata_size(message) + len(message.headers or ()) * _HEADER_BYTES
     return memory
 
 
 def send_memory(command: Send | SendBodies | SendWithOptions) -> int:
-    """Estimate the memory that a send command would add to a partition."""
+    """Estimate the memory of a send's messages."""
     if isinstance(command, SendBodies):
         return bodies_memory(command.bodies)
     return messages_memory(command.messages)
@@ -105,4 +148,4 @@ def payload_bytes(item: Message | MessageWithOptions) -> int:
     These bytes count towards a queue's size limit, `max_bytes`.
     """
     message = item if isinstance(item, Message) else item.message
-    return len(message.body) + metadata_size(message, ordered=False)[0]
+    return len(message.body) + metadata_size(message)

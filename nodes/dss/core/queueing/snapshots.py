@@ -1,52 +1,36 @@
-"""Encodes and decodes the snapshots of a queue partition, in the current and older formats."""
+"""Snapshot format 4: the compressed blocks of the index, and only the payloads not yet in files.
+
+A snapshot does not name the payload files, because they differ between replicas. It states only the
+sequence number up to which payloads are in files.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator
-from itertools import repeat, takewhile
-from typing import Any, Final, TypeVar
+from bisect import bisect_left, bisect_right
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from typing import Final
 
 import msgspec
 
-from dss.base.levels import BASE_LEVEL
-from dss.base.limits import SNAPSHOT_PIECE_BYTES, SNAPSHOT_PIECE_ROWS
 from dss.core.machine import SnapshotData, array_header
-from dss.core.queueing.commands import Message, QueueSettings
-from dss.core.queueing.records import (
-    DEAD,
-    QUEUES_LEVEL,
-    Counters,
-    DeadLetter,
-    DeliveryOptions,
-    Queue,
-    Record,
-    RecordBatch,
-    options_for,
-)
+from dss.core.payloads import PayloadBuffer, Payloads
+from dss.core.queueing import legacy_snapshots
+from dss.core.queueing.blocks import METADATA_SIZE, ROW_OVERHEAD_BYTES, SEQUENCE, SIZE, PackedBlock
+from dss.core.queueing.commands import QueueSettings
+from dss.core.queueing.dedup import decode_chunk
+from dss.core.queueing.index import MessageIndex
+from dss.core.queueing.legacy_snapshots import array_pieces, begin_array
+from dss.core.queueing.queue import Queue
+from dss.core.queueing.records import Counters, Failure
 
-FORMAT: Final = 3
+FORMAT: Final = 4
 """The newest snapshot format. All formats from 1 up to this one can be read."""
-_OLD_COUNTERS: Final = 7
-"""The number of `Counters` fields in snapshot formats 1 and 2."""
 
 
-class RecordState(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A message or dead letter in a snapshot. Only dead letters use the last three fields."""
-
-    sequence: int
-    message: Message
-    sent_ms: int
-    state: int
-    due_ms: int
-    deliveries: int
-    tries: int | None = None
-    """The number of processing attempts. Snapshot formats 1 and 2 omit it; `deliveries` is used
-    instead.
-    """
-    options: DeliveryOptions | None = None
-    died_ms: int = 0
-    cause: int = 0
-    reason: str = ""
+class IndexState(msgspec.Struct, frozen=True, array_like=True):
+    failures: list[msgspec.Raw]
+    """Encoded (`Failure`, number of messages) pairs."""
+    blocks: list[PackedBlock]
 
 
 class QueueState(msgspec.Struct, frozen=True, array_like=True):
@@ -55,202 +39,137 @@ class QueueState(msgspec.Struct, frozen=True, array_like=True):
     version: int
     settings: QueueSettings
     counters: Counters
-    records: list[msgspec.Raw]
-    """The messages, as encoded `RecordState` items. They are decoded one by one, so that the
-    restoring thread neither holds the GIL for long nor keeps a second object per message."""
-    dead: list[msgspec.Raw]
-    ids: list[tuple[str, int, int]] = []
-    """The unexpired deduplication ids, as (dedup_id, message's sequence number, send time)."""
+    ids_expired_ms: int
+    """See `DedupIds.expired_ms`."""
+    messages: IndexState
+    dead: IndexState
+    ids: list[msgspec.Raw]
+    """The deduplication ids, as encoded lists of `DedupEntry`."""
 
 
 class PartitionState(msgspec.Struct, frozen=True, array_like=True):
-    """The top-level structure of a partition snapshot, in the current snapshot format (3).
-
-    Structs are encoded as arrays, so a new field must go last and have a default. Older formats
-    have shorter arrays. Format 2 omits these fields and all that follow them:
-
-    * `RecordState.tries`
-    * `Counters.released`
-    * `QueueState.ids`
-    * `PartitionState.token`
-
-    Format 1 also omits `PartitionState.level`.
-    """
+    """The top-level structure of a snapshot. A new field must go last and have a default."""
 
     format: int
     sequence: int
+    level: int
+    token: int
+    spilled: int
+    """The payloads of all messages up to this sequence number are in files."""
     queues: list[QueueState]
-    level: int = BASE_LEVEL
-    token: int = 0
+    payloads: list[msgspec.Raw]
+    """The payloads of the newer messages, as encoded (sequence number, payload) pairs."""
 
 
-_Stored = TypeVar("_Stored", Record, DeadLetter)
-_encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(PartitionState).decode
-_decode_row = msgspec.msgpack.Decoder(RecordState).decode
+_decode_failure = msgspec.msgpack.Decoder(tuple[Failure, int]).decode
+_decode_payload = msgspec.msgpack.Decoder(tuple[int, bytes]).decode
 
 
 def state_pieces(
-    sequence: int, queues: Collection[Queue], level: int, token: int, log_ms: int
+    sequence: int, queues: Collection[Queue], level: int, token: int, payloads: PayloadBuffer
 ) -> Iterator[bytes]:
-    """Yield an encoded `PartitionState` in chunks of bounded size.
+    """Return an encoded `PartitionState` in chunks of bounded size, which a thread may produce."""
+    # Read the buffer's state now: a spill may end while the thread runs.
+    spilled, buffered = payloads.spilled, array_pieces(len(payloads), payloads.items())
 
-    `sequence` and `token` are the partition's newest message sequence number and delivery fencing
-    token. `level` is its feature level (state machine version). The snapshot uses the newest format
-    that every node at that level can read.
-    """
-    tail: tuple[int, ...]
-    if level >= QUEUES_LEVEL:
-        number, tail = FORMAT, (level, token)
-    else:
-        number, tail = (1, ()) if level == BASE_LEVEL else (2, (level,))
-    yield _begin((number, sequence), 1 + len(tail)) + array_header(len(queues))
-    for queue in queues:
-        yield from _queue_pieces(queue, log_ms) if number == FORMAT else _old_queue_pieces(queue)
-    yield b"".join(map(_encode, tail))
+    def pieces() -> Iterator[bytes]:
+        yield begin_array((FORMAT, sequence, level, token, spilled), 2) + array_header(len(queues))
+        for queue in queues:
+            head = (queue.name, queue.incarnation, queue.version, queue.settings, queue.counters)
+            yield begin_array((*head, queue.dedup_ids.expired_ms), 3)
+            yield from _index_pieces(queue.messages)
+            yield from _index_pieces(queue.dead)
+            chunks = queue.dedup_ids.chunks()
+            yield array_header(len(chunks))
+            yield from chunks
+        yield from buffered
+
+    return pieces()
 
 
-def decode_state(data: SnapshotData) -> PartitionState:
+def _index_pieces(index: MessageIndex) -> Iterator[bytes]:
+    yield array_header(2)
+    yield from array_pieces(len(index.failures), index.failures.counted())
+    yield from array_pieces(len(index.blocks), (block.pack() for block in index.blocks))
+
+
+def decode_state(data: SnapshotData) -> PartitionState | legacy_snapshots.PartitionState:
     """Decode a snapshot. Raise ValueError if it has the format of a newer release."""
-    state = _decode(data)
-    if not 1 <= state.format <= FORMAT:
-        raise ValueError(
-            f"queue snapshot of format {state.format}; this version reads up to {FORMAT}"
-        )
-    return state
+    number = _format_of(data)
+    if not 1 <= number <= FORMAT:
+        raise ValueError(f"queue snapshot of format {number}; this version reads up to {FORMAT}")
+    return _decode(data) if number == FORMAT else legacy_snapshots.decode_state(data)
 
 
-def _begin(fields: Collection[Any], more: int) -> bytes:
-    """Encode the header and the first items (`fields`) of a msgpack array.
-
-    `more` is the number of further items, which the caller must append.
-    """
-    return array_header(len(fields) + more) + b"".join(map(_encode, fields))
+def _format_of(data: SnapshotData) -> int:
+    """Return the format number, which is the byte after the header of the top-level array."""
+    return data[1] if len(data) > 1 else 0
 
 
-def _items(rows: Collection[Any]) -> bytes:
-    return _encode(rows)[len(array_header(len(rows))) :]
+def load_queue(queue: Queue, saved: QueueState) -> None:
+    """Fill an empty queue from a snapshot."""
+    for index, state in ((queue.messages, saved.messages), (queue.dead, saved.dead)):
+        for failure, count in map(_decode_failure, state.failures):
+            index.failures.add(failure, 1, count)
+        for block in state.blocks:
+            index.load(block)
+    queue.dedup_ids.expired_ms = saved.ids_expired_ms
+    for chunk in saved.ids:
+        queue.dedup_ids.add(decode_chunk(chunk))
 
 
-def _messages(
-    count: int, items: Iterable[_Stored | RecordBatch], row_of: Callable[[_Stored], Any]
-) -> Iterator[bytes]:
-    yield array_header(count)
-    rows: list[Any] = []
-    size = 0
-    for each in items:
-        if isinstance(each, RecordBatch):
-            rows += _batch_rows(each)
-            size += each.size
-        else:
-            rows.append(row_of(each))
-            size += len(each.message.body)
-        if len(rows) >= SNAPSHOT_PIECE_ROWS or size >= SNAPSHOT_PIECE_BYTES:
-            yield _items(rows)
-            rows, size = [], 0
-    if rows:
-        yield _items(rows)
+def load_payloads(state: PartitionState) -> Payloads:
+    return dict(map(_decode_payload, state.payloads))
 
 
-def _queue_pieces(queue: Queue, log_ms: int) -> Iterator[bytes]:
-    """Encode a queue for a snapshot, as a `QueueState`, and yield the bytes in chunks."""
-    yield _begin((queue.name, queue.incarnation, queue.version, queue.settings, queue.counters), 3)
-    yield from _messages(len(queue.records), queue.distinct(), _record_row)
-    yield from _messages(len(queue.dead), queue.dead.values(), _letter_row)
-    since_ms = log_ms - queue.settings.dedup_window_ms
-    newest = takewhile(lambda one: one[1][1] > since_ms, reversed(queue.dedup_ids.items()))
-    ids = [(dedup_id, *sent) for dedup_id, sent in newest][::-1]
-    yield array_header(len(ids))
-    for start in range(0, len(ids), SNAPSHOT_PIECE_ROWS):
-        yield _items(ids[start : start + SNAPSHOT_PIECE_ROWS])
+class LiveBlocks:
+    """The messages of a snapshot whose payloads are in files. Implements `LivePayloads`."""
+
+    def __init__(self, through: int, blocks: Iterable[PackedBlock]) -> None:
+        self.through = through
+        self._blocks = [block for block in blocks if block.first <= through]
+
+    @classmethod
+    def of_snapshot(cls, data: SnapshotData) -> LiveBlocks:
+        if _format_of(data) != FORMAT:
+            return cls(0, ())
+        state = _decode(data)
+        indexes = (index for queue in state.queues for index in (queue.messages, queue.dead))
+        return cls(state.spilled, (block for index in indexes for block in index.blocks))
+
+    def sequences(self, after: int, through: int) -> list[int]:
+        through = min(through, self.through)
+        found: list[int] = []
+        for block in self._blocks:
+            if block.last > after and block.first <= through:
+                column = block.unpack()[SEQUENCE]
+                found += column[bisect_right(column, after) : bisect_right(column, through)]
+        return sorted(found)
+
+    def usage(self, bounds: Sequence[int]) -> list[tuple[int, int]]:
+        bounds = [min(bound, self.through) for bound in bounds]
+        counts, sizes = [0] * len(bounds), [0] * len(bounds)
+        for block in self._blocks:
+            for number, count, size in _split(block, bounds):
+                counts[number] += count
+                sizes[number] += size + count * ROW_OVERHEAD_BYTES
+        return list(zip(counts, sizes, strict=True))
 
 
-def _record_row(record: Record) -> tuple[Any, ...]:
-    """Return the `RecordState` fields of a message as a tuple."""
-    row = _old_record_row(record)
-    return (*row, record.tries) if record.options is None else (*row, record.tries, record.options)
-
-
-def _batch_rows(batch: RecordBatch) -> Iterator[tuple[Any, ...]]:
-    """Return one snapshot row per message of the batch, as if each were stored individually."""
-    messages = map(Message, batch.bodies, repeat(batch.base64))
-    same = (batch.sent_ms, batch.state, batch.due_ms, batch.deliveries, batch.deliveries)
-    return zip(batch.sequences(), messages, *map(repeat, same), strict=False)
-
-
-def _letter_row(letter: DeadLetter) -> tuple[Any, ...]:
-    """Return the `RecordState` fields of a dead letter as a tuple."""
-    options = options_for(letter.priority, letter.moved)
-    died = (letter.died_ms, letter.cause, letter.reason)
-    return *_old_letter_row(letter), letter.tries, options, *died
-
-
-def _old_queue_pieces(queue: Queue) -> Iterator[bytes]:
-    counters = msgspec.structs.astuple(queue.counters)[:_OLD_COUNTERS]
-    yield _begin((queue.name, queue.incarnation, queue.version, queue.settings, counters), 2)
-    yield from _messages(len(queue.records), queue.expanded(), _old_record_row)
-    letters = [queue.dead[sequence] for sequence in sorted(queue.dead)]
-    yield from _messages(len(letters), letters, _old_letter_row)
-
-
-def _old_record_row(record: Record) -> tuple[Any, ...]:
-    return (
-        record.sequence,
-        record.message,
-        record.sent_ms,
-        record.state,
-        record.due_ms,
-        record.deliveries,
-    )
-
-
-def _old_letter_row(letter: DeadLetter) -> tuple[Any, ...]:
-    return letter.sequence, letter.message, letter.sent_ms, DEAD, 0, letter.deliveries
-
-
-def restore_queue(saved: QueueState) -> Queue:
-    """Rebuild a queue and its indexes from a snapshot. The caller restores the timers."""
-    queue = Queue(saved.name, saved.incarnation, saved.version, saved.settings)
-    queue.counters = saved.counters
-    queue.dedup_ids = {dedup_id: (sequence, at_ms) for dedup_id, sequence, at_ms in saved.ids}
-    for item in map(_decode_row, saved.dead):
-        letter = queue.dead[item.sequence] = _letter(item)
-        queue.count_metadata(letter, 1)
-        queue.bytes += len(item.message.body)
-    for item in map(_decode_row, saved.records):
-        record = queue.records[item.sequence] = _record(item)
-        if record.options is not None and record.options.moved:
-            queue.index_moved(record)
-        queue.bytes += len(item.message.body)
-        queue.count_metadata(record, 1)
-        queue.counts[item.state] += 1
-    queue.rebuild_indexes()
-    return queue
-
-
-def _record(item: RecordState) -> Record:
-    return Record(
-        item.sequence,
-        item.message,
-        item.sent_ms,
-        item.state,
-        item.due_ms,
-        item.deliveries,
-        item.deliveries if item.tries is None else item.tries,
-        item.options,
-    )
-
-
-def _letter(item: RecordState) -> DeadLetter:
-    return DeadLetter(
-        item.sequence,
-        item.message,
-        item.sent_ms,
-        item.deliveries,
-        item.deliveries if item.tries is None else item.tries,
-        item.options.priority if item.options is not None else 0,
-        item.died_ms,
-        item.cause,
-        item.reason,
-        item.options is not None and item.options.moved,
-    )
+def _split(block: PackedBlock, bounds: Sequence[int]) -> Iterator[tuple[int, int, int]]:
+    """Yield (index in `bounds`, messages, bytes) for each range that has rows of `block`."""
+    number = bisect_left(bounds, block.first)
+    if number == len(bounds):
+        return
+    if block.last <= bounds[number]:
+        yield number, len(block.states), block.size + block.metadata_size
+        return
+    columns, start = block.unpack(), 0
+    sequences = columns[SEQUENCE]
+    while start < len(sequences) and sequences[start] <= bounds[-1]:
+        number = bisect_left(bounds, sequences[start])
+        end = bisect_right(sequences, bounds[number])
+        size = sum(columns[SIZE][start:end]) + sum(columns[METADATA_SIZE][start:end])
+        yield number, end - start, size
+        start = end

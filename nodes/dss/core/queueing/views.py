@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from itertools import islice
+from operator import itemgetter
 from typing import Final
 
-from dss.core.queueing.records import BEHIND, DELAYED, LEASED, READY, Counters, Queue
+from dss.core.queueing.blocks import DUE, SEQUENCE, Deadline
+from dss.core.queueing.queue import Queue
+from dss.core.queueing.records import BEHIND, DELAYED, LEASED, Counters
 
 HELD: Final = ("ready", "leased", "delayed", "behind")
 """The message states that count towards `max_length`."""
@@ -13,7 +17,7 @@ HELD: Final = ("ready", "leased", "delayed", "behind")
 
 def ready(queue: Queue) -> int:
     """Return the number of messages that can be received, which is 0 while the queue is paused."""
-    return 0 if queue.settings.paused else queue.counts[READY]
+    return 0 if queue.settings.paused else queue.messages.ready
 
 
 def stats(queue: Queue) -> dict[str, int]:
@@ -24,24 +28,36 @@ def stats(queue: Queue) -> dict[str, int]:
     counters = queue.counters
     found = {field: getattr(counters, field) for field in Counters.__struct_fields__}
     found.update(
-        ready=queue.counts[READY],
-        leased=queue.counts[LEASED],
-        delayed=queue.counts[DELAYED],
-        behind=queue.counts[BEHIND],
+        ready=queue.messages.ready,
+        leased=queue.messages.counts[LEASED],
+        delayed=queue.messages.counts[DELAYED],
+        behind=queue.messages.counts[BEHIND],
         dead=len(queue.dead),
         bytes=queue.bytes,
     )
-    oldest = next(iter(queue.records.values()), None)
+    oldest = next(queue.messages.in_order(), None)
     if oldest is not None:
         found["oldest_ms"] = oldest.sent_ms
     return found
 
 
+def oldest_dead(queue: Queue, count: int) -> list[Deadline]:
+    """Return (time of failure, sequence number) of the `count` dead letters that failed first."""
+    if queue.dead.arrival is not None:
+        return [(one.died_ms, one.sequence) for one in islice(queue.dead.in_order(), count)]
+    found: list[Deadline] = []
+    blocks = [(block.earliest() or (0, 0), block) for block in queue.dead.blocks]
+    for earliest, block in sorted(blocks, key=itemgetter(0)):
+        if len(found) == count and (not found or earliest > found[-1]):
+            break
+        found += zip(block.columns[DUE], block.columns[SEQUENCE], strict=True)
+        found = sorted(found)[:count]
+    return [(max(0, died_ms), sequence) for died_ms, sequence in found]
+
+
 def describe_largest(queues: Iterable[Queue]) -> str:
     """Describe the largest queue of a full partition, and how to free capacity."""
-    largest = max(
-        queues, key=lambda queue: (queue.bytes, len(queue.records) + len(queue.dead), queue.name)
-    )
+    largest = max(queues, key=lambda queue: (queue.bytes, queue.held, queue.name))
     counts = stats(largest)
     return (
         f"Queue {largest.name!r} is the largest: {describe_counts(counts)}. "

@@ -186,6 +186,32 @@ class TimeoutNow(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False):
     term: int
 
 
+class PayloadRequest(msgspec.Struct, frozen=True, array_like=True, tag=10, gc=False):
+    """Requests the queue payloads with sequence numbers above `after`, up to `through`.
+
+    The engine handles this message and its response, and the Raft core never sees them. They are
+    sent only within groups at feature level 4 or above, so never to an older release.
+    """
+
+    group: int
+    ref: int
+    after: int
+    through: int
+
+
+class PayloadResponse(msgspec.Struct, frozen=True, array_like=True, tag=11):
+    """The payloads of all existing messages in the first part of a requested range.
+
+    That part ends at `through`. If `through` is 0, the sender cannot supply the start of the range.
+    """
+
+    group: int
+    request: PayloadRequest
+    """The whole request, because its `ref` alone repeats after the requesting node restarts."""
+    through: int
+    payloads: dict[int, bytes]
+
+
 RaftMessage = (
     VoteRequest
     | VoteResponse
@@ -197,6 +223,10 @@ RaftMessage = (
     | SnapshotResponse
     | TimeoutNow
 )
+
+PayloadMessage = PayloadRequest | PayloadResponse
+GroupMessage = RaftMessage | PayloadMessage
+"""Any message between the members of a Raft group."""
 
 RESPONSES: Final = (VoteResponse, AppendResponse, HeartbeatResponse, SnapshotResponse)
 """The message types that count towards a quorum or towards a follower's progress.

@@ -27,19 +27,15 @@ from dss.core.machine import Result
 from dss.core.queueing import views
 from dss.core.queueing.commands import Send, SendBodies, SendWithOptions
 from dss.core.queueing.machine import QueueMachine
-from dss.core.queueing.sizes import (
-    DEAD_LETTER_HEADERS_BYTES,
-    DEDUP_ID_BYTES,
-    FREE_REASON_BYTES,
-    send_memory,
-)
-from dss.services.metadata.view import MetadataView
+from dss.core.queueing.sizes import DEDUP_ID_BYTES, send_memory
 from dss.services.queues.capacity import Capacity, Report, Usage
 from dss.services.queues.partitions import Partitions
 
 log = logging.getLogger("dss.queues")
 
 LOG_EVERY_S: Final = 60.0
+OMITTED_REASON: Final = "(not stored: a queue node is out of memory)"
+"""Replaces the reason of a failure. All dead letters with the same reason share its memory."""
 _REMEDIES: Final = {
     "memory": "give the queue nodes more memory (their container's limit, or QUEUE_MEMORY_MIB)",
     "disk": "free or add disk space for the node's data directory",
@@ -53,13 +49,12 @@ class Admission:
         refused: how many sends this node has refused as a leader, by resource.
     """
 
-    def __init__(self, capacity: Capacity, partitions: Partitions, view: MetadataView) -> None:
+    def __init__(self, capacity: Capacity, partitions: Partitions) -> None:
         self._capacity = capacity
         self._partitions = partitions
-        self._view = view
         self.refused: Counter[str] = Counter(dict.fromkeys(_REMEDIES, 0))
         self._logged_s = -LOG_EVERY_S
-        self._measured: dict[str, tuple[int, int]] = {}
+        self._measured: dict[str, dict[str, int]] = {}
         self._measured_with: Report | None = None
 
     def __call__(self, group: int, command: Any) -> Result | None:
@@ -77,77 +72,71 @@ class Admission:
         members = self._partitions.members(partition)
         replicas = [member.node_id for member in members.voters + members.learners]
         for report in tight:
-            if report.node_id in replicas and not self._fits(report, command.queue, added):
+            resource = self._lacking(report, command.queue, added)
+            if resource is not None and report.node_id in replicas:
                 if _is_duplicate(self._partitions.machines.get(partition), command):
                     return None
-                return self._refusal(report, command.queue)
+                return self._refusal(report, resource, command.queue)
         return None
 
-    def limit_reason(self, queue: str, reason: str) -> str:
-        """Return the `reason` text of a nack or reject, truncated if `queue` is out of space.
+    def limit_reason(self, reason: str) -> str:
+        """Return a nack's or reject's `reason`, or a short substitute if a node is out of memory.
 
-        The queue is out of space if any node has no capacity left for it. The reason is stored with
-        the dead letter, so it uses memory. These requests are never refused for lack of capacity,
-        so truncation is the only way to limit that memory.
+        A nack or reject is never refused, but its reason stays in memory with the dead letter.
         """
-        if len(reason) <= FREE_REASON_BYTES and reason.isascii():
-            return reason
-        tight = (report for report in self._capacity.reports() if _is_tight(report, 0))
-        if all(self._fits(report, queue, 0) for report in tight):
-            return reason
-        return reason[: FREE_REASON_BYTES - 3].encode("ascii", "replace").decode() + "..."
+        has_memory = all(report.memory.free > 0 for report in self._capacity.reports())
+        return reason if has_memory or not reason else OMITTED_REASON
 
     def check_move(self, node_id: str, partition: int) -> None:
         """Raise Unavailable if a replica of `partition` would overfill the node."""
         report, machine = self._capacity.of(node_id), self._partitions.machines.get(partition)
         if report is None or machine is None:
             return
-        size = machine.memory_bytes
-        largest = report.memory.used - report.disk.used
-        needs = {"memory": size + max(0, size - largest), "disk": size}
+        size = machine.memory_bytes - (machine.payloads.memory if machine.can_spill else 0)
+        memory = size + max(0, machine.copy_bytes - report.largest_copy)
+        needs = {"memory": memory, "disk": machine.payload_bytes}
         for resource, usage in (("memory", report.memory), ("disk", report.disk)):
             # With the overdraft, a replaced node can take as much as its full peers hold.
             if needs[resource] >= usage.free + usage.capacity // NODE_OVERDRAFT_DIVISOR:
                 raise Unavailable(
-                    f"{node_id} has too little {resource} left for a replica of {size // MIB} MiB. "
-                    f"Drain the queues, or {_REMEDIES[resource]}"
+                    f"{node_id} has too little {resource} left for a replica of "
+                    f"{needs[resource] // MIB} MiB. Drain the queues, or {_REMEDIES[resource]}"
                 )
 
-    def _fits(self, report: Report, queue: str, added: int) -> bool:
-        """Return True if a node's usage `report` shows space for `added` more bytes of `queue`."""
-        size, reserved = self._measure(queue)
-        needed = added + reserved
-        return _has_capacity(report.memory, size, needed) and _has_capacity(
-            report.disk, size, needed
-        )
+    def _lacking(self, report: Report, queue: str, added: int) -> str | None:
+        """Return the resource of which a node has too little for `added` more bytes of `queue`."""
+        sizes = self._measure(queue)
+        for resource, usage in (("disk", report.disk), ("memory", report.memory)):
+            if not _has_capacity(usage, sizes[resource], added):
+                return resource
+        return None
 
-    def _measure(self, queue: str) -> tuple[int, int]:
-        """Return (bytes of memory that the queue uses, bytes to reserve for dead-lettering).
+    def _measure(self, queue: str) -> dict[str, int]:
+        """Return the memory and the disk space that `queue` uses.
 
-        The reserve covers the headers that the queue's messages would gain if they all moved to its
-        dead-letter queue. Both figures are measured on this node's replicas, and also serve as
-        estimates for other nodes. They are cached until this node's usage is measured again.
+        Both figures are measured on this node's replicas, and also serve as estimates for other
+        nodes. They are cached until this node's usage is measured again.
         """
         own = self._capacity.own()
         if own is not self._measured_with:
             self._measured, self._measured_with = {}, own
         if queue not in self._measured:
             machines = self._partitions.machines.values()
-            entry, reserved = self._view.queues.get(queue), 0
-            if entry is not None and entry.settings.dead_letter_queue is not None:
-                reserved = DEAD_LETTER_HEADERS_BYTES * sum(each.length(queue) for each in machines)
-            self._measured[queue] = sum(each.memory_of(queue) for each in machines), reserved
+            self._measured[queue] = {
+                "memory": sum(each.memory_of(queue) for each in machines),
+                "disk": sum(each.disk_of(queue) for each in machines),
+            }
         return self._measured[queue]
 
-    def _refusal(self, report: Report, queue: str) -> Result:
-        resource = "memory" if report.memory.free <= report.disk.free else "disk"
+    def _refusal(self, report: Report, resource: str, queue: str) -> Result:
         usage = report.memory if resource == "memory" else report.disk
+        reported = report.largest_queue if resource == "memory" else report.largest_on_disk
         # The report can be a second old, so the refused queue may have become the largest since.
-        largest = max(queue, report.largest_queue or queue, key=self._measure)
+        largest = max(queue, reported or queue, key=lambda name: self._measure(name)[resource])
         message = (
             f"{report.node_id} has too little {resource} left for queue {queue!r}: "
             f"{usage.used // MIB} of the {usage.capacity // MIB} MiB for messages are in use. "
-            + self._remedy(largest, _REMEDIES[resource])
+            + self._remedy(largest, resource)
         )
         self.refused[resource] += 1
         if time.monotonic() - self._logged_s >= LOG_EVERY_S:
@@ -162,13 +151,13 @@ class Admission:
             "largest_queue": largest,
         }
 
-    def _remedy(self, largest: str, raise_limit: str) -> str:
+    def _remedy(self, largest: str, resource: str) -> str:
         machines = self._partitions.machines.values()
-        memory, _ = self._measure(largest)
-        if not memory:
+        size, raise_limit = self._measure(largest)[resource], _REMEDIES[resource]
+        if not size:
             return f"To accept sends again, {raise_limit}"
         ids = sum(machine.dedup_ids(largest) for machine in machines)
-        if 2 * ids * DEDUP_ID_BYTES > memory:
+        if resource == "memory" and 2 * ids * DEDUP_ID_BYTES > size:
             contents = f"{ids} dedup_ids. Wait until they expire, shorten its dedup_window_ms"
         else:
             counts = self._partitions.counts(largest)
@@ -185,13 +174,9 @@ def _has_capacity(usage: Usage, size: int, needed: int) -> bool:
 
 
 def _is_tight(report: Report, added: int) -> bool:
-    """Return True if the node may be too full to store `added` more bytes.
-
-    This is a cheap first test: if it returns False, the per-queue capacity check is skipped. It
-    returns True if the free capacity would fall below twice the stored bytes. The factor 2 allows
-    for the headers that messages gain when they move to a dead-letter queue.
-    """
-    return report.free - added < 2 * report.disk.used
+    """Return True if the node is full enough that a send needs the exact, per-queue check."""
+    memory, disk = report.memory, report.disk
+    return memory.free - added < memory.used or disk.free - added < disk.used
 
 
 def _is_duplicate(

@@ -5,8 +5,9 @@ A node divides its memory limit as follows:
     the idle process      NODE_BASE_BYTES
     the Raft logs         1/8, at most LOG_BUDGET_BYTES_MAX (engine/log_budget.py)
     requests in flight    1/8
-    capacity              the rest: all partitions, plus a copy of the largest one for snapshots,
-                          backups and catching up (engine/copy_slot.py)
+    buffered payloads     half as much as the logs, from feature level 4 (engine/payloads.py)
+    capacity              the rest: the indexes of all partitions, plus a snapshot of the largest
+                          (engine/copy_slot.py). Below feature level 4, it also holds all payloads.
 
 Memory usage is estimated from the partitions' contents, because the process's resident size (RSS)
 does not fall reliably when messages are deleted. The RSS corrects that estimate in two ways:
@@ -17,7 +18,7 @@ does not fall reliably when messages are deleted. The RSS corrects that estimate
 * If the RSS leaves less than the 1/8 for requests free, the node counts as full.
 
 On disk, sends must leave DISK_RESERVE_BYTES free (at most 1/8 of the volume), plus the space to
-rewrite every snapshot. Each stored byte therefore counts as two bytes of disk.
+rewrite every snapshot. Payloads in files are not part of any snapshot, so they count only once.
 """
 
 from __future__ import annotations
@@ -29,7 +30,15 @@ from typing import Final
 
 import msgspec
 
-from dss.base.limits import DISK_RESERVE_BYTES, KIB, LOG_BUDGET_BYTES_MAX, MIB, NODE_BASE_BYTES
+from dss.base.limits import (
+    DISK_RESERVE_BYTES,
+    KIB,
+    LOG_BUDGET_BYTES_MAX,
+    MIB,
+    NODE_BASE_BYTES,
+    PAYLOAD_BUFFER_DIVISOR,
+)
+from dss.core.queueing.machine import QueueMachine
 from dss.engine.ports import Consensus
 from dss.observe.resources import Resources
 from dss.services.queues.partitions import Partitions
@@ -72,6 +81,10 @@ class Report(msgspec.Struct, frozen=True):
     disk: Usage
     largest_queue: str = ""
     """The queue that used the most memory at the last check."""
+    largest_on_disk: str = ""
+    """The queue that used the most disk at the last check."""
+    largest_copy: int = 0
+    """The part of the used memory that is reserved for a snapshot of the largest partition."""
 
     @property
     def free(self) -> int:
@@ -116,14 +129,15 @@ class Capacity:
         self._loop = asyncio.get_running_loop()
         self._own: Report | None = None
         self._measured_s = 0.0
-        self.largest_partition = 0
-        """The estimated memory of this node's largest partition, at the last measurement."""
+        self.largest_copy = 0
+        """The memory that a snapshot of the largest partition needed, at the last measurement."""
         self._unexplained = 0
         """The resident memory beyond the idle process that neither messages nor Raft logs
         explain.
         """
         self._unexplained_history = deque([0], maxlen=FRAGMENTATION_REPORTS)
-        self._largest_queue = ""
+        self._largest = ("", "")
+        """The queues that use the most memory and the most disk."""
         self._peers: dict[str, Report] = {}
         self._sent: dict[str, Report] = {}
         """The last usage report sent to each peer over its current connection."""
@@ -156,18 +170,34 @@ class Capacity:
         yield from self._peers.values()
 
     def _measure(self) -> Report:
-        sizes = [machine.memory_bytes for machine in self._partitions.all_machines()]
-        stored, self.largest_partition = sum(sizes), max(sizes, default=0)
+        machines = self._partitions.all_machines()
+        self.largest_copy = max((machine.copy_bytes for machine in machines), default=0)
         reserve = min(DISK_RESERVE_BYTES, self.resources.disk_total // 8)
-        disk_free = (self.resources.disk_free - reserve - stored) // 2
+        stored = sum(machine.payload_bytes for machine in machines)
+        unwritten = sum(machine.copy_bytes for machine in machines)
+        # A new payload is written to the log, and then to a file or a snapshot. Reserve the latter.
+        copies = 1 if all(machine.can_spill for machine in machines) else 2
+        disk_free = (self.resources.disk_free - reserve - unwritten) // copies
         disk = Usage(stored, max(0, stored + disk_free))
-        return Report(self._me, self._memory(stored), disk, self._largest_queue)
+        return Report(
+            self._me,
+            self._memory(machines),
+            disk,
+            self._largest[0],
+            self._largest[1],
+            self.largest_copy,
+        )
 
-    def _memory(self, stored: int) -> Usage:
+    def _memory(self, machines: list[QueueMachine]) -> Usage:
         limit, resident = self.resources.memory_limit, self.resources.resident
         logs, requests = self._consensus.log_bytes(), request_budget(limit)
-        capacity = max(CAPACITY_BYTES_MIN, limit - NODE_BASE_BYTES - log_budget(limit) - requests)
-        used = stored + self.largest_partition + max(0, logs - log_budget(limit))
+        stored = sum(machine.memory_bytes for machine in machines)
+        spilling = [machine.payloads.memory for machine in machines if machine.can_spill]
+        buffers = log_budget(limit) // PAYLOAD_BUFFER_DIVISOR if spilling else 0
+        budgets = log_budget(limit) + buffers + requests
+        capacity = max(CAPACITY_BYTES_MIN, limit - NODE_BASE_BYTES - budgets)
+        used = stored - min(buffers, sum(spilling)) + self.largest_copy
+        used += max(0, logs - log_budget(limit))
         self._unexplained = max(0, resident - NODE_BASE_BYTES - logs - stored)
         # A long backup also looks like fragmentation, so this alone never blocks small queues.
         capacity = max(capacity - min(self._unexplained_history), min(capacity, used), MIB)
@@ -184,20 +214,23 @@ class Capacity:
             await asyncio.sleep(REPORT_EVERY_S)
 
     async def _housekeep(self) -> None:
-        """Periodically free unused memory, and find the queue that uses the most memory.
+        """Periodically free unused memory, and find the queues that use the most memory and disk.
 
         Each partition shrinks the dicts that grew during a backlog and are now mostly empty. The
         task yields to the event loop between partitions.
         """
         while True:
             await asyncio.sleep(HOUSEKEEPING_EVERY_S)
-            sizes: Counter[str] = Counter()
+            memory: Counter[str] = Counter()
+            disk: Counter[str] = Counter()
             for machine in list(self._partitions.all_machines()):
                 machine.shrink()
                 if machine.memory_bytes:
-                    sizes.update(machine.memory_by_queue())
+                    for queue in machine.queues_in_use():
+                        memory[queue] += machine.memory_of(queue)
+                        disk[queue] += machine.disk_of(queue)
                     await asyncio.sleep(0)
-            self._largest_queue = max(sizes, key=sizes.__getitem__, default="")
+            self._largest = _largest(memory), _largest(disk)
 
     def _on_report(self, peer: Peer, body: bytes) -> None:
         self._peers[peer.node_id] = _decode(body)
@@ -208,9 +241,14 @@ class Capacity:
             self._peers.pop(node_id, None)
 
 
+def _largest(sizes: Counter[str]) -> str:
+    return max(sizes, key=sizes.__getitem__, default="")
+
+
 def _differs(sent: Report | None, now: Report) -> bool:
     return (
         sent is None
-        or sent.largest_queue != now.largest_queue
-        or abs(sent.free - now.free) >= REPORT_STEP_BYTES
+        or (sent.largest_queue, sent.largest_on_disk) != (now.largest_queue, now.largest_on_disk)
+        or abs(sent.memory.free - now.memory.free) >= REPORT_STEP_BYTES
+        or abs(sent.disk.free - now.disk.free) >= REPORT_STEP_BYTES
     )

@@ -11,7 +11,6 @@ import asyncio
 import logging
 from collections.abc import Callable, Iterable
 from heapq import nlargest
-from itertools import islice
 from operator import itemgetter
 from typing import Final
 
@@ -185,8 +184,7 @@ class Maintenance:
         for partition in self._partitions.led:
             machine = self._partitions.machines[partition]
             log_ms = self._partitions.log_ms(partition)
-            oldest = islice(machine.letters(queue), count)
-            ages = [(log_ms - one.died_ms, one.sequence) for one in oldest]
+            ages = [(log_ms - died_ms, at) for died_ms, at in machine.oldest_dead(queue, count)]
             found[partition] = machine.dead(queue), ages
         return found
 

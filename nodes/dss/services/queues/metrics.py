@@ -58,6 +58,11 @@ def register(registry: Registry, service: QueueService) -> None:
         lambda: {(name,): count for name, count in service.admission.refused.items()},
         ("resource",),
     )
+    registry.counter_callback(
+        "dss_queue_unreadable_total",
+        "Deliveries that failed because no replica supplied an intact payload.",
+        lambda: service.payloads.unreadable,
+    )
     for name, help_ in COUNTED.items():
         registry.counter_callback(
             f"dss_queue_{name}_total", help_, _counter(service, name), ("queue",)

@@ -7,24 +7,35 @@ Every partition has its own clock, so times are reported as ages instead of time
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Callable, Iterable, Iterator
-from heapq import nsmallest
 from itertools import islice
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
-from dss.base.errors import DssError
+from dss.base.errors import DssError, Unavailable
 from dss.base.limits import RECEIVE_BYTES_MAX
+from dss.core.queueing.commands import Message, decode_payload
 from dss.core.queueing.machine import QueueMachine
-from dss.core.queueing.records import CAUSES, STATES, DeadLetter, Record
+from dss.core.queueing.records import (
+    CAUSES,
+    DEAD,
+    DELAYED,
+    LEASED,
+    STATES,
+    Record,
+    with_dead_headers,
+)
 from dss.services.queues.partitions import Partitions
+from dss.services.queues.payloads import PayloadLoader
 from dss.transport.ports import Peer, Transport
 
 PEEK: Final = "queue.look"
 CALL_TIMEOUT_MS: Final = 5_000
 
-Kind = TypeVar("Kind")
+_UNREADABLE: Final = Message(b"", base64=True, headers={"dss-unreadable": "true"})
+"""What a peek shows in place of a payload of which no replica has an intact copy."""
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -77,7 +88,11 @@ _decode_pages = msgspec.msgpack.Decoder(dict[int, Page]).decode
 class Peeker:
     """Reads messages and dead letters of all partitions, for clients and peers, without leasing."""
 
-    def __init__(self, transport: Transport, partitions: Partitions) -> None:
+    def __init__(
+        self, transport: Transport, partitions: Partitions, payloads: PayloadLoader
+    ) -> None:
+        self._payloads = payloads
+        self._tasks: dict[asyncio.Task[None], None] = {}
         self._transport = transport
         self._partitions = partitions
 
@@ -129,43 +144,53 @@ class Peeker:
                 raise response
         led = self._partitions.led
         local = [p for p in self._partitions.machines if p in led or p not in pages]
-        return pages | self._read_local(request, local)
+        return pages | await self._read_local(request, local)
 
     def _on_peek(self, peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
-        reply(200, _encode(self._read_local(_decode_request(body), self._partitions.led)))
+        request = _decode_request(body)
 
-    def _read_local(self, request: PeekRequest, partitions: Iterable[int]) -> dict[int, Page]:
-        """Read a page of messages or dead letters from the local replica of each partition.
+        async def respond() -> None:
+            with contextlib.suppress(Unavailable):  # This node is stopping.
+                reply(200, _encode(await self._read_local(request, self._partitions.led)))
 
-        The bodies in all pages together are limited to RECEIVE_BYTES_MAX.
-        """
+        task = asyncio.get_running_loop().create_task(respond())
+        self._tasks[task] = None
+        task.add_done_callback(self._tasks.pop)
+
+    async def _read_local(self, request: PeekRequest, partitions: Iterable[int]) -> dict[int, Page]:
+        """Read a page from each local partition, up to RECEIVE_BYTES_MAX of payloads in total."""
         pages: dict[int, Page] = {}
         bytes_left = RECEIVE_BYTES_MAX
         for partition in sorted(partitions):
-            if request.dead and partition < request.after[0]:
+            machine = self._partitions.machines.get(partition)  # It may have moved meanwhile.
+            if machine is None or (request.dead and partition < request.after[0]):
                 continue
-            items, more = self._page(request, partition)
-            fitting = _within_bytes(items, bytes_left) if bytes_left > 0 or not pages else []
-            bytes_left -= sum(len(one.body) for one in fitting)
-            pages[partition] = fitting, more or len(fitting) < len(items)
+            records = _records(machine, request, partition)
+            fitting: list[Record] = []
+            for record in records[: request.limit]:
+                bytes_left -= record.size + record.metadata_size
+                if bytes_left < 0 and (fitting or any(items for items, _ in pages.values())):
+                    break
+                fitting.append(record)
+            pages[partition] = await self._items(partition, fitting), len(fitting) < len(records)
         return pages
 
-    def _page(self, request: PeekRequest, partition: int) -> Page:
-        machine = self._partitions.machines[partition]
+    async def _items(self, partition: int, records: list[Record]) -> list[PeekedItem]:
+        """Describe `records`, with their payloads."""
+        if not records:
+            return []
         log_ms = self._partitions.log_ms(partition)
-        if request.dead:
-            after = request.after[1] if partition == request.after[0] else 0
-            letters = _letters(machine, request.queue, after, request.limit + 1)
-            items = [_from_letter(partition, letter, log_ms) for letter in letters]
-        else:
-            records = islice(machine.messages(request.queue, request.newest), request.limit + 1)
-            items = [_from_record(partition, record, log_ms) for record in records]
-        return items[: request.limit], len(items) > request.limit
+        payloads = await self._payloads.read(partition, [record.sequence for record in records])
+        await asyncio.sleep(0)
+        return [_item(partition, one, payloads.get(one.sequence), log_ms) for one in records]
 
 
-def _letters(machine: QueueMachine, queue: str, after: int, count: int) -> list[DeadLetter]:
-    later = (letter for letter in machine.letters(queue) if letter.sequence > after)
-    return nsmallest(count, later, key=lambda letter: letter.sequence)
+def _records(machine: QueueMachine, request: PeekRequest, partition: int) -> list[Record]:
+    """Return the records of the partition's page, and the next record if there is one."""
+    if request.dead:
+        after = request.after[1] if partition == request.after[0] else 0
+        return list(islice(machine.letters(request.queue, after), request.limit + 1))
+    return list(islice(machine.messages(request.queue, request.newest), request.limit + 1))
 
 
 def _within_bytes(
@@ -183,34 +208,15 @@ def _fitting(items: Iterable[PeekedItem], bytes_left: int) -> Iterator[PeekedIte
         yield one
 
 
-def _from_letter(partition: int, letter: DeadLetter, log_ms: int) -> PeekedItem:
-    message = letter.message
-    return PeekedItem(
-        partition,
-        letter.sequence,
-        "dead",
-        letter.deliveries,
-        letter.tries,
-        max(0, log_ms - letter.sent_ms),
-        message.body,
-        message.base64,
-        message.headers,
-        message.key,
-        letter.priority,
-        dead_ms=max(0, log_ms - letter.died_ms) if letter.died_ms else None,
-        cause=CAUSES[letter.cause],
-        reason=letter.reason or None,
-    )
-
-
-def _from_record(partition: int, record: Record, log_ms: int) -> PeekedItem:
-    message = record.message
-    state = STATES[record.state]
-    has_timer = state in ("leased", "delayed")
+def _item(partition: int, record: Record, payload: bytes | None, log_ms: int) -> PeekedItem:
+    message, failure = _UNREADABLE, record.failure
+    if payload is not None:
+        message = with_dead_headers(decode_payload(payload), failure.headers)
+    is_dead = record.state == DEAD
     return PeekedItem(
         partition,
         record.sequence,
-        state,
+        STATES[record.state],
         record.deliveries,
         record.tries,
         max(0, log_ms - record.sent_ms),
@@ -218,6 +224,9 @@ def _from_record(partition: int, record: Record, log_ms: int) -> PeekedItem:
         message.base64,
         message.headers,
         message.key,
-        record.options.priority if record.options is not None else 0,
-        due_ms=max(0, record.due_ms - log_ms) if has_timer else None,
+        record.priority,
+        due_ms=max(0, record.due_ms - log_ms) if record.state in (LEASED, DELAYED) else None,
+        dead_ms=max(0, log_ms - record.died_ms) if is_dead and record.died_ms else None,
+        cause=CAUSES[failure.cause],
+        reason=failure.reason or None,
     )

@@ -25,9 +25,9 @@ RECEIVE_BYTES_MIN: Final = 64 * KIB
 class ReceiveBudget:
     """Limits the size of receive responses according to the node's free memory."""
 
-    def __init__(self, resources: Resources, largest_partition: Callable[[], int]) -> None:
+    def __init__(self, resources: Resources, largest_copy: Callable[[], int]) -> None:
         self._resources = resources
-        self._largest_partition = largest_partition
+        self._largest_copy = largest_copy
         self._charged = 0
         self._sample = resources.samples
 
@@ -37,7 +37,7 @@ class ReceiveBudget:
         if self._sample != resources.samples:
             self._sample, self._charged = resources.samples, 0
         # Reserve memory for the copy that the next snapshot makes, for sends, and for replication.
-        reserve = request_budget(resources.memory_limit) + self._largest_partition()
+        reserve = request_budget(resources.memory_limit) + self._largest_copy()
         free = resources.memory_limit - reserve - resources.resident - COPIES * self._charged
         return max(RECEIVE_BYTES_MIN, min(RECEIVE_BYTES_MAX, free // SHARE_DIVISOR))
 

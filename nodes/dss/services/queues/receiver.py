@@ -11,8 +11,9 @@ not stay hidden until their visibility timeout.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Coroutine, Iterable
 from functools import partial
 from itertools import repeat
 from random import getrandbits
@@ -25,11 +26,11 @@ from dss.base.limits import QUEUES_MAX, RECEIVE_BYTES_MAX, RECEIVE_PARTITIONS_MA
 from dss.core.machine import Result
 from dss.core.meta.commands import QueueEntry
 from dss.core.queueing.commands import Delivered, Receive
-from dss.core.queueing.records import QUEUES_LEVEL
 from dss.services.queues.balancing import ReceiveBalancer
 from dss.services.queues.in_flight import InFlightSends
 from dss.services.queues.leased import Leased, expand_batches
 from dss.services.queues.partitions import Partitions, ResultFuture
+from dss.services.queues.payloads import PayloadLoader, is_complete
 from dss.services.queues.polls import Poll, Polls
 from dss.services.queues.receive_budget import ReceiveBudget
 from dss.transport.ports import Peer, Transport
@@ -112,8 +113,10 @@ class Receiver:
         partitions: Partitions,
         polls: Polls,
         budget: ReceiveBudget,
+        payloads: PayloadLoader,
         node_id: str,
     ) -> None:
+        self._payloads = payloads
         self._budget = budget
         self._transport = transport
         self._partitions = partitions
@@ -131,14 +134,14 @@ class Receiver:
         """For each queue and peer, the time of the last receive that found no messages on that
         peer.
         """
-        self._release_tasks: dict[asyncio.Task[None], None] = {}
+        self._tasks: dict[asyncio.Task[None], None] = {}
         polls.on_hint(self._on_hint)
 
     def start(self) -> None:
         self._transport.on_call(RECEIVE, self._on_receive)
 
     def stop(self) -> None:
-        for task in self._release_tasks:
+        for task in self._tasks:
             task.cancel()
 
     async def receive(
@@ -284,15 +287,20 @@ class Receiver:
             return []
         if len(pending) == 1:
             extract = partial(_leased_from, pending[0][0])
-            return extract(await self._await_or_release(request.queue, pending[0][1], extract))
-        partitions = [partition for partition, _ in pending]
-        results = asyncio.gather(*(future for _, future in pending))
-        return _merge_leased(
-            partitions,
-            await self._await_or_release(
-                request.queue, results, partial(_merge_leased, partitions)
-            ),
-        )
+            leased = extract(await self._await_or_release(request.queue, pending[0][1], extract))
+        else:
+            merge = partial(_merge_leased, [partition for partition, _ in pending])
+            results = asyncio.gather(*(future for _, future in pending))
+            leased = merge(await self._await_or_release(request.queue, results, merge))
+        return leased if is_complete(leased) else await self._read_payloads(request.queue, leased)
+
+    async def _read_payloads(self, queue: str, leased: list[Leased]) -> list[Leased]:
+        """Complete messages whose payloads are in files. Release them if that is interrupted."""
+        try:
+            return await self._payloads.complete(queue, leased)
+        except (asyncio.CancelledError, DssError):
+            self.release_undelivered(queue, leased)
+            raise
 
     async def _await_or_release(
         self, queue: str, future: asyncio.Future[Kind], extract: Callable[[Kind], list[Leased]]
@@ -320,14 +328,16 @@ class Receiver:
         The failed delivery does not count toward a message's limit on delivery attempts.
         """
         by_partition: dict[int, list[tuple[int, int]]] = {}
-        for one in expand_batches(leased):
+        for one in leased:
             delivery = (one.delivered.sequence, one.delivered.deliveries)
             by_partition.setdefault(one.partition, []).append(delivery)
         for partition, deliveries in by_partition.items():
-            work = self._release(partition, queue, tuple(deliveries))
-            task = asyncio.get_running_loop().create_task(work)
-            self._release_tasks[task] = None
-            task.add_done_callback(self._release_tasks.pop)
+            self._spawn(self._release(partition, queue, tuple(deliveries)))
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.get_running_loop().create_task(work)
+        self._tasks[task] = None
+        task.add_done_callback(self._tasks.pop)
 
     async def _release(
         self, partition: int, queue: str, deliveries: tuple[tuple[int, int], ...]
@@ -486,17 +496,24 @@ class Receiver:
         loop = asyncio.get_running_loop()
         until_s = loop.time() + REPLY_DEADLINE_S
 
+        def respond(leased: list[Leased]) -> None:
+            if loop.time() > until_s or self._transport.peer(peer.node_id) is not peer:
+                self.release_undelivered(request.queue, leased)
+                leased = []
+            reply(200, _encode(leased))
+
+        async def read_and_respond(leased: list[Leased]) -> None:
+            with contextlib.suppress(Unavailable):  # This node is stopping.
+                respond(await self._read_payloads(request.queue, leased))
+
         def done(results: asyncio.Future[list[Result]]) -> None:
             if results.cancelled():
                 return
             leased = _merge_leased([p for p, _ in pending], results.result())
-            if loop.time() > until_s or self._transport.peer(peer.node_id) is not peer:
-                self.release_undelivered(request.queue, leased)
-                leased = []
-            reply(
-                200,
-                _encode(leased if peer.feature_level >= QUEUES_LEVEL else expand_batches(leased)),
-            )
+            if is_complete(leased):
+                respond(leased)
+            else:
+                self._spawn(read_and_respond(leased))
 
         asyncio.gather(*(future for _, future in pending)).add_done_callback(done)
 
@@ -514,7 +531,7 @@ async def _wait_for_wake(poll: Poll, wait_s: float) -> bool:
 
 
 def _decode_response(body: bytes) -> list[Leased]:
-    return _decode_leased(body)
+    return expand_batches(_decode_leased(body))
 
 
 def _merge_leased(partitions: list[int], results: list[Result]) -> list[Leased]:
@@ -534,5 +551,7 @@ def _leased_from(partition: int, result: Result) -> list[Leased]:
     if status >= 400 or not body:
         return []
     if not isinstance(body[0], Delivered):  # The result was decoded from a peer's response.
-        body = msgspec.convert(body, list[Delivered])
+        return expand_batches(
+            map(Leased, repeat(partition), msgspec.convert(body, list[Delivered]))
+        )
     return list(map(Leased, repeat(partition), body))

@@ -27,6 +27,7 @@ from dss.services.queues.leased import Leased
 from dss.services.queues.management import Management
 from dss.services.queues.moves import Moves
 from dss.services.queues.partitions import Partitions
+from dss.services.queues.payloads import PayloadLoader
 from dss.services.queues.peek import PeekedItem, Peeker
 from dss.services.queues.polls import Polls
 from dss.services.queues.receive_budget import ReceiveBudget
@@ -66,17 +67,20 @@ class QueueService(Settlements, Management):
         self.capacity = Capacity(
             consensus, transport, partitions, resources, config.node_id, lambda: view.queue_nodes
         )
-        admission = Admission(self.capacity, partitions, view)
+        admission = Admission(self.capacity, partitions)
         consensus.set_admission(admission)
         super().__init__(transport, view, partitions, config, admission)
         self._transport = transport
         self._view = view
         self.polls = Polls(transport, lambda: view.queue_nodes)
-        budget = ReceiveBudget(resources, lambda: self.capacity.largest_partition)
-        self._receiver = Receiver(transport, self.partitions, self.polls, budget, config.node_id)
+        budget = ReceiveBudget(resources, lambda: self.capacity.largest_copy)
+        self.payloads = PayloadLoader(consensus)
+        self._receiver = Receiver(
+            transport, self.partitions, self.polls, budget, self.payloads, config.node_id
+        )
         window = SendWindow(self.capacity, lambda: len(view.queue_nodes))
         self._sender = Sender(self.partitions, self._registry, self._receiver, window)
-        self._peeker = Peeker(transport, self.partitions)
+        self._peeker = Peeker(transport, self.partitions, self.payloads)
         self.moves = Moves(
             consensus, transport, view, partitions, config.node_id, admission.check_move
         )
@@ -174,8 +178,7 @@ class QueueService(Settlements, Management):
     ) -> list[Leased]:
         """Lease up to `max_messages`, waiting up to `wait_ms` for the first one.
 
-        One item of the result may hold a batch of messages; `expand_batches` splits those. If the
-        call is cancelled, any messages that it leased are released without counting a delivery
+        If the call is cancelled, any messages that it leased are released without counting an
         attempt.
 
         Args:
@@ -187,9 +190,8 @@ class QueueService(Settlements, Management):
         leased = await self._receiver.receive(request, wait_ms, self._view, disconnected)
         if leased:
             counts = self._counts_of(queue)
-            for one in leased:
-                counts.received += 1 + len(one.delivered.more)
-                counts.redelivered += one.delivered.deliveries > 1
+            counts.received += len(leased)
+            counts.redelivered += len([one for one in leased if one.delivered.deliveries > 1])
         return leased
 
     def release_undelivered(self, queue: str, leased: Sequence[Leased]) -> None:

@@ -73,7 +73,7 @@ class Settlements(QueueBase):
         A message that has no attempts left is dead-lettered instead.
         """
         plain = delay_ms <= VISIBILITY_MS_MAX
-        reason = self.admission.limit_reason(queue, reason)
+        reason = self.admission.limit_reason(reason)
 
         async def fail(partition: int, deliveries: Deliveries) -> Result:
             older = Nack(queue, deliveries, delay_ms) if plain else None
@@ -88,7 +88,7 @@ class Settlements(QueueBase):
 
     async def reject(self, queue: str, receipts: Sequence[str], reason: str) -> list[Outcome]:
         """Dead-letter messages immediately, even if they have attempts left."""
-        reason = self.admission.limit_reason(queue, reason)
+        reason = self.admission.limit_reason(reason)
         outcomes = await self._submit(
             queue, receipts, lambda deliveries: Reject(queue, deliveries, reason)
         )

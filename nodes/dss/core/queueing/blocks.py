@@ -1,0 +1,228 @@
+"""Blocks: the rows of a few hundred messages, stored as one array per column.
+
+A row takes 21 to about 80 bytes, because a column is allocated only once some row of the block has
+a value other than 0 in it. A snapshot compresses each block that has changed. The block keeps that
+packed form, so the next snapshot reuses it, and its arrays can be freed until it is needed again.
+"""
+
+from __future__ import annotations
+
+import sys
+import zlib
+from array import array
+from bisect import bisect_left
+from collections.abc import Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
+
+import msgspec
+
+from dss.base.limits import MESSAGE_PRIORITY_MAX
+from dss.core.queueing.records import READY, Record
+
+if TYPE_CHECKING:
+    Column: TypeAlias = array[int]
+else:
+    Column = array
+
+(
+    SEQUENCE, SENT, SIZE, METADATA_SIZE, DUE, DELIVERIES, TRIES, PRIORITY, NOT_BEFORE, EXPIRES, KEY,
+    FAILURE,
+) = range(12)  # fmt: skip
+TYPECODES: Final = "qqIIqqIBqqQQ"
+"""The `array` type of each column. The columns are the leading fields of `Record`."""
+
+READY_CODE: Final = 8
+"""A visible message's byte in `Block.states` is this number plus the message's priority. Any other
+message's byte is its state. One byte search therefore finds the next message of a priority.
+"""
+CODES: Final = READY_CODE + MESSAGE_PRIORITY_MAX + 1
+ROW_OVERHEAD_BYTES: Final = 16
+"""About how much more space a payload takes in a file than its body, key and headers."""
+
+Deadline = tuple[int, int]
+"""A row's (`due_ms`, sequence number). Timers fire in this order."""
+
+_ZEROS: Final = [array(typecode, [0]) for typecode in TYPECODES]
+_ABSENT: Final = array("q")
+"""Stands for a column in which every value is 0. It is shared, and must stay empty."""
+
+
+class PackedBlock(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A block as a snapshot stores it. The leading fields summarize the compressed rows."""
+
+    first: int
+    last: int
+    size: int
+    metadata_size: int
+    earliest: Deadline | None
+    states: bytes
+    present: int
+    """A bit mask of the columns that `data` contains."""
+    data: bytes
+    """The columns as little-endian integers, one after another, compressed with zlib."""
+
+    def unpack(self) -> list[Column]:
+        data, columns = memoryview(zlib.decompress(self.data)), []
+        for number, typecode in enumerate(TYPECODES):
+            column = _ABSENT
+            if self.present >> number & 1:
+                column = array(typecode)
+                length = len(self.states) * column.itemsize
+                column.frombytes(data[:length])
+                data = data[length:]
+            columns.append(_little_endian(column))
+        return columns
+
+
+def state_code(state: int, priority: int) -> int:
+    return READY_CODE + priority if state == READY else state
+
+
+def _little_endian(column: Column) -> Column:
+    """Convert between the native and the little-endian byte order."""
+    if sys.byteorder == "big" and column:
+        column = column[:]
+        column.byteswap()
+    return column
+
+
+class Block:
+    """The rows of some messages of one queue, in sequence order. A position is an index into them.
+
+    Attributes:
+        first: the first row's sequence number.
+        states: one byte per row. See READY_CODE.
+        timer: the block's entry in the partition's timer heap, which timers.py maintains.
+    """
+
+    __slots__ = ("_columns", "_packed", "first", "states", "timer")
+
+    def __init__(self, packed: PackedBlock | None = None) -> None:
+        self._packed = packed
+        self._columns = None if packed else [_ABSENT] * len(TYPECODES)
+        self.first = packed.first if packed else 0
+        self.states = bytearray(packed.states if packed else b"")
+        self.timer: Any = None
+
+    def __len__(self) -> int:
+        return len(self.states)
+
+    @property
+    def columns(self) -> list[Column]:
+        """The columns, for reading only. A column is empty if all its values are 0."""
+        columns = self._columns
+        if columns is None:
+            assert self._packed is not None
+            columns = self._columns = self._packed.unpack()
+        return columns
+
+    def values(self, number: int, start: int, end: int) -> Column:
+        """Return a copy of the values of column `number` from position `start` up to `end`."""
+        column = self.columns[number]
+        return column[start:end] if column else _ZEROS[number] * (end - start)
+
+    def record(self, position: int) -> Record:
+        values: list[Any] = [column[position] if column else 0 for column in self.columns]
+        code = self.states[position]
+        values.append(READY if code >= READY_CODE else code)
+        return Record(*values)
+
+    def position(self, sequence: int) -> int:
+        """Return the position of the first row whose sequence number is at least `sequence`."""
+        return bisect_left(self.columns[SEQUENCE], sequence)
+
+    def earliest(self, at_least: Deadline | None = None) -> Deadline | None:
+        """Return the earliest deadline of any row, or None if no row has one.
+
+        `at_least` is a known lower bound, which usually saves a scan of the block.
+        """
+        if self._packed is not None:
+            return self._packed.earliest
+        due, sequences = self.columns[DUE], self.columns[SEQUENCE]
+        if at_least is not None:
+            try:
+                return at_least[0], sequences[due.index(at_least[0], self.position(at_least[1]))]
+            except ValueError:
+                pass
+        due_ms = min(filter(None, due), default=0)
+        return (due_ms, sequences[due.index(due_ms)]) if due_ms else None
+
+    # --- changes -------------------------------------------------------------------------
+
+    def _edit(self) -> list[Column]:
+        columns = self.columns
+        self._packed = None
+        return columns
+
+    def set(self, number: int, position: int, value: int) -> None:
+        """Set one value of column `number`."""
+        if value or self._edit()[number]:
+            self._allocated(number)[position] = value
+
+    def assign(self, number: int, start: int, values: Iterable[int]) -> None:
+        """Overwrite consecutive values of column `number`, from position `start`."""
+        new = array(TYPECODES[number], values)
+        self._allocated(number)[start : start + len(new)] = new
+
+    def set_states(self, start: int, end: int, code: int) -> None:
+        self._edit()
+        self.states[start:end] = bytes((code,)) * (end - start)
+
+    def _allocated(self, number: int) -> Column:
+        columns = self._edit()
+        if not columns[number]:
+            columns[number] = _ZEROS[number] * len(self.states)
+        return columns[number]
+
+    def insert(self, position: int, states: bytes, values: Mapping[int, Sequence[int]]) -> None:
+        """Insert rows before `position`. A column that `values` omits is 0 in the new rows."""
+        columns = self._edit()
+        for number, column in enumerate(columns):
+            if number in values:
+                new = array(TYPECODES[number], values[number])
+                self._allocated(number)[position:position] = new
+            elif column:
+                column[position:position] = _ZEROS[number] * len(states)
+        self.states[position:position] = states
+        self.first = columns[SEQUENCE][0]
+
+    def delete(self, start: int, end: int) -> None:
+        columns = self._edit()
+        for column in columns:
+            del column[start:end]
+        del self.states[start:end]
+        if self.states:
+            self.first = columns[SEQUENCE][0]
+
+    def clear(self) -> None:
+        self._packed, self._columns, self.states = None, [_ABSENT] * len(TYPECODES), bytearray()
+
+    def take_rows(self, source: Block, start: int) -> None:
+        """Move the rows of `source` from position `start` on to the end of this block."""
+        values = {number: column[start:] for number, column in enumerate(source.columns) if column}
+        self.insert(len(self), bytes(source.states[start:]), values)
+        source.delete(start, len(source))
+
+    # --- the packed form -----------------------------------------------------------------
+
+    def pack(self) -> PackedBlock:
+        """Return the block's snapshot form. A thread may call this while others read the block."""
+        if self._packed is None:
+            columns = self.columns
+            present = [number for number, column in enumerate(columns) if any(column)]
+            self._packed = PackedBlock(
+                self.first,
+                columns[SEQUENCE][-1],
+                sum(columns[SIZE]),
+                sum(columns[METADATA_SIZE]),
+                self.earliest(),
+                bytes(self.states),
+                sum(1 << number for number in present),
+                zlib.compress(b"".join([_little_endian(columns[each]) for each in present]), 1),
+            )
+        return self._packed
+
+    def shrink(self) -> None:
+        """Free the columns if they can be restored from the packed form."""
+        if self._packed is not None:
+            self._columns = None

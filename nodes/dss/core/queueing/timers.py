@@ -1,0 +1,81 @@
+"""The timers of a partition's messages: the ends of leases, delays and TTLs.
+
+A message's deadline is a column of its block. The heap has one entry per block instead of one per
+message, so a timer costs no extra memory. An entry is only a lower bound of its block's deadlines.
+Cancelling a timer therefore needs no heap operation: an entry is corrected when it reaches the top.
+"""
+
+from __future__ import annotations
+
+from heapq import heapify, heappop, heappush
+from typing import Final
+
+from dss.core.queueing.blocks import DUE, SEQUENCE, Block, Deadline
+
+_Entry = tuple[Deadline, int, Block, str]
+"""(lower bound, tie-breaker, block, queue name). It is stale unless it is the block's `timer`."""
+
+_SLACK: Final = 64
+
+
+class Timers:
+    """Finds the messages with the earliest deadlines among all queues of a partition."""
+
+    def __init__(self) -> None:
+        self._heap: list[_Entry] = []
+        self._serial = 0
+        self._compact_at = _SLACK
+
+    def watch(self, block: Block, queue: str, deadline: Deadline | None) -> None:
+        """Record that a row of `block` now has `deadline`."""
+        if deadline is None or (block.timer is not None and block.timer[0] <= deadline):
+            return
+        self._serial += 1
+        block.timer = (deadline, self._serial, block, queue)
+        heappush(self._heap, block.timer)
+        if len(self._heap) > self._compact_at:
+            self._heap = [entry for entry in self._heap if entry is entry[2].timer]
+            heapify(self._heap)
+            self._compact_at = 2 * len(self._heap) + _SLACK
+
+    def next_ms(self) -> int | None:
+        """Return the earliest deadline, or None if no message has one."""
+        while self._heap:
+            bound, _, block, queue = entry = self._heap[0]
+            exact = block.earliest(bound) if entry is block.timer else None
+            if exact == bound:
+                return bound[0]
+            heappop(self._heap)
+            if entry is block.timer:
+                block.timer = None
+                self.watch(block, queue, exact)
+        return None
+
+    def first_due(self, now_ms: int, limit: int | None) -> tuple[int, list[tuple[int, str]]]:
+        """Return the earliest deadline up to `now_ms`, and the messages that have that deadline.
+
+        Each message is (sequence number, queue name). They are sorted, and the list ends after
+        `limit` of them. It is empty if nothing is due.
+        """
+        found: list[tuple[int, str]] = []
+        if not self._heap or self._heap[0][0][0] > now_ms:
+            return 0, found
+        due_ms = self.next_ms()
+        if due_ms is None or due_ms > now_ms:
+            return 0, found
+        visited: list[_Entry] = []
+        while self.next_ms() == due_ms:
+            (_, sequence), _, block, queue = self._heap[0]
+            if len(found) == limit and sequence > found[-1][0]:
+                break
+            visited.append(heappop(self._heap))
+            due, sequences = block.columns[DUE], block.columns[SEQUENCE]
+            position = -1
+            for _ in range(due.count(due_ms)):
+                position = due.index(due_ms, position + 1)
+                found.append((sequences[position], queue))
+            if limit is not None and len(found) >= limit:
+                found = sorted(found)[:limit]
+        for entry in visited:
+            heappush(self._heap, entry)
+        return due_ms, sorted(found)

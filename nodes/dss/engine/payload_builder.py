@@ -1,0 +1,111 @@
+"""Builds one payload file for a repair, a compaction or a catch-up."""
+
+from __future__ import annotations
+
+import logging
+from bisect import bisect_right
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING
+
+from dss.core.payloads import BUFFER_ENTRY_BYTES, LivePayloads, Payloads
+from dss.engine.payload_files import GroupFiles
+from dss.storage.payloads import PayloadFile
+
+if TYPE_CHECKING:
+    from dss.engine.engine import Engine
+
+log = logging.getLogger("dss.raft")
+
+
+class FileBuilder:
+    """Builds one payload file from the intact pages of this node and of other replicas.
+
+    Args:
+        live: if given, only the payloads that it needs are kept.
+        file_bytes: if given, the file ends before `through` once it has this size.
+    """
+
+    def __init__(
+        self,
+        engine: Engine,
+        state: GroupFiles,
+        after: int,
+        through: int,
+        live: LivePayloads | None,
+        file_bytes: int | None,
+    ) -> None:
+        self._engine = engine
+        self._state = state
+        self._after = self._cursor = after
+        self._through = through
+        self._live = live
+        self._file_bytes = file_bytes
+        self._wanted: list[int] = []
+        self._payloads: Payloads = {}
+        self._memory = 0
+
+    def run(self, done: Callable[[PayloadFile | None], None]) -> None:
+        """Call `done` with the durable file, or with None if it cannot be completed now."""
+        live = self._live
+        if live is None:
+            self._read_next(done)
+        else:
+            self._engine.hooks.offload(
+                lambda: self._wanted.extend(live.sequences(self._after, self._through)),
+                partial(self._read_next, done),
+            )
+
+    def _read_next(self, done: Callable[[PayloadFile | None], None]) -> None:
+        if self._live is not None:  # Skip the deleted messages.
+            at = bisect_right(self._wanted, self._cursor)
+            self._cursor = self._wanted[at] - 1 if at < len(self._wanted) else self._through
+        is_full = self._file_bytes is not None and self._memory >= self._file_bytes
+        if self._cursor == self._through or is_full:
+            self._write(done)
+        else:
+            reader, gid = self._engine.payloads.reader, self._state.group.gid
+            reader.read_range(gid, self._cursor, self._through, partial(self._received, done))
+
+    def _received(
+        self, done: Callable[[PayloadFile | None], None], through: int, payloads: Payloads
+    ) -> None:
+        if not through:
+            log.error(
+                "group %d: no replica supplied the payloads after message %d; retrying later. If "
+                "all replicas are running, they are damaged everywhere: purge those messages",
+                self._state.group.gid,
+                self._cursor,
+            )
+            done(None)
+            return
+        if self._live is not None:
+            start, end = (
+                bisect_right(self._wanted, self._cursor),
+                bisect_right(self._wanted, through),
+            )
+            payloads = {
+                each: payloads[each] for each in self._wanted[start:end] if each in payloads
+            }
+        self._payloads |= payloads
+        self._memory += sum(map(len, payloads.values())) + len(payloads) * BUFFER_ENTRY_BYTES
+        self._cursor = through
+        self._engine.hooks.soon(partial(self._read_next, done))
+
+    def _write(self, done: Callable[[PayloadFile | None], None]) -> None:
+        file = self._state.new_file(self._after, self._cursor)
+        errors: list[OSError] = []
+
+        def work() -> None:
+            try:
+                self._engine.payloads.store.write(file, self._payloads)
+            except OSError as error:  # The old files are unchanged, so the node can continue.
+                errors.append(error)
+            self._payloads.clear()
+
+        def finish() -> None:
+            for error in errors:
+                log.warning("cannot write %s: %s; retrying later", file.name, error)
+            done(None if errors else file)
+
+        self._engine.hooks.offload(work, finish)

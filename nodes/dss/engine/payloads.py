@@ -1,0 +1,367 @@
+"""Manages the payload files of all queue partitions of a node. See core/payloads.py.
+
+* **Spill.** Buffered payloads are written to files before a snapshot, or when all buffers together
+  exceed the node's budget. They leave the buffer only once the files are durable, so a snapshot
+  never depends on a file that a crash could lose.
+* **Reclaim.** A file is deleted once a durable snapshot needs none of its payloads. Files that are
+  at most half needed are rewritten, so one old message cannot keep a whole file.
+* **Fetch.** A range that is damaged or lost, or that a leader's snapshot needs, is read from other
+  replicas, and written like any other file.
+
+Rewrites and fetches run one file at a time on the whole node, which bounds their memory.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Final, cast
+
+from dss.base import limits
+from dss.core.machine import SnapshotData
+from dss.core.payloads import (
+    LivePayloads,
+    PayloadMachine,
+    split_payloads,
+)
+from dss.engine.copy_slot import CopySlot
+from dss.engine.group import Group
+from dss.engine.payload_builder import FileBuilder
+from dss.engine.payload_files import GroupFiles, Range, Survey, survey
+from dss.engine.payload_reader import PayloadReader
+from dss.storage.payloads import PayloadFile, PayloadStore
+
+if TYPE_CHECKING:
+    from dss.engine.engine import Engine
+
+log = logging.getLogger("dss.raft")
+
+MAINTAIN_EVERY_MS: Final = 1_000
+RETRY_MS: Final = 5_000
+"""How long a group waits after a repair or compaction has failed."""
+SCRUB_PAUSE_MS: Final = 5_000
+"""The node verifies at most one file in this time, so that verification leaves the disk usable."""
+CHECKS_PER_BUDGET: Final = 32
+"""The buffers are compared with their budget each time one has grown by this fraction of it."""
+SHRINK_DIVISOR: Final = 8
+"""A snapshot is taken to free files once one in this many spilled bytes has been deleted."""
+
+
+class PayloadManager:
+    """Writes, deletes and repairs the payload files of all groups of one engine.
+
+    Attributes:
+        budget_bytes: the memory for the payload buffers of all groups.
+        spill_bytes_min: a snapshot first spills a buffer that takes at least this much memory.
+        file_bytes: the size of new files.
+        spilled_bytes: the total size of the files that spills have written.
+        repaired: the number of files that were written to repair damaged or lost ones.
+    """
+
+    def __init__(self, engine: Engine, store: PayloadStore, budget_bytes: int) -> None:
+        self._engine = engine
+        self.store = store
+        self.groups: dict[int, GroupFiles] = {}
+        self.reader = PayloadReader(engine, store, self.groups)
+        self.budget_bytes = budget_bytes
+        self.spill_bytes_min = limits.PAYLOAD_SPILL_BYTES_MIN
+        self.file_bytes = limits.PAYLOAD_FILE_BYTES
+        self.spilled_bytes = self.repaired = 0
+        self._rebuilding = CopySlot()
+        self._trash: list[PayloadFile] = []
+        """Files that are no longer in use, but that a thread may still be reading."""
+        self._maintain_at_ms = self._scrub_at_ms = 0
+
+    def attach(self, group: Group) -> None:
+        """Start managing the files of a group that was opened, created or reset."""
+        if not hasattr(group.machine, "live_payloads"):
+            return
+        machine, state = cast(PayloadMachine, group.machine), self.groups.get(group.gid)
+        if state is not None:  # The node has left the group.
+            state.group, state.machine = group, machine
+            state.live, state.saved, state.kept_until_ms = machine.live_payloads(), None, 0
+            state.repairs.clear()
+            state.compactions.clear()
+            return
+        state = self.groups[group.gid] = GroupFiles(
+            group, machine, self.store.open_group(group.gid)
+        )
+        state.kept_until_ms = self._engine.hooks.now_ms() + limits.SNAPSHOT_KEEP_MS
+        for file in state.files:
+            if file.damaged:
+                problem = f"the page table of {file.name} is damaged"
+                self.reader.report_damage(state, file.after, file.through, problem)
+
+    # --- snapshots and backups -----------------------------------------------------------
+
+    def live_now(self, group: Group) -> LivePayloads | None:
+        """Return the spilled payloads that the group needs, right after a snapshot was encoded."""
+        state = self.groups.get(group.gid)
+        return None if state is None else state.machine.live_payloads()
+
+    def snapshot_saved(self, group: Group, live: LivePayloads | None) -> None:
+        """Record what the group's new snapshot needs. Its WAL record is not durable yet."""
+        if live is not None:
+            state = self.groups[group.gid]
+            state.saved, state.peak_bytes = (group.snapshot_index, live), state.spilled_bytes
+
+    def missing_from(self, group: Group) -> Callable[[SnapshotData], list[Range]]:
+        """Return a thread-safe function that lists the ranges that a snapshot needs and lacks."""
+        state = self.groups.get(group.gid)
+        if state is None:
+            return lambda data: []
+        files, machine = list(state.files), state.machine
+        return lambda data: survey(files, machine.live_payloads(data), self.file_bytes).missing
+
+    def hold(self, group: Group) -> None:
+        """Keep all of the group's spilled payloads for a while, because a backup needs them."""
+        if group.gid in self.groups:
+            until_ms = self._engine.hooks.now_ms() + limits.BACKUP_IDLE_MS_MAX
+            self.groups[group.gid].held_until_ms = until_ms
+
+    # --- spilling ------------------------------------------------------------------------
+
+    def should_spill(self, group: Group) -> bool:
+        """Return True if the group's buffer is too large to be part of a snapshot."""
+        state = self.groups.get(group.gid)
+        return state is not None and state.spillable >= self.spill_bytes_min
+
+    def spill_if_due(self, group: Group) -> None:
+        """Spill the largest buffers if all of them together exceed the node's budget."""
+        state = self.groups.get(group.gid)
+        if state is None:
+            return
+        memory = state.machine.payloads.memory
+        if memory - state.checked_memory < self.budget_bytes // CHECKS_PER_BUDGET:
+            state.checked_memory = min(memory, state.checked_memory)
+            return
+        state.checked_memory = memory
+        self._enforce_budget()
+
+    def _enforce_budget(self) -> None:
+        waiting = sorted(
+            (one for one in self.groups.values() if not one.spilling), key=lambda one: one.spillable
+        )
+        total = sum(one.spillable for one in waiting)
+        while total > self.budget_bytes:
+            total -= waiting[-1].spillable
+            self.spill(waiting.pop().group, self._enforce_budget)
+
+    def spill(self, group: Group, done: Callable[[], None]) -> None:
+        """Write the group's buffered payloads to files, free them, and call `done`."""
+        state = self.groups[group.gid]
+        state.spilling = True
+        state.writing.acquire(partial(self._spill, state, done))
+
+    def _spill(self, state: GroupFiles, done: Callable[[], None]) -> None:
+        state.spilling = True
+        buffer = state.machine.payloads
+        payloads, through = buffer.copy(), buffer.newest
+        # After a restart, the files that were written since the last snapshot already exist.
+        gaps = state.gaps(buffer.spilled, through)
+        written: list[PayloadFile] = []
+
+        def work() -> None:
+            for start, end in gaps:
+                inside = (item for item in payloads.items() if start < item[0] <= end)
+                after = start
+                for batch in split_payloads(inside, self.file_bytes):
+                    written.append(state.new_file(after, next(reversed(batch))))
+                    self.store.write(written[-1], batch)
+                    after = written[-1].through
+            payloads.clear()
+
+        def finish() -> None:
+            for file in written:
+                self._add(state, file)
+                self.spilled_bytes += file.size
+            buffer.evict(through)
+            state.spilling, state.checked_memory = False, 0
+            state.writing.release()
+            done()
+
+        self._engine.hooks.offload(work, finish)
+
+    def _add(self, state: GroupFiles, file: PayloadFile) -> None:
+        file.checked_ms = self._engine.hooks.now_ms()
+        self._trash += state.add(file)
+
+    # --- periodic work -------------------------------------------------------------------
+
+    def tick(self) -> None:
+        if not self.groups:
+            return
+        now_ms = self._engine.hooks.now_ms()
+        self.reader.expire_requests(now_ms)
+        if now_ms < self._maintain_at_ms:
+            return
+        self._maintain_at_ms = now_ms + MAINTAIN_EVERY_MS
+        self._enforce_budget()
+        for state in self.groups.values():
+            self._maintain(state, now_ms)
+        self._empty_trash()
+        self._scrub(now_ms)
+
+    def _maintain(self, state: GroupFiles, now_ms: int) -> None:
+        group, durable_index = state.group, self._engine.wal.durable_snapshot(state.group.gid)
+        if state.saved is not None and state.saved[0] <= durable_index:
+            state.live, state.saved = state.saved[1], None
+        if self._needs_snapshot(state, now_ms) and self._engine.snapshotter.can_take(group):
+            self._engine.snapshotter.take(group)
+        if state.writing.busy:
+            return
+        if group.incoming is not None or group.receiver is not None:
+            state.kept_until_ms = now_ms + limits.SNAPSHOT_KEEP_MS
+        elif not (durable_index or group.applied_index) and now_ms >= state.kept_until_ms:
+            self._discard(state, state.files)  # This node has left the group, or never joined it.
+        if state.surveyed is not state.live and now_ms >= state.held_until_ms:
+            state.writing.acquire(partial(self._survey, state))
+        else:
+            self._next_job(state)
+
+    def _needs_snapshot(self, state: GroupFiles, now_ms: int) -> bool:
+        """Check whether a snapshot would free files, or might end a repair that keeps failing."""
+        needed = state.spilled_bytes
+        state.peak_bytes = max(state.peak_bytes, needed)
+        freed = state.peak_bytes - needed
+        if now_ms < state.retry_at_ms <= now_ms + MAINTAIN_EVERY_MS:
+            return True  # A user may have deleted the messages that no replica can supply.
+        if not state.files or state.saved is not None:
+            return False
+        if not state.machine.payload_bytes:
+            return state.surveyed is state.live and now_ms >= state.held_until_ms
+        return freed >= max(self.spill_bytes_min, state.peak_bytes // SHRINK_DIVISOR)
+
+    def _survey(self, state: GroupFiles) -> None:
+        live, files = state.live, list(state.files)
+        found: list[Survey] = []
+
+        def finish() -> None:
+            if live is state.live:  # Otherwise the node has left the group, or will survey again.
+                self._apply_survey(state, found[0])
+            state.writing.release()
+            self._empty_trash()
+            self._next_job(state)
+
+        if files or live.through:
+            work = partial(survey, files, live, self.file_bytes)
+            self._engine.hooks.offload(lambda: found.append(work()), finish)
+        else:
+            state.surveyed = live
+            state.writing.release()
+
+    def _apply_survey(self, state: GroupFiles, found: Survey) -> None:
+        state.surveyed = state.live
+        self._discard(state, found.unneeded)
+        state.compactions = deque(found.compactions)
+        for after, through in found.missing:
+            if not any(start < through and after < end for start, end in state.repairs):
+                problem = f"the payload file for messages {after + 1} to {through} is missing"
+                self.reader.report_damage(state, after, through, problem)
+
+    def _discard(self, state: GroupFiles, files: Sequence[PayloadFile]) -> None:
+        if files:
+            self._trash += files
+            state.discard(files)
+
+    def _empty_trash(self) -> None:
+        unread = [file for file in self._trash if not file.readers]
+        if unread:
+            self._trash = [file for file in self._trash if file.readers]
+            self._engine.hooks.offload(partial(self.store.remove, unread), lambda: None)
+
+    def _scrub(self, now_ms: int) -> None:
+        """Verify one file that has not been verified since the node started, or for a long time."""
+        if now_ms < self._scrub_at_ms:
+            return
+        self._scrub_at_ms = now_ms + SCRUB_PAUSE_MS
+        since_ms = now_ms - limits.PAYLOAD_SCRUB_EVERY_MS
+        for state in self.groups.values():
+            for file in state.files:
+                if file.checked_ms is None or file.checked_ms <= since_ms:
+                    file.checked_ms = now_ms
+                    pages = [(file, number) for number in range(len(file.ends))]
+                    self.reader.read_pages(pages, lambda page, payloads: None, lambda: None)
+                    return
+
+    # --- repair, compaction and catch-up -------------------------------------------------
+
+    def _next_job(self, state: GroupFiles) -> None:
+        now_ms = self._engine.hooks.now_ms()
+        if state.working or now_ms < state.retry_at_ms:
+            return
+        is_repair = bool(state.repairs)
+        if not is_repair and (not state.compactions or now_ms < state.held_until_ms):
+            return
+        after, through = state.repairs[0] if is_repair else state.compactions.popleft()
+
+        def done(complete: bool) -> None:
+            state.working = False
+            if is_repair and state.repairs:
+                state.repairs.rotate(-1)
+                if complete:
+                    state.repairs.pop()
+                    self.repaired += 1
+                    log.info(
+                        "group %d: repaired messages %d to %d", state.group.gid, after + 1, through
+                    )
+            if not complete:
+                state.retry_at_ms = self._engine.hooks.now_ms() + RETRY_MS
+            self._empty_trash()
+            self._next_job(state)
+
+        state.working = True
+        self._rebuild(state, deque([(after, through)]), not is_repair, done)
+
+    def fetch(self, group: Group, ranges: Sequence[Range], done: Callable[[bool], None]) -> None:
+        """Copy ranges of payloads from other replicas. Call `done` with True if all were copied."""
+        log.info("group %d: fetching the payloads up to message %d", group.gid, ranges[-1][1])
+        self._rebuild(self.groups[group.gid], deque(ranges), False, done)
+
+    def _rebuild(
+        self, state: GroupFiles, ranges: deque[Range], compact: bool, done: Callable[[bool], None]
+    ) -> None:
+        """Write files until `ranges` are intact. With `compact`, rewrite one range as one file."""
+
+        def release(file: PayloadFile | None) -> None:
+            if file is not None:
+                self._add(state, file)
+            state.writing.release()
+            self._rebuilding.release()
+
+        def written(file: PayloadFile | None) -> None:
+            release(file)
+            if file is None or compact:
+                done(file is not None)
+            else:
+                self._rebuild(state, ranges, compact, done)
+
+        def start() -> None:
+            while ranges:
+                if (job := self._plan(state, *ranges[0], compact)) is not None:
+                    job.run(written)
+                    return
+                ranges.popleft()
+            release(None)
+            done(True)
+
+        self._rebuilding.acquire(partial(state.writing.acquire, start))
+
+    def _plan(
+        self, state: GroupFiles, after: int, through: int, compact: bool
+    ) -> FileBuilder | None:
+        """Return the job that writes the next file for a range, or None if the range needs none."""
+        files = state.overlapping(after, through)
+        replaced = files if compact else [file for file in files if file.damaged][:1]
+        if replaced:
+            after, through = replaced[0].after, replaced[-1].through
+        elif gaps := ([] if compact else state.gaps(after, through)):
+            after, through = gaps[0]
+        else:
+            return None
+        is_held = self._engine.hooks.now_ms() < state.held_until_ms
+        live = state.live if replaced and through <= state.live.through and not is_held else None
+        size = None if replaced else self.file_bytes
+        return FileBuilder(self._engine, state, after, through, live, size)

@@ -1,0 +1,66 @@
+"""Completes leased messages whose payloads are in files, which a state machine cannot read."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+
+from dss.base.ids import partition_group
+from dss.core.payloads import Payloads
+from dss.core.queueing.receipts import message_id
+from dss.core.queueing.receives import with_payload
+from dss.engine.ports import Consensus
+from dss.services.queues.leased import Leased
+
+log = logging.getLogger("dss.queues")
+
+
+class PayloadLoader:
+    """Reads payloads through this node's replicas.
+
+    Attributes:
+        unreadable: how many leased messages could not be delivered for lack of a payload.
+    """
+
+    def __init__(self, consensus: Consensus) -> None:
+        self._consensus = consensus
+        self.unreadable = 0
+
+    async def read(self, partition: int, sequences: Sequence[int]) -> Payloads:
+        """Return the payloads of messages. See `Consensus.read_payloads`."""
+        return await self._consensus.read_payloads(partition_group(partition), sequences)
+
+    async def complete(self, queue: str, leased: Sequence[Leased]) -> list[Leased]:
+        """Return `leased` with all payloads, omitting any message whose payload is unreadable.
+
+        Such a message stays leased. Its visibility timeout then counts as a failed attempt, so it
+        eventually becomes a dead letter instead of blocking its queue.
+        """
+        wanted: dict[int, list[int]] = {}
+        for one in leased:
+            if one.delivered.on_disk is not None:
+                wanted.setdefault(one.partition, []).append(one.delivered.sequence)
+        found = {partition: await self.read(partition, wanted[partition]) for partition in wanted}
+        complete, missing = [], []
+        for one in leased:
+            if one.delivered.on_disk is None:
+                complete.append(one)
+            elif (payload := found[one.partition].get(one.delivered.sequence)) is not None:
+                complete.append(Leased(one.partition, with_payload(one.delivered, payload)))
+            else:
+                missing.append(message_id(one.partition, one.delivered.sequence))
+        if missing:
+            self.unreadable += len(missing)
+            log.error(
+                "queue %r: %d messages, from %s on, were not delivered, because no replica "
+                "supplied an intact payload. They are retried after their visibility timeout",
+                queue,
+                len(missing),
+                missing[0],
+            )
+        return complete
+
+
+def is_complete(leased: Sequence[Leased]) -> bool:
+    """Return True if no message's payload still has to be read."""
+    return not any([one.delivered.on_disk for one in leased])  # noqa: C419 - faster

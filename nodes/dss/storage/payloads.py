@@ -1,0 +1,260 @@
+"""Stores the payloads of waiting queue messages, in immutable files beside the snapshots.
+
+A file covers a range of one partition's sequence numbers. It has the payload of every message in
+that range that still existed when the file was written. Deleted messages never return, so the file
+stays complete. It consists of pages, each with its own CRC32C, and ends with a table of the pages.
+docs/internals/disk-format.md describes the format.
+
+A file is written under a temporary name, synced and renamed, like a snapshot. All methods block.
+`write`, `read_pages` and `remove` may run in several threads at once.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import struct
+from array import array
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+import msgspec
+
+from dss.base import limits
+from dss.base.errors import CorruptData
+from dss.core.payloads import Payloads, split_payloads
+from dss.storage.files import File, Files, remove_if_exists
+from dss.storage.records import extend_crc
+
+_MAGIC: Final = b"DSSPAY1\n"
+_CRC: Final = struct.Struct("<I")
+_TRAILER: Final = struct.Struct("<I8s")
+"""The length of the page table, and the magic number."""
+_NAME: Final = re.compile(r"([0-9]{10})-([0-9]{16})-([0-9]{16})-([0-9]+)\.pay")
+
+
+class _Table(msgspec.Struct, frozen=True, array_like=True):
+    after: int
+    through: int
+    lasts: list[int]
+    """The highest sequence number in each page."""
+    ends: list[int]
+    """The offset at which each page ends."""
+
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode_table = msgspec.msgpack.Decoder(_Table).decode
+_decode_page = msgspec.msgpack.Decoder(Payloads).decode
+
+
+class PayloadFile:
+    """Describes the file for the sequence numbers above `after`, up to and including `through`.
+
+    Attributes:
+        generation: a file supersedes all files of a lower generation whose ranges it overlaps.
+        damaged: True once a read has failed.
+        readers: the number of threads that are reading the file. It is not deleted before they end.
+        checked_ms: when all pages were last known to be intact, on the engine's clock.
+    """
+
+    __slots__ = (
+        "after", "checked_ms", "damaged", "ends", "generation", "group", "lasts", "readers", "size",
+        "through",
+    )  # fmt: skip
+
+    def __init__(self, group: int, after: int, through: int, generation: int) -> None:
+        self.group = group
+        self.after = after
+        self.through = through
+        self.generation = generation
+        # Until its table is read, the file counts as one page that fails its checksum.
+        self.lasts, self.ends = array("q", (through,)), array("q", (0,))
+        self.size = 0
+        self.damaged = False
+        self.readers = 0
+        self.checked_ms: int | None = None
+
+    @property
+    def name(self) -> str:
+        return file_name(self.group, self.after, self.through, self.generation)
+
+    def page_after(self, sequence: int) -> int:
+        """Return the number of the first page that has a sequence number above `sequence`."""
+        return bisect_right(self.lasts, sequence)
+
+    def page_start(self, page: int) -> int:
+        return self.ends[page - 1] if page else 0
+
+
+def file_name(group: int, after: int, through: int, generation: int = 0) -> str:
+    return f"{group:010d}-{after:016d}-{through:016d}-{generation}.pay"
+
+
+def _frame(group: int, data: bytes) -> bytes:
+    return _CRC.pack(extend_crc(group, data)) + data
+
+
+def _unframe(group: int, framed: bytes) -> bytes:
+    data = framed[_CRC.size :]
+    if framed[: _CRC.size] != _CRC.pack(extend_crc(group, data)) or not data:
+        raise ValueError("checksum mismatch")
+    return data
+
+
+def encode_file(
+    group: int,
+    after: int,
+    through: int,
+    payloads: Payloads,
+    page_bytes: int = limits.PAYLOAD_PAGE_BYTES,
+) -> Iterator[bytes]:
+    """Yield the contents of the payload file for a range, one page at a time."""
+    table, offset = _Table(after, through, [], []), 0
+    for page in split_payloads(payloads.items(), page_bytes):
+        framed = _frame(group, _encode(page))
+        offset += len(framed)
+        table.lasts.append(next(reversed(page)))
+        table.ends.append(offset)
+        yield framed
+    framed = _frame(group, _encode(table))
+    yield framed + _TRAILER.pack(len(framed), _MAGIC)
+
+
+def decode_file(group: int, data: bytes) -> tuple[int, int, Payloads]:
+    """Verify the contents of a payload file, and return (after, through, payloads).
+
+    Raises:
+        ValueError: the contents are damaged.
+    """
+    start = len(data) - _TRAILER.size - _table_length(data[-_TRAILER.size :], len(data))
+    table = _decode_table(_unframe(group, data[start : -_TRAILER.size]))
+    payloads: Payloads = {}
+    for begin, end in zip([0, *table.ends], table.ends, strict=False):
+        payloads |= _decode_page(_unframe(group, data[begin:end]))
+    return table.after, table.through, payloads
+
+
+def _table_length(trailer: bytes, file_size: int) -> int:
+    length, magic = _TRAILER.unpack(trailer.rjust(_TRAILER.size))
+    if magic != _MAGIC or length > file_size - _TRAILER.size:
+        raise ValueError("its page table is missing")
+    return int(length)
+
+
+class PayloadStore:
+    """All payload files of one node. They share a directory with the snapshots.
+
+    Attributes:
+        page_bytes: the size of the pages of new files.
+    """
+
+    def __init__(self, files: Files) -> None:
+        self.files = files
+        self.page_bytes = limits.PAYLOAD_PAGE_BYTES
+        self._unopened: dict[int, list[PayloadFile]] = {}
+        self.register(files.list())
+
+    def register(self, names: Iterable[str]) -> None:
+        """Make files in the directory known to `open_group`. Other kinds of file are ignored."""
+        for match in filter(None, map(_NAME.fullmatch, names)):
+            file = PayloadFile(*map(int, match.groups()))
+            self._unopened.setdefault(file.group, []).append(file)
+
+    def open_group(self, group: int) -> list[PayloadFile]:
+        """Return the files that a group had at startup, in sequence order.
+
+        A crash during a rewrite leaves both the new file and the old ones. Delete the old ones.
+        """
+        kept: list[PayloadFile] = []
+        for file in sorted(self._unopened.pop(group, ()), key=lambda each: -each.generation):
+            at = bisect_right(kept, file.after, key=lambda each: each.through)
+            if at < len(kept) and kept[at].after < file.through:
+                self.remove([file])
+                continue
+            kept.insert(at, file)
+            try:
+                with contextlib.closing(self.files.open(file.name, create=False)) as opened:
+                    _read_table(opened, file)
+            except (OSError, ValueError):
+                file.damaged = True
+        return kept
+
+    def remove_group(self, group: int) -> None:
+        """Delete any files of a group that is about to be created.
+
+        They are left over from an earlier cluster, which used the same sequence numbers.
+        """
+        if group in self._unopened:
+            self.remove(self._unopened.pop(group))
+            self.files.sync_dir()
+
+    def remove(self, files: Iterable[PayloadFile]) -> None:
+        for file in files:
+            remove_if_exists(self.files, file.name)
+
+    def write(self, file: PayloadFile, payloads: Payloads) -> None:
+        """Write `file` durably, and fill in its page table."""
+        temporary = f"{file.name}.tmp"
+        pages = encode_file(file.group, file.after, file.through, payloads, self.page_bytes)
+        try:
+            with contextlib.closing(self.files.open(temporary, create=True)) as opened:
+                opened.truncate(0)
+                offset = 0
+                for data in _joined(pages):
+                    opened.pwrite(data, offset)
+                    offset += len(data)
+                opened.datasync()
+                _read_table(opened, file)
+            self.files.rename(temporary, file.name)
+        except OSError:
+            remove_if_exists(self.files, temporary)
+            raise
+        self.files.sync_dir()
+
+    def read_pages(self, file: PayloadFile, first: int, end: int) -> list[Payloads | CorruptData]:
+        """Read and verify the pages from number `first` up to `end`. A bad page is an error."""
+        start = file.page_start(first)
+        try:
+            with contextlib.closing(self.files.open(file.name, create=False)) as opened:
+                data = opened.pread(file.ends[end - 1] - start, start)
+        except OSError as error:
+            return [self._damage(file, first, error.strerror or str(error))] * (end - first)
+        pages: list[Payloads | CorruptData] = []
+        for number in range(first, end):
+            framed = data[file.page_start(number) - start : file.ends[number] - start]
+            try:
+                page = _decode_page(_unframe(file.group, framed))
+                if next(reversed(page), None) != file.lasts[number]:
+                    raise ValueError("it holds a different page")
+                pages.append(page)
+            except ValueError as error:
+                pages.append(self._damage(file, number, str(error)))
+        return pages
+
+    def _damage(self, file: PayloadFile, page: int, problem: str) -> CorruptData:
+        where = f"{self.files.where}/{file.name} at byte {file.page_start(page)}"
+        return CorruptData(f"{where}: {problem}")
+
+
+def _read_table(opened: File, file: PayloadFile) -> None:
+    file.size = size = opened.size()
+    length = _table_length(opened.pread(_TRAILER.size, max(0, size - _TRAILER.size)), size)
+    table = _decode_table(_unframe(file.group, opened.pread(length, size - _TRAILER.size - length)))
+    if (table.after, table.through) != (file.after, file.through):
+        raise ValueError("it holds a different range")
+    file.lasts, file.ends = array("q", table.lasts), array("q", table.ends)
+
+
+def _joined(pages: Iterable[bytes]) -> Iterator[bytes]:
+    """Join pages into larger writes. A thread must regain the GIL after every system call."""
+    batch: list[bytes] = []
+    size = 0
+    for page in pages:
+        batch.append(page)
+        size += len(page)
+        if size >= limits.MIB:
+            yield b"".join(batch)
+            batch, size = [], 0
+    if batch:
+        yield b"".join(batch)
