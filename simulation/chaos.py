@@ -336,7 +336,8 @@ class Chaos:
         """
         node, rng = self._pick(), self._rng
         files = rng.choice([node.wal_files, node.wal_files, node.snapshot_files])
-        names = [name for name in files.names() if files.written_bytes(name)]
+        # Payload files can be repaired, and have their own faults (queueing/files.py).
+        names = [name for name in files.names() if files.written_bytes(name) and ".pay" not in name]
         if not names or node.node_id in self.members.endangered or not self.members.may_lose(node):
             return False
         self.members.endangered[node.node_id] = None

@@ -340,6 +340,15 @@ class SimFiles:
             if offset < len(data):
                 data[offset] ^= 1 << bit
 
+    def cut(self, name: str, size: int) -> None:
+        """Simulate a file system that has lost the end of a durable file."""
+        inode = self._names[name]
+        del inode.data[size:], inode.durable[size:]
+
+    def lose(self, name: str) -> None:
+        """Simulate a file system that has lost a durable file."""
+        del self._names[name], self._durable_names[name]
+
     def names(self) -> Sequence[str]:
         """Return all file names. Unlike `list`, this works after the process has crashed."""
         return sorted(self._names)

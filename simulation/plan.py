@@ -5,6 +5,7 @@ The run's seed determines them. chaos.py separately chooses when and where each 
 
 from __future__ import annotations
 
+import copy
 import random
 from collections.abc import Iterator
 from itertools import count
@@ -14,6 +15,7 @@ import msgspec
 
 from dss.core.raft.settings import RaftSettings
 from simulation.locks.scenarios import USES
+from simulation.queueing.sizes import QueuePlan
 from simulation.world import NetFaults, World
 
 WORKLOADS: Final = ("locks", "queues", "tally")
@@ -114,6 +116,12 @@ class Plan:
 
         A small limit drops entries that slow followers need, which forces snapshot transfers.
         """
+        # Draw from a copy, because the caller may continue to use `rng`.
+        self.queues = QueuePlan(random.Random(copy.copy(rng).random()))
+        if self.has_queues and self.queues.short_log:
+            self.nodes = max(3, self.nodes)
+            self.snapshot_every_entries = min(100, self.snapshot_every_entries)
+            self.settings = msgspec.structs.replace(self.settings, log_tail_entries=5)
 
     @classmethod
     def of(cls, seed: int) -> Plan:
@@ -160,6 +168,10 @@ class Plan:
         self.proposal_every_ms = 5.0
         self.fault_every_ms = 1_500.0
         self.leader_target_chance = 0.9
+
+    @property
+    def has_queues(self) -> bool:
+        return "queues" in self.workloads
 
     @property
     def lease_durations_hold(self) -> bool:

@@ -8,17 +8,22 @@ checks its own guarantees.
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 from dss.core.machine import Machine, PiecewiseMachine
+from dss.core.queueing.machine import QueueMachine
 from dss.core.raft.messages import Configuration, Member
 from dss.engine.engine import Engine
 from simulation.chaos import Chaos
 from simulation.invariants import Invariants
 from simulation.locks.load import LockWorkload
 from simulation.plan import Plan
+from simulation.queueing.files import PayloadFiles
 from simulation.queueing.load import QueueWorkload
+from simulation.queueing.replica import ObservedPartition, logical_state
 from simulation.simnode import SimNode, incarnation_of
 from simulation.tally_load import TallyWorkload
 from simulation.upgrades import Upgrades
@@ -52,6 +57,7 @@ class Simulation:
         self.configuration = Configuration(tuple(Member(n, incarnation_of(n, 0)) for n in names))
         self.net = Net(self.world, self._deliver, faults=self.plan.net)
         self.workloads: dict[int, Workload] = {}
+        self.payload_files = PayloadFiles(self)
         self.clients = LockWorkload(self, len(self.plan.workloads))
         for gid, kind in enumerate(self.plan.workloads, start=self.first_gid):
             self.workloads[gid] = self.clients if kind == "locks" else KINDS[kind](self, gid)
@@ -70,10 +76,11 @@ class Simulation:
         node.wipe()
         node.joins_ms = self.plan.joins_ms
 
-    def add_engine_counters(self, engine: Engine) -> None:
-        """Add an engine's snapshot counters to the totals, before the engine is discarded."""
+    def add_engine_counters(self, node: SimNode, engine: Engine) -> None:
+        """Add an engine's counters to the totals, before the engine is discarded."""
         self.snapshots_taken += engine.snapshotter.taken
         self.snapshots_installed += engine.snapshotter.installed
+        self.payload_files.detach(node, engine)
 
     @property
     def acknowledged(self) -> int:
@@ -84,7 +91,14 @@ class Simulation:
         return sum(invariants.checks for invariants in self.invariants.values())
 
     def new_machine(self, gid: int, node: str) -> Machine:
-        machine = self.workloads[gid].new_machine()
+        return self.observed(gid, node, self.workloads[gid].new_machine())
+
+    def observed(self, gid: int, node: str, machine: Machine) -> Machine:
+        """Wrap a state machine, so that it is compared with the group's other replicas."""
+        if isinstance(machine, QueueMachine):
+            sent = self.payload_files.models[gid].sent
+            restored = partial(self.payload_files.check_restored, node, gid, machine)
+            return ObservedPartition(node, machine, self.witnesses[gid], sent, restored)
         kind = ObservedInPieces if isinstance(machine, PiecewiseMachine) else Observed
         return kind(node, machine, self.witnesses[gid])
 
@@ -99,10 +113,11 @@ class Simulation:
         ]
 
     def run(self) -> None:
-        self._run()
+        with self.plan.queues.constants() if self.plan.has_queues else contextlib.nullcontext():
+            self._run()
         for node in self.nodes.values():
             if node.engine is not None:
-                self.add_engine_counters(node.engine)
+                self.add_engine_counters(node, node.engine)
 
     def _run(self) -> None:
         self.upgrades.start()
@@ -111,6 +126,7 @@ class Simulation:
         for workload in self.workloads.values():
             workload.start()
         self.chaos.start()
+        self.payload_files.start()
         self.world.run_until(self.seconds * 1000)
         self.upgrades.end()
         self.chaos.end()
@@ -120,7 +136,11 @@ class Simulation:
         self._converge()
         self.converge_ms = self.world.now - healed
         self._check_liveness()
+        self.payload_files.check_repaired()
         self._wait_until_quiet()
+        self.payload_files.check_repaired()
+        self.payload_files.check_reclaimed()
+        self._converge()
         self._check_final_state()
 
     def _deliver(self, sender: str, receiver: str, payload: Any) -> None:
@@ -182,13 +202,18 @@ class Simulation:
                     return False
         return True
 
+    def _final_state(self, gid: int, machine: Machine) -> bytes:
+        if isinstance(machine, QueueMachine):
+            return logical_state(machine, self.payload_files.models[gid].now_ms)
+        return machine.snapshot()
+
     def _check_final_state(self) -> None:
         """Check that replicas agree on state and data format version. Run the workloads' checks."""
         for gid, workload in self.workloads.items():
             machines = {node.node_id: node.machine(gid) for node in self.members()}
             levels = [machine.level for machine in machines.values()]
             assert levels == [self.upgrades.level] * len(levels), f"levels at the end: {levels}"
-            states = {name: machine.snapshot() for name, machine in machines.items()}
+            states = {name: self._final_state(gid, machine) for name, machine in machines.items()}
             first = next(iter(states.values()))
             for name, state in states.items():
                 assert state == first, f"{name} has a different state at the end"

@@ -63,6 +63,7 @@ def run_seed(work: Work) -> Outcome:
         snapshots_taken=simulation.snapshots_taken,
         snapshots_installed=simulation.snapshots_installed,
     )
+    totals.update(simulation.payload_files.counts)
     for workload in simulation.workloads.values():
         totals.update(workload.counts)
     cpu_s = time.process_time() - started

@@ -15,7 +15,7 @@ import msgspec
 from dss.base.errors import ConfigProblem, CorruptData, StorageFailed
 from dss.base.levels import FEATURE_LEVEL
 from dss.core.machine import Machine
-from dss.core.raft.messages import Configuration, RaftMessage, VoteResponse
+from dss.core.raft.messages import Configuration, GroupMessage, VoteResponse
 from dss.core.raft.raft import Raft
 from dss.engine.engine import Engine
 from dss.engine.group import Proposal
@@ -29,13 +29,14 @@ if TYPE_CHECKING:
     from simulation.raftsim import Simulation
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(RaftMessage)
+_decode = msgspec.msgpack.Decoder(GroupMessage)
 
 RECLAIM_CHANCE = 0.01
 """The probability of freeing old WAL segments after each engine iteration.
 
 A real node frees them on a timer.
 """
+SLOW_THREAD_CHANCE = 0.05
 
 
 class SimNode:
@@ -112,7 +113,7 @@ class SimNode:
     def now_ms(self) -> int:
         return int(self.offset_ms + self.sim.world.now * self.drift)
 
-    def send(self, peer: str, message: RaftMessage) -> None:
+    def send(self, peer: str, message: GroupMessage) -> None:
         if type(message) is VoteResponse and message.granted and not message.pre:
             self.sim.invariants[message.group].voted(self.incarnation, message.term, peer)
         left = self.times_left(peer, message.group)
@@ -157,7 +158,19 @@ class SimNode:
             work()
             done()
 
-        self.later(self.rng.uniform(0.5, 30.0), both)
+        def work_first() -> None:
+            work()
+            self.later(self._thread_delay_ms(), done)
+
+        if self.sim.plan.has_queues:
+            # Several threads use the payload files at once, so let their steps interleave.
+            self.later(self._thread_delay_ms(), work_first)
+        else:
+            self.later(self.rng.uniform(0.5, 30.0), both)
+
+    def _thread_delay_ms(self) -> float:
+        is_slow = self.sim.chaos.active and self.rng.random() < SLOW_THREAD_CHANCE
+        return self.rng.expovariate(1.0) * (200.0 if is_slow else 2.0)
 
     # --- lifecycle ---
 
@@ -184,6 +197,7 @@ class SimNode:
         )
         self.engine.snapshotter.chunk_bytes = plan.chunk_bytes
         self.engine.snapshotter.inline_rows = plan.inline_rows
+        self.sim.payload_files.attach(self, self.engine)
         self.open_groups(self.engine)
         self.schedule_tick()
 
@@ -212,7 +226,7 @@ class SimNode:
         self.alive = False
         self.generation += 1
         if self.engine is not None:
-            self.sim.add_engine_counters(self.engine)
+            self.sim.add_engine_counters(self, self.engine)
         self.engine = None
         if power:
             self.wal_files = self.wal_files.crash(self.rng)

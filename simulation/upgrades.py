@@ -34,19 +34,23 @@ class Upgrades:
         self._sim = sim
         self._rng = sim.world.rng("levels")
         self.scenario = self._rng.choice([OLD, NEW, ROLLING, ROLLING])
+        plan = sim.plan
+        self.old_level = plan.queues.old_level if plan.has_queues else BASE_LEVEL
+        """The newest feature level that the old release supports."""
+        self._share = plan.queues.upgrade_share if plan.has_queues else 1.25
         self._stopped: dict[str, None] = {}
 
     @property
     def level(self) -> int:
         """The data format version that every Raft group must use at the end of the run."""
-        return BASE_LEVEL if self.scenario == OLD else FEATURE_LEVEL
+        return self.old_level if self.scenario == OLD else FEATURE_LEVEL
 
     def start(self) -> None:
         for node in self._sim.nodes.values():
-            node.supported_level = FEATURE_LEVEL if self.scenario == NEW else BASE_LEVEL
+            node.supported_level = FEATURE_LEVEL if self.scenario == NEW else self.old_level
             if self.scenario == ROLLING:
                 # Some times fall after the fault phase, so the group must wait for those nodes.
-                at_ms = self._rng.uniform(0.0, 1_250.0 * self._sim.seconds)
+                at_ms = self._rng.uniform(0.0, 1_000.0 * self._share * self._sim.seconds)
                 self._sim.world.after(at_ms, partial(self._upgrade, node))
         self._poll()
 
@@ -59,12 +63,12 @@ class Upgrades:
     def replaced(self, node: SimNode) -> None:
         """Sometimes downgrade a node to the old DSS release after its disk was replaced.
 
-        The node is upgraded again later. The old release supports only the oldest data format, so a
+        The node is upgraded again later. The old release supports only an older data format, so a
         Raft group that uses a newer format must not add the node until then.
         """
         if self.scenario == OLD or not self._sim.chaos.active or self._rng.random() < 0.5:
             return
-        node.supported_level = BASE_LEVEL
+        node.supported_level = self.old_level
         at_ms = self._rng.uniform(1_000.0, 10_000.0)
         self._sim.world.after(at_ms, partial(self._upgrade, node))
 

@@ -15,24 +15,11 @@ from typing import Any, Protocol
 import msgspec
 
 from dss.core.machine import CommandCodec, Machine, PiecewiseMachine, Result, SnapshotData, Wake
-from dss.core.queueing.commands import Delivered
 
 _encode = msgspec.msgpack.Encoder().encode
 
 STATE_EVERY = 64
-"""The replicas' snapshots are hashed and compared once per this many log entries."""
-
-
-def _expand_batches(result: Result) -> Result:
-    """If `result` contains batches of queue messages, split them into single messages.
-
-    Otherwise, equivalent results could differ between replicas: restoring a snapshot may split a
-    batch that the other replicas still store whole.
-    """
-    status, body = result
-    if isinstance(body, list) and body and isinstance(body[0], Delivered):
-        return status, [one for batch in body for one in batch.expand()]
-    return result
+"""The replicas' states are hashed and compared once per this many log entries."""
 
 
 class EntryChecks(Protocol):
@@ -114,13 +101,21 @@ class Observed:
         caused[-1] += self.inner.take_wakes()  # wakes caused by the entry as a whole
         for wakes in caused:
             self._wakes.extend(wakes)
-        results = list(map(_expand_batches, results))
-        if self._witness.seen(self._node, index, _encode((log_ms, results, caused))):
-            steps = list(zip(commands, results, caused, strict=True))
+        comparable = list(map(self._comparable, results))
+        if self._witness.seen(self._node, index, _encode((log_ms, comparable, caused))):
+            steps = list(zip(commands, comparable, caused, strict=True))
             self._witness.rules.applied(index, log_ms, steps)
         if index % STATE_EVERY == 0:
-            self._witness.state(self._node, index, self.inner.snapshot())
+            self._witness.state(self._node, index, self._state(log_ms))
         return results
+
+    def _comparable(self, result: Result) -> Result:
+        """Return `result` in a form that must be equal on all replicas."""
+        return result
+
+    def _state(self, log_ms: int) -> bytes:
+        """Return the state in a form that must be equal on all replicas."""
+        return self.inner.snapshot()
 
     def take_wakes(self) -> list[Wake]:
         wakes, self._wakes = self._wakes, []

@@ -11,13 +11,12 @@ import msgspec
 
 from dss.base.errors import DssError, Indeterminate, NoQuorum, RemoteError, Unavailable
 from dss.consensus.group_views import GroupViews
-from dss.core.machine import Machine, PiecewiseMachine
+from dss.core.machine import Machine
 from dss.core.raft.messages import Configuration
 from dss.engine.engine import Engine
 from dss.engine.ports import Admission
 from dss.topology.nodes import NodeSpec
 from dss.transport.ports import CacheList, CallHandler, Peer
-from simulation.witness import Observed, ObservedInPieces
 
 if TYPE_CHECKING:
     from simulation.moving.node import QueueNode
@@ -47,8 +46,7 @@ class SimConsensus(GroupViews):
         return NoQuorum("not the leader")
 
     def _observed(self, group: int, machine: Machine) -> Machine:
-        kind = ObservedInPieces if isinstance(machine, PiecewiseMachine) else Observed
-        return kind(self._node.node_id, machine, self._node.sim.witnesses[group])
+        return self._node.sim.observed(group, self._node.node_id, machine)
 
     def open_group(self, group: int, machine: Machine) -> bool:
         opened = self.engine.open_group(group, self._observed(group, machine))

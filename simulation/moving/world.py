@@ -192,7 +192,7 @@ class Moving(Simulation):
     def _check_final_state(self) -> None:
         for gid, workload in self.workloads.items():
             machines = {node.node_id: node.machine(gid) for node in self.replicas(gid)}
-            states = [machine.snapshot() for machine in machines.values()]
+            states = [self._final_state(gid, machine) for machine in machines.values()]
             assert states == states[:1] * len(states), f"replicas of group {gid} differ"
             workload.final(machines)
 

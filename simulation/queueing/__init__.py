@@ -4,4 +4,7 @@
 * `users.py`: the simulated producers, consumers and administrators.
 * `model.py`: a reference model that predicts the result of every command, in log order.
 * `queue_model.py`: the reference model's state for one queue.
+* `replica.py`: compares the replicas of a partition by their logical contents.
+* `files.py`: damages the payload files, and checks what they contain.
+* `sizes.py`: the small sizes and intervals that a seed selects for queue storage.
 """

@@ -7,6 +7,7 @@ module checks the guarantees that clients can observe:
   withdrawn or its TTL expired.
 * A receive that starts after an ack was confirmed never returns that message.
 * A send that is retried with the same `dedup_id` adds no second message.
+* A consumer gets the body, key and headers that were sent, also if they are read from a file.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from dss.core.machine import Machine
+from dss.core.payloads import Payloads
 from dss.core.queueing.commands import (
     Configure,
     Delivered,
@@ -26,6 +28,7 @@ from dss.core.queueing.commands import (
     SendWithOptions,
 )
 from dss.core.queueing.machine import QueueMachine
+from dss.core.queueing.receives import with_payload
 from dss.core.queueing.records import CAUSES
 from simulation.queueing import users
 from simulation.queueing.model import PartitionModel
@@ -50,13 +53,16 @@ class QueueWorkload:
         self.sim = sim
         self.gid = gid
         self.acknowledged = 0
-        self.model = PartitionModel()
+        self.model = PartitionModel(sim.plan.queues.due_items_max, sim.plan.queues.sweep_items_max)
+        sim.payload_files.models[gid] = self.model
         self.counts = self.model.counts
         self.rng = sim.world.rng("queues")
+        self.drops_dead = self.rng.choice([(), users.QUEUES, (*users.QUEUES, users.BACKLOG)])
+        """The queues whose dead letters are dropped at the end, so that the files can shrink."""
         self._users: dict[User, None] = {}
         """The simulated producers, consumers and administrators (generators) that still run."""
         self._numbers = 0
-        self._open: dict[int, Callable[[Result], None]] = {}
+        self._open: dict[int, tuple[SimNode, Callable[[Result], None]]] = {}
         self._confirmed: dict[int, bytes] = {}
         """The body of each message whose send was confirmed, by sequence number."""
         self._dedup_sequences: dict[str, int] = {}
@@ -78,6 +84,8 @@ class QueueWorkload:
         self._spawn(users.dead_letter_janitor(self))
         self._spawn(users.redriver(self))
         self._spawn(users.batcher(self))
+        self._spawn(users.backlog_producer(self))
+        self._spawn(users.backlog_consumer(self))
         for _ in range(self.sim.plan.clients):
             self._spawn(users.producer(self))
             self._spawn(users.consumer(self))
@@ -106,9 +114,11 @@ class QueueWorkload:
 
         If messages remain after the last client has finished, start a consumer to drain them.
         """
-        if self.model.message_count() and not self._users:
+        queues = self.model.queues.values()
+        remain = any(one.messages or (one.dead and one.name in self.drops_dead) for one in queues)
+        if remain and not self._users:
             self._spawn(users.drainer(self))
-        return not self.model.message_count() and not self._users
+        return not remain and not self._users
 
     def final(self, machines: dict[str, Machine]) -> None:
         model = self.model
@@ -135,7 +145,7 @@ class QueueWorkload:
 
     def next_body(self) -> bytes:
         self._numbers += 1
-        return b"%d" % self._numbers
+        return b"%d" % self._numbers + b"." * (self._numbers % 5 * 10)
 
     def record_sent(self, command: Send | SendWithOptions, body: Any) -> None:
         self.acknowledged += 1
@@ -190,20 +200,49 @@ class QueueWorkload:
         world = self.sim.world
         self._numbers += 1
         number = self._numbers
-        self._open[number] = done
+        self._open[number] = node, done
         self._transmit(lambda: node.run_now(lambda: node.propose(self.gid, number, command, self)))
         world.after(RESPONSE_TIMEOUT_MS, lambda: self._finish(number, TIMED_OUT))
 
     def respond(self, request_id: int, status: int, body: Any) -> None:
         """Send a command's result to the simulated client. Implements `engine.ports.Sink`."""
-        self._transmit(lambda: self._finish(request_id, (status, body)))
+        if request_id in self._open and isinstance(body, list) and any(d.on_disk for d in body):
+            self._read_payloads(request_id, body)
+        else:
+            self._transmit(lambda: self._finish(request_id, (status, body)))
+
+    def _read_payloads(self, request_id: int, taken: list[Delivered]) -> None:
+        """Complete a receive result on the proposing node, as the queue service does."""
+        node, damage = self._open[request_id][0], self.sim.payload_files.damage
+        assert node.engine is not None
+        wanted = [one.sequence for one in taken if one.on_disk]
+        was_damaged, left = node.node_id in damage, node.left[self.gid]
+
+        def read(found: Payloads) -> None:
+            may_fail = was_damaged or node.node_id in damage or left != node.left[self.gid]
+            complete = []
+            for one in taken:
+                if one.on_disk is None:
+                    complete.append(one)
+                elif one.sequence in found:
+                    complete.append(with_payload(one, found[one.sequence]))
+                    expected = with_payload(one, self.model.sent[one.sequence])
+                    assert complete[-1] == expected, f"{complete[-1]} is not {expected}"
+                else:
+                    assert may_fail or not self.model.exists(one.sequence), (
+                        f"{node.node_id} cannot read the payload of message {one.sequence}"
+                    )
+            self.counts["read_from_disk"] += len(found)
+            self.respond(request_id, 200, complete)
+
+        node.engine.payloads.reader.read(self.gid, wanted, read)
 
     def flush(self) -> None:
         """Do nothing, because responses are not buffered."""
 
     def _finish(self, number: int, result: Result) -> None:
-        done = self._open.pop(number, None)
-        if done is not None:
+        if number in self._open:
+            _, done = self._open.pop(number)
             self.counts["unknown"] += result[0] == 504
             done(result)
 
@@ -219,12 +258,13 @@ def _compare(node: str, machine: QueueMachine, queue: QueueModel) -> None:
     assert machine.length(queue.name) == 0, f"{node}: queue {queue.name!r} is not empty"
     found = {
         letter.sequence: (
-            letter.message.body, letter.tries, letter.died_ms, CAUSES[letter.cause], letter.reason
+            letter.size, letter.tries, letter.died_ms, CAUSES[letter.failure.cause],
+            letter.failure.reason,
         )
         for letter in machine.letters(queue.name)
     }  # fmt: skip
     expected = {
-        sequence: (each.message.body, each.message.failed, each.since_ms, each.cause, each.reason)
-        for sequence, each in queue.dead.items()
+        at: (len(each.message.body), each.message.failed, each.since_ms, each.cause, each.reason)
+        for at, each in queue.dead.items()
     }
     assert found == expected, f"{node}: dead letters of {queue.name!r} are {found}, not {expected}"

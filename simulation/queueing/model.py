@@ -8,12 +8,13 @@ and which sends are duplicates. Each queue's state is in queue_model.py.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
 import msgspec
 
 from dss.base.levels import BASE_LEVEL
+from dss.base.limits import DUE_ITEMS_MAX, SWEEP_ITEMS_MAX
 from dss.core.machine import Result, Wake
 from dss.core.queueing.commands import (
     Ack,
@@ -40,9 +41,17 @@ from dss.core.queueing.commands import (
     Settled,
     Withdraw,
     Withdrawn,
+    decode_payload,
+    encode_payload,
 )
-from dss.core.queueing.records import BACKLOG_LEVEL, QUEUES_LEVEL
-from simulation.queueing.queue_model import ModelDeadLetter, ModelMessage, QueueModel, ttl_is_next
+from dss.core.queueing.records import BACKLOG_LEVEL, QUEUES_LEVEL, with_dead_headers
+from simulation.queueing.queue_model import (
+    ModelDeadLetter,
+    ModelMessage,
+    QueueModel,
+    event_ms,
+    ttl_is_next,
+)
 
 Settling = Ack | Nack | Fail | Reject | Release | Extend
 
@@ -53,7 +62,13 @@ class PartitionModel:
     It predicts each command's result, and raises AssertionError if the real result differs.
     """
 
-    def __init__(self) -> None:
+    def __init__(
+        self, due_items_max: int = DUE_ITEMS_MAX, sweep_items_max: int = SWEEP_ITEMS_MAX
+    ) -> None:
+        self._due_items_max = due_items_max
+        self._sweep_items_max = sweep_items_max
+        self.sent: dict[int, bytes] = {}
+        """The encoded payload of every message that was ever stored, by sequence number."""
         self.counts: Counter[str] = Counter()
         self.queues: dict[str, QueueModel] = {}
         self.acked: dict[int, bytes] = {}
@@ -62,7 +77,8 @@ class PartitionModel:
         self._level = BASE_LEVEL
         self._newest = 0
         self._token = 0
-        self._now_ms = 0
+        self._expired_by_receives = 0
+        self.now_ms = 0
 
     def leader_changed(self, index: int, log_ms: int) -> None:
         """Do nothing: a leader change does not affect visibility timeouts.
@@ -72,7 +88,25 @@ class PartitionModel:
         """
 
     def level_raised(self, index: int, log_ms: int, level: int) -> None:
+        if self._level < QUEUES_LEVEL <= level:
+            for queue in self.queues.values():
+                queue.dead = dict(sorted(queue.dead.items()))
+        if (self._level, level) == (QUEUES_LEVEL, BACKLOG_LEVEL):
+            self.counts["backlog_at_level_4"] += self.message_count()
         self._level = level
+
+    def exists(self, sequence: int) -> bool:
+        """Return True if the message is still in a queue, or is a dead letter."""
+        return sequence not in self.acked and sequence not in self.discarded
+
+    def is_payload_of(self, sequence: int, payload: bytes | None) -> bool:
+        """Return True if `payload` is what was sent, apart from any dead-letter headers.
+
+        A replica stores those in the payload if it restores a snapshot below BACKLOG_LEVEL.
+        """
+        if payload is None or payload == self.sent[sequence]:
+            return payload is not None
+        return with_dead_headers(decode_payload(payload), ()) == decode_payload(self.sent[sequence])
 
     def message_count(self) -> int:
         """Return the number of messages in all queues, excluding dead letters."""
@@ -81,10 +115,10 @@ class PartitionModel:
     def applied(
         self, index: int, log_ms: int, steps: Sequence[tuple[Any, Result, Sequence[Wake]]]
     ) -> None:
-        assert log_ms >= self._now_ms, f"log time goes back at {index}"
-        self._now_ms = log_ms
-        for queue in list(self.queues.values()):
-            self._fire_timers(queue)
+        assert log_ms >= self.now_ms, f"log time goes back at {index}"
+        self.now_ms = log_ms
+        self._expired_by_receives = 0
+        self._fire_timers()
         for command, (status, body), _ in steps:
             self.counts[type(command).__name__] += 1
             if isinstance(command, Expire):
@@ -101,14 +135,31 @@ class PartitionModel:
         target = command.to if isinstance(command, Redrive) else None
         return command.queue in self.queues and (target is None or target in self.queues)
 
-    def _fire_timers(self, queue: QueueModel) -> None:
-        while (event := queue.next_event(self._now_ms)) is not None:
-            sequence = event[1]
-            message = queue.messages[sequence]
-            if ttl_is_next(message):
-                self._expire(queue, sequence)
-            else:
-                self._requeue(queue, sequence, "expired" if message.leased else "nacked")
+    def _fire_timers(self) -> None:
+        """Fire a limited number of due timers, in order of time and then of sequence number.
+
+        Below BACKLOG_LEVEL, the timers of one millisecond fire together, even beyond the limit.
+        """
+        left = self._due_items_max
+        while due := sorted(one for each in self.queues.values() for one in each.due(self.now_ms)):
+            if left <= 0:
+                self.counts["timers_postponed"] += 1
+                return
+            batch = [one for one in due if one[0] == due[0][0]]
+            for when, sequence, name in batch[: left if self._level >= BACKLOG_LEVEL else None]:
+                left -= 1
+                queue = self.queues[name]
+                message = queue.messages[sequence]
+                if event_ms(message) != when:
+                    continue  # An earlier timer has unblocked the message.
+                if ttl_is_next(message):
+                    self._expire(queue, sequence)
+                else:
+                    self._requeue(queue, sequence, "expired" if message.leased else "nacked")
+
+    def _sweep_order(self, sequences: Iterable[int]) -> list[int]:
+        """Return `sequences`, given in order of arrival, in the order that a sweep takes them."""
+        return sorted(sequences) if self._level >= BACKLOG_LEVEL else list(sequences)
 
     def _expire(self, queue: QueueModel, sequence: int) -> None:
         """Remove a message whose TTL has passed. Dead-letter it if a delivery had failed before."""
@@ -119,7 +170,7 @@ class PartitionModel:
             self.counts["lapsed"] += 1
 
     def _discard(self, queue: QueueModel, sequence: int) -> None:
-        self.discarded[sequence] = queue.take(sequence, self._now_ms).body
+        self.discarded[sequence] = queue.take(sequence, self.now_ms).body
 
     def _requeue(
         self, queue: QueueModel, sequence: int, cause: str, delay_ms: int = 0, reason: str = ""
@@ -134,11 +185,11 @@ class PartitionModel:
         if message.failed >= queue.settings.max_deliveries:
             self._dead_letter(queue, sequence, cause, reason)
         elif delay_ms:
-            message.until_ms = self._now_ms + delay_ms
+            message.until_ms = self.now_ms + delay_ms
 
     def _dead_letter(self, queue: QueueModel, sequence: int, cause: str, reason: str) -> None:
         self.counts[f"dead_{cause}"] += 1
-        message = queue.take(sequence, self._now_ms)
+        message = queue.take(sequence, self.now_ms)
         target = self.queues.get(queue.settings.dead_letter_queue or "")
         if target is not None and message.dead_headers is None:
             self.counts["moved"] += 1
@@ -152,7 +203,7 @@ class PartitionModel:
         elif self._level < QUEUES_LEVEL:
             queue.dead[sequence] = ModelDeadLetter(message, 0, None, "")
         else:
-            queue.dead[sequence] = ModelDeadLetter(message, self._now_ms, cause, reason)
+            queue.dead[sequence] = ModelDeadLetter(message, self.now_ms, cause, reason)
 
     def _reenqueue(self, queue: QueueModel, sequence: int, message: ModelMessage) -> None:
         """Add a message to `queue` as if it were new, but keep its delivery count."""
@@ -161,9 +212,10 @@ class PartitionModel:
             message.key,
             deliveries=message.deliveries,
             dead_headers=message.dead_headers,
+            headers=message.headers,
         )
         new.priority = 0 if queue.settings.ordered else message.priority
-        queue.add(sequence, new, self._now_ms)
+        queue.add(sequence, new, self.now_ms)
 
     # --- command handlers ---
 
@@ -180,7 +232,7 @@ class PartitionModel:
 
     def _add(self, queue: QueueModel, item: MessageWithOptions) -> int:
         self._newest += 1
-        sent, now_ms = item.message, self._now_ms
+        sent, now_ms = item.message, self.now_ms
         delay_ms = item.delay_ms or sent.delay_ms
         message = ModelMessage(
             sent.body,
@@ -188,7 +240,9 @@ class PartitionModel:
             not_before_ms=now_ms + delay_ms if delay_ms else 0,
             expires_ms=now_ms + item.ttl_ms if item.ttl_ms else 0,
             priority=item.priority,
+            headers=sent.headers,
         )
+        self.sent[self._newest] = encode_payload(sent)
         queue.add(self._newest, message, now_ms)
         return self._newest
 
@@ -202,13 +256,13 @@ class PartitionModel:
         sequences, duplicates = [], []
         for position, item in enumerate(command.messages):
             known = queue.ids.get(item.dedup_id or "")
-            if known and known[1] > self._now_ms - queue.settings.dedup_window_ms:
+            if known and known[1] > self.now_ms - queue.settings.dedup_window_ms:
                 sequences.append(known[0])
                 duplicates.append(position)
                 continue
             sequences.append(self._add(queue, item))
             if item.dedup_id is not None:
-                queue.ids[item.dedup_id] = (sequences[-1], self._now_ms)
+                queue.ids[item.dedup_id] = (sequences[-1], self.now_ms)
         self.counts["duplicates"] += len(duplicates)
         return SentWithOptions(tuple(sequences), tuple(duplicates))
 
@@ -218,11 +272,15 @@ class PartitionModel:
         delivered: list[Delivered] = []
         while len(delivered) < command.max and (sequence := queue.first()) is not None:
             message = queue.messages[sequence]
-            # Requeued in this entry, after its TTL passed. Expiring it unblocks its key.
-            if 0 < message.expires_ms <= self._now_ms:
+            # The message's TTL timer has not fired yet. Expiring it unblocks its key.
+            if 0 < message.expires_ms <= self.now_ms:
+                at_limit = self._expired_by_receives >= self._due_items_max
+                if at_limit and self._level >= BACKLOG_LEVEL:
+                    break
+                self._expired_by_receives += 1
                 self._expire(queue, sequence)
                 continue
-            message.leased, message.until_ms = True, self._now_ms + visibility_ms
+            message.leased, message.until_ms = True, self.now_ms + visibility_ms
             message.deliveries += 1
             self._token += self._level >= QUEUES_LEVEL
             delivered.append(
@@ -230,7 +288,7 @@ class PartitionModel:
                     sequence,
                     message.deliveries,
                     message.body,
-                    headers=message.dead_headers,
+                    headers={**(message.headers or {}), **(message.dead_headers or {})} or None,
                     key=message.key,
                     tries=message.failed + 1,
                     token=self._token,
@@ -261,9 +319,9 @@ class PartitionModel:
         self, queue: QueueModel, command: Settling, sequence: int, message: ModelMessage
     ) -> None:
         if isinstance(command, Ack):
-            self.acked[sequence] = queue.take(sequence, self._now_ms).body
+            self.acked[sequence] = queue.take(sequence, self.now_ms).body
         elif isinstance(command, Extend):
-            message.until_ms = self._now_ms + command.visibility_ms
+            message.until_ms = self.now_ms + command.visibility_ms
         elif isinstance(command, Release):
             message.leased, message.until_ms = False, 0
         elif isinstance(command, Reject):
@@ -286,10 +344,11 @@ class PartitionModel:
         return Withdrawn(tuple(missing), tuple(leased))
 
     def _purge(self, queue: QueueModel, command: Purge) -> BulkResult:
-        found = [sequence for sequence, message in queue.messages.items() if not message.leased]
-        for sequence in found:
+        found = self._sweep_order(at for at, one in queue.messages.items() if not one.leased)
+        taken = found[: self._sweep_items_max]
+        for sequence in taken:
             self._discard(queue, sequence)
-        return BulkResult(len(found), False, self._newest)
+        return BulkResult(len(taken), taken != found, self._newest)
 
     def _take_letters(
         self, queue: QueueModel, command: Redrive | DropDead
@@ -297,8 +356,10 @@ class PartitionModel:
         if command.sequences:
             found = {at: queue.dead.pop(at) for at in command.sequences if at in queue.dead}
             return found, BulkResult(len(found))
-        found, queue.dead = queue.dead, {}
-        return found, BulkResult(len(found), False, self._now_ms)
+        taken = self._sweep_order(queue.dead)[: self._sweep_items_max]
+        found = {at: queue.dead.pop(at) for at in taken}
+        self.counts["partial_sweeps"] += bool(queue.dead)
+        return found, BulkResult(len(found), bool(queue.dead), self.now_ms)
 
     def _redrive(self, queue: QueueModel, command: Redrive) -> BulkResult:
         """Requeue the dead letters of `queue`, by default into the queue in which they failed.
@@ -308,22 +369,23 @@ class PartitionModel:
         """
         letters, result = self._take_letters(queue, command)
         redriven = {sequence: letter.message for sequence, letter in letters.items()}
-        for sequence, message in list(queue.messages.items()):
-            named = not command.sequences or sequence in command.sequences
-            has_destination = self._destination(queue, command, message) is not queue
-            if (
-                named
-                and has_destination
-                and message.dead_headers is not None
-                and not message.leased
-            ):
-                redriven[sequence] = queue.take(sequence, self._now_ms)
+        origins = {
+            at: message.dead_headers["dss-dead-queue"]
+            for at in command.sequences or self._sweep_order(queue.messages)
+            if (message := queue.messages.get(at)) is not None
+            and message.dead_headers is not None
+            and not message.leased
+            and self._destination(queue, command, message) is not queue
+        }
+        moved = sorted(origins, key=origins.__getitem__)
+        taken = moved[: max(0, self._sweep_items_max - len(letters))]
+        redriven |= {sequence: queue.take(sequence, self.now_ms) for sequence in taken}
         for sequence, message in sorted(redriven.items()):
             target = self._destination(queue, command, message)
             message.dead_headers = message.dead_headers if target is queue else None
             self._reenqueue(target, sequence, message)
             self.counts["redriven"] += 1
-        return BulkResult(len(redriven), False, result.until)
+        return BulkResult(len(redriven), result.more or taken != moved, result.until)
 
     def _destination(
         self, queue: QueueModel, command: Redrive, message: ModelMessage

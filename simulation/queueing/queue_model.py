@@ -32,6 +32,7 @@ class ModelMessage(msgspec.Struct):
     expires_ms: int = 0
     priority: int = 0
     dead_headers: dict[str, str] | None = None
+    headers: dict[str, str] | None = None
 
 
 class ModelDeadLetter(msgspec.Struct, frozen=True):
@@ -71,7 +72,8 @@ class QueueModel:
                     return
                 # An earlier message was redriven. The current head waits for it, and then for the
                 # rest of its own delay.
-                other.not_before_ms, other.until_ms = other.until_ms or other.not_before_ms, 0
+                if other.until_ms:
+                    other.not_before_ms, other.until_ms = event_ms(other), 0
             self._key_heads[message.key] = sequence
         self._activate(message, now_ms)
 
@@ -99,27 +101,25 @@ class QueueModel:
         ]
         return min(found)[1] if found and not self.settings.paused else None
 
-    def next_event(self, now_ms: int) -> tuple[int, int] | None:
-        """Return (time, message sequence number) of the earliest timer that is due, or None.
+    def due(self, now_ms: int) -> list[tuple[int, int, str]]:
+        """Return (time, message sequence number, queue name) of each timer that is due.
 
         A timer is the end of a message's visibility timeout, delay or TTL.
         """
-        events = [
-            (when, sequence)
+        return [
+            (when, sequence, self.name)
             for sequence, message in self.messages.items()
-            if 0 < (when := _event_ms(message)) <= now_ms
+            if (message.until_ms or message.expires_ms)
+            and 0 < (when := event_ms(message)) <= now_ms
         ]
-        return min(events, default=None)
 
 
 def ttl_is_next(message: ModelMessage) -> bool:
     """Return True if the message's next timed event is its expiry, not a lease or delay ending."""
-    return (
-        not message.leased and message.expires_ms > 0 and _event_ms(message) == message.expires_ms
-    )
+    return not message.leased and message.expires_ms > 0 and event_ms(message) == message.expires_ms
 
 
-def _event_ms(message: ModelMessage) -> int:
+def event_ms(message: ModelMessage) -> int:
     if message.leased or not message.expires_ms:
         return message.until_ms
     return min(message.until_ms or message.expires_ms, message.expires_ms)

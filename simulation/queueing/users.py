@@ -43,6 +43,8 @@ ORDERED: Final = "ordered"
 DEAD: Final = "dead"
 """The queue that the other queues sometimes use as their `dead_letter_queue`."""
 QUEUES: Final = (PLAIN, ORDERED, DEAD)
+BACKLOG: Final = "backlog"
+"""The queue whose messages and dead letters stay across many snapshots."""
 KEYS: Final = ("a", "b", None)
 WAITING_MAX: Final = 60
 """Producers pause above this backlog, because the reference model scans every message repeatedly.
@@ -59,7 +61,7 @@ def administrator(load: QueueWorkload) -> User:
     version = 0
     while True:
         version += 1
-        for queue in QUEUES:
+        for queue in (*QUEUES, BACKLOG):
             status = 0
             while status != 200:
                 settings = _settings(load, queue, old=status == 409)
@@ -90,17 +92,25 @@ def _settings(load: QueueWorkload, queue: str, old: bool) -> QueueSettings:
     )
 
 
+def _waiting(load: QueueWorkload, names: Sequence[str]) -> int:
+    return sum(len(queue.messages) for name, queue in load.model.queues.items() if name in names)
+
+
+def _message(load: QueueWorkload, delay_ms: int) -> Message:
+    body = load.next_body()
+    headers = {"number": body.decode()} if load.rng.random() < 0.3 else None
+    return Message(body, headers=headers, key=load.rng.choice(KEYS), delay_ms=delay_ms)
+
+
 def producer(load: QueueWorkload) -> User:
     rng = load.rng
     while True:
         yield load.think()
-        if load.model.message_count() > WAITING_MAX:
+        if _waiting(load, QUEUES) > WAITING_MAX:
             continue
         queue = rng.choice([PLAIN, PLAIN, ORDERED, ORDERED, DEAD])
-        messages = tuple(
-            Message(load.next_body(), key=rng.choice(KEYS), delay_ms=rng.choice([0, 0, 0, 300]))
-            for _ in range(rng.choice([1, 1, 3]))
-        )
+        count = rng.choice([1, 1, 3])
+        messages = tuple(_message(load, rng.choice([0, 0, 0, 300])) for _ in range(count))
         command: Send | SendWithOptions = Send(queue, 1, messages)
         if rng.random() < 0.5:
             command = SendWithOptions(queue, 1, tuple(_with_options(load, one) for one in messages))
@@ -220,7 +230,7 @@ def batcher(load: QueueWorkload) -> User:
     while True:
         yield 3 * load.think()
         queue = rng.choice([PLAIN, PLAIN, ORDERED, DEAD])
-        if load.model.message_count() <= WAITING_MAX:
+        if _waiting(load, QUEUES) <= WAITING_MAX:
             command = SendBodies(
                 queue, 1, [load.next_body() for _ in range(rng.choice([3, 9, 20]))]
             )
@@ -241,6 +251,34 @@ def batcher(load: QueueWorkload) -> User:
             if status == 200:
                 named = ack.expand().deliveries
                 load.record_acked([one for at, one in enumerate(named) if at not in body.stale])
+
+
+def backlog_producer(load: QueueWorkload) -> User:
+    """Keep the backlog queue full. A few of its messages are delayed for much of the run."""
+    rng = load.rng
+    while True:
+        yield rng.expovariate(1.0) * 150.0
+        if _waiting(load, [BACKLOG]) <= WAITING_MAX:
+            delays = rng.choices([0, 4_000, 15_000], [20, 2, 1], k=rng.choice([2, 12]))
+            command = Send(BACKLOG, 1, tuple(_message(load, delay_ms) for delay_ms in delays))
+            status, body = yield command
+            if status == 200:
+                load.record_sent(command, body)
+
+
+def backlog_consumer(load: QueueWorkload) -> User:
+    """Consume the oldest part of the backlog in bursts, and leave a few dead letters behind."""
+    rng = load.rng
+    while True:
+        yield rng.expovariate(1.0) * 500.0
+        status, taken = yield Receive(BACKLOG, rng.choice([3, 20]), 2_000)
+        if status != 200 or not taken:
+            continue
+        receipts = [(one.sequence, one.deliveries) for one in taken]
+        if rng.random() < 0.3:
+            yield Reject(BACKLOG, (receipts.pop(rng.randrange(len(receipts))),))
+        if receipts:
+            yield from acknowledge(load, BACKLOG, tuple(receipts))
 
 
 def dead_letter_janitor(load: QueueWorkload) -> User:
@@ -269,7 +307,7 @@ def redriver(load: QueueWorkload) -> User:
 
 
 def drainer(load: QueueWorkload) -> User:
-    """Resume every queue, and receive and acknowledge its messages, at the end of a run."""
+    """Resume and drain every queue at the end of a run, and drop some queues' dead letters."""
     for name, queue in list(load.model.queues.items()):
         if queue.settings.paused:
             settings = msgspec.structs.replace(queue.settings, paused=False)
@@ -278,3 +316,6 @@ def drainer(load: QueueWorkload) -> User:
         if status == 200 and taken:
             receipts = tuple((one.sequence, one.deliveries) for one in taken)
             yield from acknowledge(load, name, receipts)
+        for _ in range(20):
+            if queue.dead and name in load.drops_dead:
+                yield DropDead(name)

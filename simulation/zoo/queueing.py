@@ -10,10 +10,26 @@ from unittest import mock
 import msgspec
 
 from dss.core.machine import Result
-from dss.core.queueing import snapshots
+from dss.core.queueing import blocks, settlements
+from dss.core.queueing.blocks import Block
 from dss.core.queueing.commands import Ack, Nack, Release, Withdraw
+from dss.core.queueing.index import MessageIndex, Span
 from dss.core.queueing.machine import QueueMachine
-from dss.core.queueing.records import LEASED, READY, DeadLetter, Queue, Record, RecordBatch
+from dss.core.queueing.queue import Queue
+from dss.core.queueing.records import LEASED, NO_FAILURE, READY, Record
+from dss.core.queueing.timers import Timers
+
+
+def _after_restore(damage: Callable[[QueueMachine, Queue], None]) -> Any:
+    """Return a patch that applies `damage` to each queue of a restored snapshot."""
+    original = QueueMachine._load
+
+    def broken(self: QueueMachine, data: bytes) -> None:
+        original(self, data)
+        for queue in self._queues.values():
+            damage(self, queue)
+
+    return mock.patch.object(QueueMachine, "_load", broken)
 
 
 @contextlib.contextmanager
@@ -33,25 +49,24 @@ def tries_lost_in_a_snapshot() -> Iterator[None]:
 
     Deliveries that a consumer returned unprocessed then count as failed attempts.
     """
-    original = snapshots._record
 
-    def broken(item: snapshots.RecordState) -> Record:
-        return original(msgspec.structs.replace(item, tries=None))
+    def damage(machine: QueueMachine, queue: Queue) -> None:
+        for record in list(queue.messages.records()):
+            queue.messages.update(msgspec.structs.replace(record, tries=record.deliveries))
 
-    with mock.patch.object(snapshots, "_record", broken):
+    with _after_restore(damage):
         yield
 
 
 @contextlib.contextmanager
 def leased_message_lost_in_a_snapshot() -> Iterator[None]:
     """Planted bug: drop leased messages when a snapshot is restored."""
-    original = snapshots.restore_queue
 
-    def broken(saved: snapshots.QueueState) -> Queue:
-        kept = [row for row in saved.records if snapshots._decode_row(row).state != LEASED]
-        return original(msgspec.structs.replace(saved, records=kept))
+    def damage(machine: QueueMachine, queue: Queue) -> None:
+        for record in [each for each in queue.messages.records() if each.state == LEASED]:
+            machine._dequeue(queue, queue.messages.row(record.sequence))
 
-    with mock.patch("dss.core.queueing.machine.restore_queue", broken):
+    with _after_restore(damage):
         yield
 
 
@@ -74,7 +89,7 @@ def stale_receipt_is_accepted() -> Iterator[None]:
 
     def broken(self: QueueMachine, command: Ack) -> Result:
         queue = self._queues.get(command.queue)
-        held = queue.records if queue is not None else {}
+        held = {one.sequence: one for one in queue.messages.records()} if queue else {}
         newest = tuple(
             (at, held[at].deliveries if at in held else number) for at, number in command.deliveries
         )
@@ -101,32 +116,29 @@ def one_attempt_too_few() -> Iterator[None]:
 @contextlib.contextmanager
 def retry_unblocks_its_key() -> Iterator[None]:
     """Planted bug: a message that awaits a retry is overtaken by others with its ordering key."""
-    original = QueueMachine._delay
+    original = QueueMachine._requeue
 
-    def broken(self: QueueMachine, queue: Queue, record: Record, until_ms: int) -> None:
-        original(self, queue, record, until_ms)
-        if (
-            queue.key_queues is not None
-            and record.tries
-            and queue.key_queues.get(record.message.key or "")
-        ):
-            self._advance_key(queue, record.message.key or "")
+    def broken(self: QueueMachine, queue: Queue, record: Record, delay_ms: int, *args: Any) -> None:
+        original(self, queue, record, delay_ms, *args)
+        following = next(queue.keys.blocked(record.key), None) if queue.keys else None
+        if delay_ms and following is not None:
+            overtaking = queue.messages[following]
+            self._activate(queue, overtaking)
+            queue.messages.update(overtaking)
 
-    with mock.patch.object(QueueMachine, "_delay", broken):
+    with mock.patch.object(QueueMachine, "_requeue", broken):
         yield
 
 
 @contextlib.contextmanager
 def key_order_lost_in_a_snapshot() -> Iterator[None]:
     """Planted bug: a snapshot restore reverses the order of the messages of each ordering key."""
-    original = Queue.rebuild_indexes
 
-    def broken(self: Queue) -> None:
-        original(self)
-        for key_queue in (self.key_queues or {}).values():
-            key_queue.reverse()
+    def damage(machine: QueueMachine, queue: Queue) -> None:
+        for chunks in queue.keys._blocked.values() if queue.keys else ():
+            chunks[0].reverse()
 
-    with mock.patch.object(Queue, "rebuild_indexes", broken):
+    with _after_restore(damage):
         yield
 
 
@@ -146,12 +158,11 @@ def extend_by_half() -> Iterator[None]:
 @contextlib.contextmanager
 def dedup_ids_lost_in_a_snapshot() -> Iterator[None]:
     """Planted bug: a snapshot restore loses the dedup ids, so a retried send is stored twice."""
-    original = snapshots.restore_queue
 
-    def broken(saved: snapshots.QueueState) -> Queue:
-        return original(msgspec.structs.replace(saved, ids=[]))
+    def damage(machine: QueueMachine, queue: Queue) -> None:
+        queue.dedup_ids.clear()
 
-    with mock.patch("dss.core.queueing.machine.restore_queue", broken):
+    with _after_restore(damage):
         yield
 
 
@@ -162,7 +173,7 @@ def acked_message_frees_its_dedup_id() -> Iterator[None]:
 
     def broken(self: QueueMachine, queue: Queue, dedup_id: str) -> int | None:
         found = original(self, queue, dedup_id)
-        return found if found in queue.records else None
+        return found if found is not None and queue.messages.find(found) else None
 
     with mock.patch.object(QueueMachine, "_find_duplicate", broken):
         yield
@@ -171,13 +182,13 @@ def acked_message_frees_its_dedup_id() -> Iterator[None]:
 @contextlib.contextmanager
 def expired_message_is_delivered() -> Iterator[None]:
     """Planted bug: deliver a message although its TTL has expired."""
+    original = QueueMachine._make_ready
 
-    def broken(self: QueueMachine, queue: Queue, record: Record, state: int) -> None:
-        queue.counts[state] += 1
-        record.state, record.due_ms = state, 0
-        record.options = None
+    def broken(self: QueueMachine, queue: Queue, record: Record) -> None:
+        original(self, queue, record)
+        record.due_ms = 0
 
-    with mock.patch.object(QueueMachine, "_set_state", broken):
+    with mock.patch.object(QueueMachine, "_make_ready", broken):
         yield
 
 
@@ -186,7 +197,7 @@ def failed_message_expires_without_a_dead_letter() -> Iterator[None]:
     """Planted bug: a message that failed and then expires is deleted, not dead-lettered."""
 
     def broken(self: QueueMachine, queue: Queue, record: Record) -> None:
-        self._delete(queue, record)
+        self._delete(queue, queue.messages.row(record.sequence))
 
     with mock.patch.object(QueueMachine, "_expire_message", broken):
         yield
@@ -200,12 +211,9 @@ def leased_message_is_withdrawn() -> Iterator[None]:
     def broken(self: QueueMachine, command: Withdraw) -> Result:
         queue = self._queues.get(command.queue)
         for sequence in command.sequences if queue is not None else ():
-            record = queue.records.get(sequence) if queue is not None else None
+            record = queue.messages.get(sequence) if queue is not None else None
             if queue is not None and record is not None and record.state == LEASED:
-                queue.counts[LEASED] -= 1
-                queue.counts[READY] += 1
-                queue.tombstones -= 1
-                record.state = READY
+                queue.messages.update(msgspec.structs.replace(record, state=READY))
         return original(self, command)
 
     with mock.patch.object(QueueMachine, "_withdraw", broken):
@@ -217,40 +225,25 @@ def redriven_message_keeps_its_tries() -> Iterator[None]:
     """Planted bug: a redriven message keeps its attempt count, so one failure dead-letters it."""
     original = QueueMachine._enqueue_letter
 
-    def broken(
-        self: QueueMachine, queue: Queue, letter: DeadLetter, message: Any, *, moved: bool
-    ) -> None:
-        original(self, queue, letter, message, moved=moved)
-        self._single_record(queue, letter.sequence).tries = letter.tries
+    def broken(self: QueueMachine, queue: Queue, record: Record, headers: Any, moved: bool) -> None:
+        tries = record.tries
+        original(self, queue, record, headers, moved=moved)
+        queue.messages.update(msgspec.structs.replace(record, tries=tries))
 
     with mock.patch.object(QueueMachine, "_enqueue_letter", broken):
         yield
 
 
 @contextlib.contextmanager
-def redriven_record_breaks_the_heap() -> Iterator[None]:
-    """Planted bug: stored messages (`Record`) cannot be compared, so a tie in a heap raises.
-
-    A tie can occur when a dead letter is requeued while one of the queue's heaps still has an old
-    entry for that message.
-    """
-
-    def broken(self: Record, other: Record) -> Any:
-        return NotImplemented
-
-    with mock.patch.object(Record, "__lt__", broken):
-        yield
-
-
-@contextlib.contextmanager
 def failure_cause_lost_in_a_snapshot() -> Iterator[None]:
     """Planted bug: a snapshot restore loses the cause and reason of dead letters."""
-    original = snapshots._letter
 
-    def broken(item: snapshots.RecordState) -> DeadLetter:
-        return original(msgspec.structs.replace(item, cause=0, reason=""))
+    def damage(machine: QueueMachine, queue: Queue) -> None:
+        for letter in list(queue.dead.in_order()):
+            queue.dead.remove(queue.dead.row(letter.sequence))
+            queue.dead.add(msgspec.structs.replace(letter, failure=NO_FAILURE))
 
-    with mock.patch.object(snapshots, "_letter", broken):
+    with _after_restore(damage):
         yield
 
 
@@ -277,7 +270,7 @@ def paused_queue_delivers() -> Iterator[None]:
 
     def broken(self: QueueMachine, command: Any) -> Result:
         queue = self._queues.get(command.queue)
-        if queue is None or not queue.requeued:
+        if queue is None or not any(record.tries for record in queue.messages.records()):
             return original(self, command)
         settings = queue.settings
         queue.settings = msgspec.structs.replace(settings, paused=False)
@@ -290,34 +283,60 @@ def paused_queue_delivers() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def range_ack_starts_at_its_batch() -> Iterator[None]:
-    """Planted bug: an ack for the middle of a stored batch deletes from the batch's start instead.
+def range_ack_skips_the_lease_check() -> Iterator[None]:
+    """Planted bug: acknowledge a whole range of messages if only its first one is leased."""
+    original = settlements._leased_span
 
-    Other consumers may still be processing the deleted messages.
-    """
-    original = QueueMachine._remove_range
+    def broken(queue: Queue, first: int, count: int, deliveries: int) -> Span | None:
+        return original(queue, first, count, deliveries) and queue.messages.find(first, count)
 
-    def broken(
-        self: QueueMachine, queue: Queue, batch: RecordBatch, first: int, count: int
-    ) -> RecordBatch:
-        return original(self, queue, batch, batch.sequence, count)
-
-    with mock.patch.object(QueueMachine, "_remove_range", broken):
+    with mock.patch.object(settlements, "_leased_span", broken):
         yield
 
 
 @contextlib.contextmanager
-def batch_attempt_is_not_counted() -> Iterator[None]:
-    """Planted bug: reset the attempt count when a delivered batch is split into single messages.
+def timer_lost_when_rows_move() -> Iterator[None]:
+    """Planted bug: a block that gets rows in a split or merge does not get their timers."""
 
-    Each message can then be delivered once more than the queue's limit allows.
-    """
-    original = RecordBatch.record
+    def broken(self: MessageIndex, source: Block, start: int, target: Block) -> None:
+        target.take_rows(source, start)
 
-    def broken(self: RecordBatch, sequence: int) -> Record:
-        return msgspec.structs.replace(original(self, sequence), tries=0)
+    with mock.patch.object(MessageIndex, "_move_rows", broken):
+        yield
 
-    with mock.patch.object(RecordBatch, "record", broken):
+
+@contextlib.contextmanager
+def snapshot_reuses_a_changed_block() -> Iterator[None]:
+    """Planted bug: keep a block's packed form after a deadline has changed, as in an extend."""
+    original = MessageIndex.update
+
+    def broken(self: MessageIndex, record: Record) -> None:
+        span = self.row(record.sequence)
+        packed, states = span.block._packed, bytes(span.block.states)
+        original(self, record)
+        if states == span.block.states and span.has(blocks.DUE):
+            span.block._packed = packed
+
+    with mock.patch.object(MessageIndex, "update", broken):
+        yield
+
+
+@contextlib.contextmanager
+def simultaneous_timers_exceed_the_limit() -> Iterator[None]:
+    """Planted bug: fire all timers of one millisecond in one entry, as feature level 3 does."""
+    original = Timers.first_due
+
+    def broken(self: Timers, now_ms: int, limit: int | None) -> Any:
+        return original(self, now_ms, None)
+
+    with mock.patch.object(Timers, "first_due", broken):
+        yield
+
+
+@contextlib.contextmanager
+def sweep_keeps_the_arrival_order() -> Iterator[None]:
+    """Planted bug: keep the order of arrival at feature level 4, whose snapshots omit it."""
+    with mock.patch.object(MessageIndex, "forget_arrival"):
         yield
 
 
@@ -337,10 +356,12 @@ BUGS: Final[tuple[Callable[[], Any], ...]] = (
     failed_message_expires_without_a_dead_letter,
     leased_message_is_withdrawn,
     redriven_message_keeps_its_tries,
-    redriven_record_breaks_the_heap,
     failure_cause_lost_in_a_snapshot,
     delivery_token_lost_in_a_snapshot,
     paused_queue_delivers,
-    range_ack_starts_at_its_batch,
-    batch_attempt_is_not_counted,
+    range_ack_skips_the_lease_check,
+    timer_lost_when_rows_move,
+    snapshot_reuses_a_changed_block,
+    simultaneous_timers_exceed_the_limit,
+    sweep_keeps_the_arrival_order,
 )

@@ -1,0 +1,290 @@
+"""Damages the payload files of the simulated nodes, and checks what those files contain.
+
+Unless a node has injected damage that is not repaired yet, these rules hold:
+
+* The node's files contain the payloads of every snapshot that it recovers or installs, and
+  of its durable snapshot whenever it deletes a file.
+* The node needs no other replica to read an existing message, and reports no damage.
+
+After the faults end, all damage must be repaired. After the queues are drained, the files must
+shrink to about what the remaining dead letters need.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from dss.core.payloads import LivePayloads, Payloads
+from dss.core.queueing.commands import Expire
+from dss.core.queueing.machine import QueueMachine
+from dss.core.queueing.snapshots import LiveBlocks
+from dss.engine.engine import Engine
+from dss.engine.group import NULL_SINK, Group
+from dss.engine.payload_files import GroupFiles, Range
+from dss.storage.payloads import PayloadFile, PayloadStore, decode_file
+from simulation.disk import SimFiles
+from simulation.queueing.model import PartitionModel
+from simulation.queueing.sizes import FILE_OVERHEAD_BYTES
+from simulation.simnode import SimNode
+
+if TYPE_CHECKING:
+    from simulation.raftsim import Simulation
+
+POLL_INTERVAL_MS: Final = 200.0
+SETTLE_MS_MAX: Final = 60_000.0
+"""Without faults, the nodes must repair their files, or reclaim them, within this time."""
+
+
+class Damage(msgspec.Struct):
+    """Injected damage to some files of one group, on the disk with the id `incarnation`."""
+
+    incarnation: str
+    gid: int
+    names: list[str]
+
+
+class PayloadFiles:
+    """Injects faults into the payload files of all nodes, and checks the files.
+
+    Attributes:
+        models: the reference model of each Raft group that is a queue partition.
+        damage: the injected damage that is not repaired yet, by node id.
+    """
+
+    def __init__(self, sim: Simulation) -> None:
+        self._sim = sim
+        self._plan = sim.plan.queues
+        self._rng = sim.world.rng("payload files")
+        self.models: dict[int, PartitionModel] = {}
+        self.damage: dict[str, Damage] = {}
+        self.counts: Counter[str] = Counter()
+        self._ever_damaged: set[str] = set()
+        """The ids of the disks that have had injected damage."""
+
+    def start(self) -> None:
+        if self.models:
+            self._poll()
+            self._schedule_fault()
+
+    # --- counting ---
+
+    def attach(self, node: SimNode, engine: Engine) -> None:
+        """Configure a new engine, and watch its compactions, catch-ups, reads and deletions."""
+        if not self.models:
+            return
+        manager: Any = engine.payloads
+        self._plan.configure(manager)
+        fetch, rebuild, read = manager.fetch, manager._rebuild, manager.reader._read_from_peers
+        remove = manager.store.remove
+
+        def counting(event: str, done: Callable[[bool], None], complete: bool) -> None:
+            self.counts[event] += complete
+            done(complete)
+
+        def fetching(group: Group, ranges: Sequence[Range], done: Callable[[bool], None]) -> None:
+            self._interrupt_catch_up(node, group)
+            fetch(group, ranges, partial(counting, "catch_up_fetches", done))
+
+        def rebuilding(state: GroupFiles, ranges: Any, compact: bool, done: Any) -> None:
+            done = partial(counting, "compactions", done) if compact else done
+            rebuild(state, ranges, compact, done)
+
+        def reading(state: GroupFiles, wanted: list[int], found: Payloads, done: Any) -> None:
+            def finished(payloads: Payloads) -> None:
+                self.counts["peer_reads"] += any(each in payloads for each in wanted)
+                done(payloads)
+
+            model, newest = self.models[state.group.gid], state.machine.payloads.newest
+            unread = [each for each in wanted if each <= newest and model.exists(each)]
+            assert not unread or node.incarnation in self._ever_damaged, (
+                f"{node.node_id} cannot read the payloads of {unread} from its own files"
+            )
+            read(state, wanted, found, finished)
+
+        def removing(files: Sequence[PayloadFile]) -> None:
+            remove(files)
+            for gid in sorted({file.group for file in files} & manager.groups.keys()):
+                self._check_durable_snapshot(node, engine, gid)
+
+        manager.fetch, manager._rebuild = fetching, rebuilding
+        manager.reader._read_from_peers, manager.store.remove = reading, removing
+
+    def detach(self, node: SimNode, engine: Engine) -> None:
+        """Add the counters of an engine that is about to be discarded."""
+        self.counts["spilled_bytes"] += engine.payloads.spilled_bytes
+        self.counts["repairs"] += engine.payloads.repaired
+        assert not engine.payloads.reader.damaged or node.incarnation in self._ever_damaged, (
+            f"{node.node_id} reported damage to its payload files, but none was injected"
+        )
+
+    # --- faults ---
+
+    def _schedule_fault(self) -> None:
+        if self._plan.fault_every_ms and self._sim.plan.kinds and self._sim.chaos.active:
+            delay_ms = self._rng.expovariate(1.0) * self._plan.fault_every_ms
+            self._sim.world.after(delay_ms, self._inject_fault)
+
+    def _inject_fault(self) -> None:
+        self._schedule_fault()
+        sim, rng = self._sim, self._rng
+        gid = rng.choice(list(self.models))
+        nodes = sim.leaders(gid) if rng.random() < 0.5 else list(sim.nodes.values())
+        node = rng.choice(nodes) if nodes else None
+        state = node.engine.payloads.groups.get(gid) if node and node.engine else None
+        if node is None or state is None or not state.files or not sim.chaos.active:
+            return
+        kind = rng.choice(["corrupt", "corrupt", "truncate", "lose", "crash", "error"])
+        if kind == "crash":
+            node.snapshot_files.crash_after(rng.randrange(1, 12))
+        elif kind == "error" and "disk_error" in sim.plan.kinds:
+            node.snapshot_files.fail_after(rng.randrange(1, 12))
+        elif kind == "error" or not self._damage(node, state, kind):
+            return
+        sim.chaos.counts[f"payload_{kind}"] += 1
+
+    def _damage(self, node: SimNode, state: GroupFiles, kind: str) -> bool:
+        """Damage some files of `node`, unless a majority could then lack a payload."""
+        members, rng, disk = self._sim.chaos.members, self._rng, node.snapshot_files
+        if node.node_id in members.endangered or not members.may_lose(node):
+            return False
+        files = rng.sample(state.files, min(len(state.files), rng.choice([1, 3, 10])))
+        members.endangered[node.node_id] = None
+        self._ever_damaged.add(node.incarnation)
+        names = [file.name for file in files]
+        self.damage[node.node_id] = Damage(node.incarnation, state.group.gid, names)
+        for file in files:
+            offset = rng.randrange(file.size)
+            if kind == "lose":
+                disk.lose(file.name)
+            elif kind == "truncate":
+                disk.cut(file.name, offset)
+            else:
+                disk.flip(file.name, offset, rng.randrange(8))
+        if rng.random() < 0.3:
+            self._sim.chaos.died(node, power=False)
+        return True
+
+    def _interrupt_catch_up(self, node: SimNode, group: Group) -> None:
+        """Possibly crash a node that has begun to fetch the payloads of the leader's snapshot."""
+        chaos = self._sim.chaos
+
+        def crash() -> None:
+            if chaos.active and group.incoming is not None:
+                chaos.counts["crash_in_catch_up"] += 1
+                chaos.died(node)
+
+        if self._rng.random() < self._plan.catch_up_crash_chance:
+            node.later(self._rng.expovariate(1.0) * 50.0, crash)
+
+    def _poll(self) -> None:
+        self._sim.world.after(POLL_INTERVAL_MS, self._poll)
+        for name, damage in list(self.damage.items()):
+            node = self._sim.nodes[name]
+            if node.incarnation != damage.incarnation:
+                del self.damage[name]  # The node stays endangered until it has rejoined.
+            elif self._is_repaired(node, damage):
+                del self.damage[name]
+                del self._sim.chaos.members.endangered[name]
+
+    def _is_repaired(self, node: SimNode, damage: Damage) -> bool:
+        state = node.engine.payloads.groups.get(damage.gid) if node.engine else None
+        if state is None or not set(damage.names).isdisjoint(node.snapshot_files.names()):
+            return False
+        if state.writing.busy or any(file.name in damage.names for file in state.files):
+            return False
+        needs = [state.live, state.machine.live_payloads(), *(state.saved or ())[1:]]
+        return not any(self._lacking(node.snapshot_files, damage.gid, live) for live in needs)
+
+    # --- checks ---
+
+    def _lacking(self, disk: SimFiles, gid: int, live: LivePayloads) -> list[int]:
+        """Return the sequence numbers in `live` whose payloads a restart would not find on `disk`.
+
+        A file may omit a message that a committed entry has deleted, because the file may come from
+        a replica that has applied that entry.
+        """
+        wanted = live.sequences(0, live.through)
+        if not wanted:
+            return []
+        model, stored, covered = self.models[gid], Payloads(), set[int]()
+        for file in PayloadStore(disk.copy()).open_group(gid):
+            try:
+                stored |= decode_file(gid, disk.contents(file.name))[2]
+            except ValueError:
+                continue
+            covered.update(range(file.after + 1, file.through + 1))
+        return [
+            each
+            for each in wanted
+            if each not in covered
+            or (model.exists(each) and not model.is_payload_of(each, stored.get(each)))
+        ]
+
+    def check_restored(self, name: str, gid: int, machine: QueueMachine, installed: bool) -> None:
+        """Check that a node has the payloads of a snapshot, even if the power fails now."""
+        if name not in self.damage:
+            disk = self._sim.nodes[name].snapshot_files.crash(self._rng)
+            lacking = self._lacking(disk, gid, machine.live_payloads())
+            verb = "installed" if installed else "recovered"
+            assert not lacking, f"{name} {verb} a snapshot, but lacks the payloads of {lacking}"
+
+    def _check_durable_snapshot(self, node: SimNode, engine: Engine, gid: int) -> None:
+        index = engine.wal.durable_snapshot(gid)
+        if index and node.node_id not in self._sim.chaos.members.endangered:
+            live = LiveBlocks.of_snapshot(engine.snapshots.load(gid, index))
+            lacking = self._lacking(node.snapshot_files, gid, live)
+            assert not lacking, f"{node.node_id} deleted {lacking}, which its snapshot needs"
+
+    def check_repaired(self) -> None:
+        """Wait for all repairs, then check that every replica has the payloads of its messages."""
+        self._wait(lambda: f"{self.damage} was not repaired" if self.damage else "")
+        for node, state in self._replicas():
+            gid, machine = state.group.gid, node.machine(state.group.gid)
+            assert isinstance(machine, QueueMachine)
+            machine.check_invariants()  # Every message that is not spilled must be in the buffer.
+            for sequence, payload in machine.payloads.items():
+                assert self.models[gid].is_payload_of(sequence, payload), (node.node_id, sequence)
+            lacking = self._lacking(node.snapshot_files, gid, machine.live_payloads())
+            assert not lacking, f"{node.node_id} lacks the payloads of {lacking} after the heal"
+
+    def check_reclaimed(self) -> None:
+        """Wait until no node has much more in its files than its remaining messages need."""
+
+        def excess() -> str:
+            found = next(filter(None, (self._excess(*each) for each in self._replicas())), "")
+            for gid in self.models if found else ():
+                # Only a snapshot frees files, and a snapshot needs a new entry.
+                for leader in self._sim.leaders(gid):
+                    leader.run_now(partial(leader.propose, gid, 0, Expire(), NULL_SINK))
+            return found
+
+        self._wait(excess)
+
+    def _excess(self, node: SimNode, state: GroupFiles) -> str:
+        disk, prefix = node.snapshot_files, f"{state.group.gid:010d}-"
+        names = [name for name in disk.names() if name.startswith(prefix) and ".pay" in name]
+        if names != sorted(file.name for file in state.files):
+            return f"{node.node_id} has not deleted all unused files of {names}"
+        size, needed = sum(len(disk.contents(name)) for name in names), state.spilled_bytes
+        # A file is rewritten once it is half garbage, and a few deletions cause no snapshot.
+        allowed = 3 * (needed + self._plan.spill_bytes_min) + FILE_OVERHEAD_BYTES * len(names)
+        if size > (allowed if state.machine.payload_bytes else 0):
+            return f"{node.node_id} needs {needed} bytes, but keeps {size} in {names}"
+        return ""
+
+    def _replicas(self) -> Iterator[tuple[SimNode, GroupFiles]]:
+        for node in self._sim.nodes.values():
+            for state in node.engine.payloads.groups.values() if node.engine else ():
+                yield node, state
+
+    def _wait(self, problem: Callable[[], str]) -> None:
+        world = self._sim.world
+        until = world.now + SETTLE_MS_MAX
+        while found := problem():
+            assert world.now < until, found
+            world.run_until(world.now + 500.0)

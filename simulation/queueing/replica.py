@@ -1,0 +1,113 @@
+"""Compares the replicas of a queue partition by their logical contents.
+
+Replicas may differ in which payloads they have spilled, in how their rows are divided into blocks,
+and in which expired deduplication ids they still store. Their snapshots and receive results
+therefore cannot be compared byte by byte.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+
+import msgspec
+
+from dss.core.machine import Result, SnapshotData
+from dss.core.payloads import LivePayloads, PayloadBuffer
+from dss.core.queueing.commands import Delivered
+from dss.core.queueing.machine import QueueMachine
+from dss.core.queueing.receives import with_payload
+from dss.core.queueing.records import QUEUES_LEVEL, Record
+from simulation.witness import ObservedInPieces, Witness
+
+
+def _rows(records: Iterable[Record]) -> list[Record]:
+    """Return `records`, without the difference between removed and absent dead-letter headers.
+
+    A snapshot below feature level 4 does not preserve that difference.
+    """
+    rows = list(records)
+    for row in rows:
+        row.failure_id = 0
+        if row.failure.headers == ():
+            row.failure = msgspec.structs.replace(row.failure, headers=None)
+    return rows
+
+
+def logical_state(machine: QueueMachine, log_ms: int) -> bytes:
+    """Encode everything that the replicas of a partition must agree on at time `log_ms`."""
+    queues = [
+        (
+            (name, queue.incarnation, queue.version, queue.settings, queue.counters),
+            _rows(queue.messages.in_order()),
+            # Below QUEUES_LEVEL, a snapshot does not preserve the order of the dead letters.
+            _rows(queue.dead.in_order() if machine.level >= QUEUES_LEVEL else queue.dead.records()),
+            list(queue.dedup_ids.entries(log_ms - queue.settings.dedup_window_ms)),
+        )
+        for name, queue in sorted(machine._queues.items())
+    ]
+    return msgspec.msgpack.encode((machine.level, machine._sequence, machine._token, queues))
+
+
+class ObservedPartition(ObservedInPieces):
+    """The `Observed` wrapper of a queue partition. Implements `PayloadMachine`.
+
+    Args:
+        sent: the payload of every message, by sequence number.
+        restored: called after a snapshot has replaced the state, with True if it is the leader's.
+    """
+
+    inner: QueueMachine
+
+    def __init__(
+        self,
+        node: str,
+        inner: QueueMachine,
+        witness: Witness,
+        sent: Mapping[int, bytes],
+        restored: Callable[[bool], None],
+    ) -> None:
+        super().__init__(node, inner, witness)
+        self._sent = sent
+        self._restored = restored
+
+    def _comparable(self, result: Result) -> Result:
+        status, body = result
+        if not (isinstance(body, list) and body and isinstance(body[0], Delivered)):
+            return result
+        return status, [
+            one if one.on_disk is None else with_payload(one, self._sent[one.sequence])
+            for one in body
+        ]
+
+    def _state(self, log_ms: int) -> bytes:
+        self.inner.check_invariants()
+        self.inner.shrink()  # A real node does this on a timer.
+        return logical_state(self.inner, log_ms)
+
+    def restore(self, data: SnapshotData) -> None:
+        self.inner.restore(data)
+        self._restored(False)
+
+    def prepare(self, data: SnapshotData) -> Callable[[], None]:
+        replace = self.inner.prepare(data)
+
+        def install() -> None:
+            replace()
+            self._restored(True)
+
+        return install
+
+    @property
+    def payloads(self) -> PayloadBuffer:
+        return self.inner.payloads
+
+    @property
+    def can_spill(self) -> bool:
+        return self.inner.can_spill
+
+    @property
+    def payload_bytes(self) -> int:
+        return self.inner.payload_bytes
+
+    def live_payloads(self, snapshot: SnapshotData | None = None) -> LivePayloads:
+        return self.inner.live_payloads(snapshot)

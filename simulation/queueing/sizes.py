@@ -1,0 +1,71 @@
+"""Scales the sizes and intervals of queue storage down, so that a short run reaches them."""
+
+from __future__ import annotations
+
+import contextlib
+import random
+from collections.abc import Iterator
+from typing import Final
+from unittest import mock
+
+from dss.base.levels import BASE_LEVEL
+from dss.base.limits import MIB
+from dss.core.queueing.records import QUEUES_LEVEL
+from dss.engine.payloads import PayloadManager
+
+FILE_OVERHEAD_BYTES: Final = 64
+
+
+class QueuePlan:
+    """The randomly drawn parameters of a seed that apply only if it has a queue workload."""
+
+    def __init__(self, rng: random.Random) -> None:
+        # A buffered payload counts as about 200 bytes in these sizes.
+        self.budget_bytes = rng.choice([2_000, 10_000, MIB])
+        self.spill_bytes_min = rng.choice([1, 1_000, 4_000])
+        self.file_bytes = rng.choice([1_500, 5_000, 20_000])
+        self.page_bytes = rng.choice([1, 500, 2_000])
+        self.chunk_bytes = rng.choice([200, 1_000, MIB])
+        self.cache_bytes = rng.choice([0, 2_000, MIB])
+        self.block_rows = rng.choice([2, 4, 16, 512])
+        self.due_items_max = rng.choice([2, 5, 1_000])
+        self.sweep_items_max = rng.choice([3, 10, 1_000])
+        self.maintain_every_ms = rng.choice([20, 100, 300])
+        self.old_level = rng.choice([BASE_LEVEL, QUEUES_LEVEL, QUEUES_LEVEL])
+        """The feature level of the release from which the nodes are upgraded."""
+        self.upgrade_share = rng.choice([0.3, 0.6, 1.25])
+        """The duration of a rolling upgrade, as a fraction of the fault phase."""
+        self.fault_every_ms = rng.choice([0.0, 200.0, 200.0, 1_000.0])
+        """The mean time between faults of the payload files, or 0 if there are none."""
+        self.catch_up_crash_chance = rng.choice([0.0, 0.5])
+        self.short_log = rng.random() < 0.5
+        """Whether the log is compacted so early that a lagging replica needs a snapshot."""
+
+    def configure(self, payloads: PayloadManager) -> None:
+        payloads.budget_bytes = self.budget_bytes
+        payloads.spill_bytes_min = self.spill_bytes_min
+        payloads.file_bytes = self.file_bytes
+        payloads.store.page_bytes = self.page_bytes
+        payloads.reader.chunk_bytes = self.chunk_bytes
+
+    @contextlib.contextmanager
+    def constants(self) -> Iterator[None]:
+        """Replace the product's constants for the duration of a run."""
+        values = {
+            "base.limits.PAYLOAD_CACHE_BYTES": self.cache_bytes,
+            "base.limits.PAYLOAD_SCRUB_EVERY_MS": 5_000,
+            "base.limits.SNAPSHOT_KEEP_MS": 10_000,
+            "core.queueing.index.BLOCK_ROWS": self.block_rows,
+            "core.queueing.settlements.DUE_ITEMS_MAX": self.due_items_max,
+            "core.queueing.receives.DUE_ITEMS_MAX": self.due_items_max,
+            "core.queueing.sends.SWEEP_ITEMS_MAX": self.sweep_items_max,
+            "core.queueing.dead_letters.SWEEP_ITEMS_MAX": self.sweep_items_max,
+            "engine.payloads.MAINTAIN_EVERY_MS": self.maintain_every_ms,
+            "engine.payloads.RETRY_MS": 1_000,
+            "engine.payloads.SCRUB_PAUSE_MS": 100,
+            "engine.payload_files.FILE_OVERHEAD_BYTES": FILE_OVERHEAD_BYTES,
+        }
+        with contextlib.ExitStack() as stack:
+            for name, value in values.items():
+                stack.enter_context(mock.patch(f"dss.{name}", value))
+            yield
