@@ -197,16 +197,24 @@ class PayloadReader:
 
         def finish() -> None:
             for file in files:
-                file.readers -= 1
-            for file, error in errors.items():
-                if not file.damaged:
-                    file.damaged = True
-                    self.report_damage(
-                        self._groups[file.group], file.after, file.through, error.message
-                    )
+                self._end_read(file, errors.get(file))
             done()
 
         self._engine.hooks.offload(work, finish)
+
+    def verify(self, file: PayloadFile) -> None:
+        """Verify all of `file` in a thread, and schedule its repair if it is damaged."""
+        errors: list[CorruptData | None] = []
+        file.readers += 1
+        self._engine.hooks.offload(
+            lambda: errors.append(self._store.verify(file)), lambda: self._end_read(file, errors[0])
+        )
+
+    def _end_read(self, file: PayloadFile, error: CorruptData | None) -> None:
+        file.readers -= 1
+        if error is not None and not file.damaged:
+            file.damaged = True
+            self.report_damage(self._groups[file.group], file.after, file.through, error.message)
 
     def report_damage(self, state: GroupFiles, after: int, through: int, problem: str) -> None:
         """Log that a range of payloads is damaged or lost, and schedule its repair."""

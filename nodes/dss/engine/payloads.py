@@ -278,13 +278,12 @@ class PayloadManager:
             return
         self._scrub_at_ms = now_ms + SCRUB_PAUSE_MS
         since_ms = now_ms - limits.PAYLOAD_SCRUB_EVERY_MS
-        for state in self.groups.values():
-            for file in state.files:
-                if file.checked_ms is None or file.checked_ms <= since_ms:
-                    file.checked_ms = now_ms
-                    pages = [(file, number) for number in range(len(file.ends))]
-                    self.reader.read_pages(pages, lambda page, payloads: None, lambda: None)
-                    return
+        files = (file for state in self.groups.values() for file in state.files)
+        # Take the least recently verified file, so that none is left out if there are too many.
+        file = min(files, key=lambda one: one.checked_ms or 0, default=None)
+        if file is not None and (file.checked_ms or since_ms) <= since_ms:
+            file.checked_ms = now_ms
+            self.reader.verify(file)
 
     # --- repair, compaction and catch-up -------------------------------------------------
 

@@ -6,7 +6,7 @@ stays complete. It consists of pages, each with its own CRC32C, and ends with a 
 docs/internals/disk-format.md describes the format.
 
 A file is written under a temporary name, synced and renamed, like a snapshot. All methods block.
-`write`, `read_pages` and `remove` may run in several threads at once.
+`write`, `read_pages`, `verify` and `remove` may run in several threads at once.
 """
 
 from __future__ import annotations
@@ -231,6 +231,15 @@ class PayloadStore:
             except ValueError as error:
                 pages.append(self._damage(file, number, str(error)))
         return pages
+
+    def verify(self, file: PayloadFile) -> CorruptData | None:
+        """Read the whole file, including its page table. Return the damage, if there is any."""
+        try:
+            with contextlib.closing(self.files.open(file.name, create=False)) as opened:
+                decode_file(file.group, opened.pread(file.size, 0))
+        except (OSError, ValueError) as error:
+            return CorruptData(f"{self.files.where}/{file.name}: {error}")
+        return None
 
     def _damage(self, file: PayloadFile, page: int, problem: str) -> CorruptData:
         where = f"{self.files.where}/{file.name} at byte {file.page_start(page)}"
