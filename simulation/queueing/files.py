@@ -48,6 +48,14 @@ class Damage(msgspec.Struct):
     names: list[str]
 
 
+def _read(disk: SimFiles, gid: int, name: str) -> Payloads | None:
+    """Return the payloads in a file, or None if it is lost or damaged."""
+    try:
+        return decode_file(gid, disk.contents(name))[2]
+    except (KeyError, ValueError):
+        return None
+
+
 class PayloadFiles:
     """Injects faults into the payload files of all nodes, and checks the files.
 
@@ -193,12 +201,15 @@ class PayloadFiles:
 
     def _is_repaired(self, node: SimNode, damage: Damage) -> bool:
         state = node.engine.payloads.groups.get(damage.gid) if node.engine else None
-        if state is None or not set(damage.names).isdisjoint(node.snapshot_files.names()):
+        if state is None or state.writing.busy:
             return False
-        if state.writing.busy or any(file.name in damage.names for file in state.files):
+        disk = node.snapshot_files
+        present = {*disk.names(), *(file.name for file in state.files)}
+        # After a restart, a new file may get the name of a lost one.
+        if any(_read(disk, damage.gid, name) is None for name in damage.names if name in present):
             return False
         needs = [state.live, state.machine.live_payloads(), *(state.saved or ())[1:]]
-        return not any(self._lacking(node.snapshot_files, damage.gid, live) for live in needs)
+        return not any(self._lacking(disk, damage.gid, live) for live in needs)
 
     # --- checks ---
 
@@ -213,11 +224,9 @@ class PayloadFiles:
             return []
         model, stored, covered = self.models[gid], Payloads(), set[int]()
         for file in PayloadStore(disk.copy()).open_group(gid):
-            try:
-                stored |= decode_file(gid, disk.contents(file.name))[2]
-            except ValueError:
-                continue
-            covered.update(range(file.after + 1, file.through + 1))
+            if (payloads := _read(disk, gid, file.name)) is not None:
+                stored |= payloads
+                covered.update(range(file.after + 1, file.through + 1))
         return [
             each
             for each in wanted

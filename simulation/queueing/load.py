@@ -22,6 +22,7 @@ from dss.core.payloads import Payloads
 from dss.core.queueing.commands import (
     Configure,
     Delivered,
+    DropDead,
     Message,
     QueueSettings,
     Send,
@@ -92,6 +93,8 @@ class QueueWorkload:
 
     def stop(self) -> None:
         """Stop all simulated clients abruptly, without acknowledging the messages they hold."""
+        if self.sim.upgrades.level < DropDead.since_level:
+            self.drops_dead = ()
         self._users = {}
 
     def burst(self, node: SimNode) -> None:

@@ -30,7 +30,7 @@ class QueuePlan:
         self.block_rows = rng.choice([2, 4, 16, 512])
         self.due_items_max = rng.choice([2, 5, 1_000])
         self.sweep_items_max = rng.choice([3, 10, 1_000])
-        self.maintain_every_ms = rng.choice([20, 100, 300])
+        self.maintain_every_ms = rng.choice([20, 100, 1_000])
         self.old_level = rng.choice([BASE_LEVEL, QUEUES_LEVEL, QUEUES_LEVEL])
         """The feature level of the release from which the nodes are upgraded."""
         self.upgrade_share = rng.choice([0.3, 0.6, 1.25])

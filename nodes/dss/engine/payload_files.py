@@ -69,8 +69,8 @@ class GroupFiles:
         """True while a repair or compaction is running."""
         self.checked_memory = 0
         """The buffer's memory when the node last compared all buffers with its budget."""
-        self.peak_bytes = self.spilled_bytes
-        """The most bytes of spilled payloads that the state has needed since the last snapshot."""
+        self.stored_bytes = self.spilled_bytes
+        """The spilled bytes that the last snapshot needed, plus those that were spilled since."""
         self._generation = max((file.generation for file in files), default=0)
 
     @property
@@ -82,6 +82,16 @@ class GroupFiles:
     def spillable(self) -> int:
         """The memory that a spill would free."""
         return self.machine.payloads.memory if self.machine.can_spill else 0
+
+    @property
+    def has_surplus_files(self) -> bool:
+        """True if a restart or catch-up has left files for payloads that are in the buffer again.
+
+        A snapshot says nothing about such files, so they can be freed only after a spill.
+        """
+        buffer = self.machine.payloads
+        through = self.files[-1].through if self.files else 0
+        return self.machine.can_spill and buffer.spilled < through <= buffer.newest
 
     def new_file(self, after: int, through: int) -> PayloadFile:
         self._generation += 1

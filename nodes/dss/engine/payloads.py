@@ -99,13 +99,15 @@ class PayloadManager:
     def live_now(self, group: Group) -> LivePayloads | None:
         """Return the spilled payloads that the group needs, right after a snapshot was encoded."""
         state = self.groups.get(group.gid)
-        return None if state is None else state.machine.live_payloads()
+        if state is None:
+            return None
+        state.stored_bytes = state.spilled_bytes
+        return state.machine.live_payloads()
 
     def snapshot_saved(self, group: Group, live: LivePayloads | None) -> None:
         """Record what the group's new snapshot needs. Its WAL record is not durable yet."""
         if live is not None:
-            state = self.groups[group.gid]
-            state.saved, state.peak_bytes = (group.snapshot_index, live), state.spilled_bytes
+            self.groups[group.gid].saved = (group.snapshot_index, live)
 
     def missing_from(self, group: Group) -> Callable[[SnapshotData], list[Range]]:
         """Return a thread-safe function that lists the ranges that a snapshot needs and lacks."""
@@ -124,9 +126,11 @@ class PayloadManager:
     # --- spilling ------------------------------------------------------------------------
 
     def should_spill(self, group: Group) -> bool:
-        """Return True if the group's buffer is too large to be part of a snapshot."""
+        """Return True if the group's buffer must be spilled before a snapshot."""
         state = self.groups.get(group.gid)
-        return state is not None and state.spillable >= self.spill_bytes_min
+        return state is not None and (
+            state.spillable >= self.spill_bytes_min or state.has_surplus_files
+        )
 
     def spill_if_due(self, group: Group) -> None:
         """Spill the largest buffers if all of them together exceed the node's budget."""
@@ -159,6 +163,7 @@ class PayloadManager:
         state.spilling = True
         buffer = state.machine.payloads
         payloads, through = buffer.copy(), buffer.newest
+        size = buffer.size
         # After a restart, the files that were written since the last snapshot already exist.
         gaps = state.gaps(buffer.spilled, through)
         written: list[PayloadFile] = []
@@ -177,6 +182,7 @@ class PayloadManager:
             for file in written:
                 self._add(state, file)
                 self.spilled_bytes += file.size
+            state.stored_bytes += size
             buffer.evict(through)
             state.spilling, state.checked_memory = False, 0
             state.writing.release()
@@ -223,16 +229,16 @@ class PayloadManager:
 
     def _needs_snapshot(self, state: GroupFiles, now_ms: int) -> bool:
         """Check whether a snapshot would free files, or might end a repair that keeps failing."""
-        needed = state.spilled_bytes
-        state.peak_bytes = max(state.peak_bytes, needed)
-        freed = state.peak_bytes - needed
+        freed = state.stored_bytes - state.spilled_bytes
         if now_ms < state.retry_at_ms <= now_ms + MAINTAIN_EVERY_MS:
             return True  # A user may have deleted the messages that no replica can supply.
         if not state.files or state.saved is not None:
             return False
+        if state.has_surplus_files:
+            return True
         if not state.machine.payload_bytes:
             return state.surveyed is state.live and now_ms >= state.held_until_ms
-        return freed >= max(self.spill_bytes_min, state.peak_bytes // SHRINK_DIVISOR)
+        return freed >= max(self.spill_bytes_min, state.stored_bytes // SHRINK_DIVISOR)
 
     def _survey(self, state: GroupFiles) -> None:
         live, files = state.live, list(state.files)

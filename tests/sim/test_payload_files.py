@@ -1,0 +1,86 @@
+"""Tests that the simulation reaches the rare events of payload storage, and what it found there."""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from itertools import islice
+
+import pytest
+
+from dss.core.queueing.commands import Configure, Message, Purge, QueueSettings, Send
+from dss.engine.group import NULL_SINK
+from dss.engine.payload_files import FILE_OVERHEAD_BYTES
+from simulation.plan import Plan, seeds_with
+from simulation.raftsim import Simulation
+from simulation.runner import Work, run_seed
+from simulation.upgrades import NEW
+from simulation.zoo.search import SECONDS
+
+QUEUE_SEED = 9
+
+
+@pytest.mark.slow
+def test_queue_seeds__reach_every_payload_event(caplog):
+    caplog.set_level(logging.CRITICAL, "dss")
+    missing = {
+        "spilled_bytes", "read_from_disk", "compactions", "repairs", "catch_up_fetches",
+        "peer_reads", "backlog_at_level_4", "timers_postponed", "partial_sweeps", "payload_corrupt",
+        "payload_truncate", "payload_lose", "payload_error", "payload_crash", "crash_in_catch_up",
+    }  # fmt: skip
+    for seed in islice(seeds_with("queues", 1), 60):
+        outcome = run_seed(Work(seed, SECONDS))
+        assert not outcome.failure, f"seed {seed}: {outcome.failure}"
+        missing -= set(Counter(outcome.totals) + Counter(outcome.faults))
+        if not missing:
+            break
+    assert not missing
+
+
+class OneNode:
+    """A node without faults or clients, whose log alone causes no snapshots."""
+
+    def __init__(self):
+        plan = Plan.of(QUEUE_SEED)
+        plan.nodes, plan.joins_ms, plan.sync_ms = 1, 0.0, 0.0
+        plan.snapshot_every_entries, plan.log_budget_bytes = 100_000, None
+        plan.queues.budget_bytes = plan.queues.spill_bytes_min = 10_000
+        self.sim = Simulation(QUEUE_SEED, plan=plan)
+        self.sim.chaos.active = False
+        self.sim.upgrades.scenario = NEW
+        self.sim.upgrades.start()
+        self.node = self.sim.nodes["n1"]
+        self.node.start()
+        self.wait(3_000)
+        for queue in ("kept", "purged"):
+            self.propose(Configure(queue, 1, 1, QueueSettings()))
+        self.propose(Send("kept", 1, (Message(b"old"),)))
+
+    def wait(self, ms):
+        self.sim.world.run_until(self.sim.world.now + ms)
+
+    def propose(self, command):
+        self.node.propose(1, 0, command, NULL_SINK)
+        self.wait(40)
+
+    def spill_and_purge(self):
+        """Spill and delete messages between two runs of the node's maintenance."""
+        self.wait(self.node.engine.payloads._maintain_at_ms - self.node.now_ms() + 200)
+        self.propose(Send("purged", 1, (Message(bytes(1_000)),) * 50))
+        assert self.file_bytes() > 50_000
+        self.propose(Purge("purged"))
+
+    def file_bytes(self):
+        disk = self.node.snapshot_files
+        return sum(len(disk.contents(name)) for name in disk.names() if name.endswith(".pay"))
+
+
+@pytest.mark.parametrize("restart", [False, True])
+def test_payloads_deleted_right_after_their_spill__are_reclaimed(restart):
+    one = OneNode()
+    one.spill_and_purge()
+    if restart:  # The replayed messages are deleted again before the node would spill them.
+        one.node.crash()
+        one.node.start()
+    one.wait(10_000)
+    assert 0 < one.file_bytes() <= FILE_OVERHEAD_BYTES  # A smaller file is not worth rewriting.
