@@ -21,6 +21,7 @@ from dss.base.levels import FEATURE_LEVEL
 from dss.base.limits import MIB
 from dss.core.machine import join_items
 from dss.core.meta.machine import MetaMachine
+from dss.core.payloads import Payloads
 from dss.core.raft.messages import Configuration, Member
 from dss.engine.levels import refusal
 from dss.engine.ports import Admission
@@ -44,6 +45,7 @@ class Group:
         configuration: the current membership. All members see a change immediately.
         last_known: the membership as each removed node last saw it.
         ends: the last log index of each node.
+        spilled: the payloads that the members have spilled. They all read from this one copy.
     """
 
     def __init__(self) -> None:
@@ -52,6 +54,7 @@ class Group:
         self.configuration = Configuration(())
         self.last_known: dict[str, Configuration] = {}
         self.ends: dict[str, int] = {}
+        self.spilled: Payloads = {}
         self.leader: str | None = None
         self.index = 0
 
@@ -72,6 +75,8 @@ class World:
         """Nodes that receive no data from the Raft groups they join, and so remain learners."""
         self.bootstrapped: list[tuple[str, int]] = []
         """A (node, Raft group) pair for each time that a node bootstrapped a group."""
+        self.spills = False
+        """If True, a partition at feature level 4 spills its payloads after every log entry."""
         self.settings = {"partitions": 8, **settings}
         self.configs: dict[str, NodeConfig] = {}
         self.list_nodes(locks, queues)
@@ -145,6 +150,9 @@ class World:
             )
             applied = machine.apply(group.index, self.now_ms(), machine.codec.decode(payload))
             machine.check_invariants()
+            if self.spills and number != META_GROUP and machine.can_spill:
+                group.spilled |= machine.payloads.copy()
+                machine.payloads.evict(machine.payloads.newest)
             if node_id == group.leader:
                 results = applied
         self.notify_applied(number)
@@ -354,6 +362,14 @@ class FakeConsensus:
     async def read(self, group: int) -> None:
         if not self.is_leader(group):
             raise NoQuorum("not the leader")
+
+    async def read_payloads(self, group: int, sequences: Sequence[int]) -> Payloads:
+        buffered = self.machine(group).payloads.get(sequences)
+        found = dict(zip(sequences, buffered, strict=True))
+        if None in buffered:
+            await asyncio.sleep(0)
+        spilled = self.world.groups[group].spilled
+        return {n: payload for n in sequences if (payload := found[n] or spilled.get(n))}
 
     def leader_of(self, group: int) -> str | None:
         found = self.world.groups.get(group)

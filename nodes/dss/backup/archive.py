@@ -198,7 +198,7 @@ def _copy_group(source: Source, group: int, folder: Location, progress: Progress
 def _live_payloads(group: int, data: bytes) -> LivePayloads:
     try:
         return LiveBlocks.of_snapshot(data) if group >= FIRST_PARTITION_GROUP else LiveBlocks(0, ())
-    except ValueError as error:
+    except (msgspec.MsgspecError, ValueError) as error:
         raise CorruptData(f"the state of group {group} cannot be loaded: {error}") from error
 
 

@@ -58,8 +58,8 @@ def discard_partial_seed(config: NodeConfig) -> None:
 def _empty_data_dir(config: NodeConfig) -> Iterator[Path]:
     """Lock the node's empty data directory, and yield the path.
 
-    Raise ConfigProblem if the directory already has data. Files left by an interrupted restore are
-    deleted first, and the directory is fsynced after the `with` block.
+    Raise ConfigProblem if the directory already has data. The directory is fsynced after the
+    `with` block.
     """
     path = Path(config.data_dir)
     with (

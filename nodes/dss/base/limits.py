@@ -549,15 +549,15 @@ which there are usually 1,024.
 """
 QUEUE_LENGTH_MAX: Final = 10_000_000
 """The number of messages in one queue, summed over its partitions. The same limit applies
-separately to its dead letters. Both are held in memory.
+separately to its dead letters. Each message has a row in the index, which is held in memory.
 """
 PARTITION_MESSAGES_MAX: Final = 500_000
-"""The number of messages in one partition, across all queues. They are held in memory, and this
-many take about 150 MB without their bodies.
+"""The number of messages in one partition, across all queues, below feature level 4. From that
+level on, the nodes' memory and disk space are the limit instead.
 """
 PARTITION_BYTES_MAX: Final = 128 * MIB
-"""Message bodies are held in memory and in the partition's snapshot. Above this size, sends fail
-with `queue_full`.
+"""Below feature level 4, message bodies are held in memory and in the partition's snapshot, and
+sends fail with `queue_full` above this size. From that level on, this limit does not apply.
 """
 QUEUE_BYTES_MAX: Final = 2**53 - 1
 """The largest `max_bytes` of a queue: the largest integer that a JSON number represents exactly."""
@@ -579,8 +579,8 @@ DEDUP_WINDOW_MS_DEFAULT: Final = 300_000
 keeps retrying.
 """
 DEDUP_IDS_MAX: Final = 100_000
-"""This many `dedup_id`s take about 25 MB per partition. At the limit, sends with a new id fail with
-`dedup_full`.
+"""Below feature level 4, a partition remembers this many `dedup_id`s, which take about 25 MB, and
+sends with a further id fail with `dedup_full`. From that level on, the nodes' memory is the limit.
 """
 DEDUP_SWEEP_MS_MAX: Final = 60_000
 """An expired `dedup_id` stays in memory for at most this long."""
@@ -589,8 +589,8 @@ QUEUE_EXPIRES_MS_MIN: Final = 60_000
 expire during a node restart or a long poll.
 """
 RECORD_BATCH_MESSAGES_MIN: Final = 8
-"""The fewest messages that are stored together as one record batch. Fewer messages are cheaper to
-store individually.
+"""The fewest messages without options that are sent as one list of bodies, and the fewest receipts
+that are acknowledged as ranges. Fewer are cheaper to encode individually.
 """
 SWEEP_ITEMS_MAX: Final = 1_000
 """How many messages one log entry purges, redrives or drops, so that it applies within a few
@@ -601,10 +601,10 @@ HEADERS_MAX: Final = 32
 DEAD_LETTER_HEADERS_ADDED: Final = 4
 """How many headers are added to a message when it moves to a `dead_letter_queue`."""
 HEADER_CHARS_MAX: Final = 1_024
-"""Header names and values are metadata, and are held in memory with every message."""
+"""Header names and values are metadata. They are stored and delivered with every message."""
 DUE_ITEMS_MAX: Final = 1_000
-"""How many expired visibility timeouts and message delays one log entry processes. Those that are
-due in the same millisecond are processed together, even above this limit.
+"""How many expired visibility timeouts, delays and TTLs one log entry processes. Below feature
+level 4, those that are due in the same millisecond are processed together, even above this limit.
 """
 LONG_POLLS_MAX: Final = 10_000
 """The number of long polls waiting on one node. Each uses memory, so further receives get 429. A
@@ -619,7 +619,7 @@ FORWARDED_READ_RETRY_MS: Final = 25
 
 # --- a queue node's memory and disk ---
 QUEUE_MEMORY_MIB_MIN: Final = 128
-"""The smallest QUEUE_MEMORY_MIB: it leaves about 40 MiB for messages."""
+"""The smallest QUEUE_MEMORY_MIB: it leaves about 32 MiB for the index of the messages."""
 QUEUE_MEMORY_MIB_MAX: Final = 1_048_576
 """The largest QUEUE_MEMORY_MIB. A larger setting was probably meant as bytes."""
 NODE_BASE_BYTES: Final = 56 * MIB

@@ -85,7 +85,7 @@ class StateFetcher:
                 found = self._request(url, path)
                 if isinstance(found, Response):
                     self._exporter = url
-                    return self._verify_payloads(group, after, found)
+                    return self._verify_payloads(group, after, through, found)
             if time.monotonic() >= deadline_s:
                 message = f"no backup was created: group {group}: {found}"
                 raise CliError(message, EXIT_TRY_AGAIN, "unavailable")
@@ -126,15 +126,17 @@ class StateFetcher:
                 f"{response.endpoint} is not in cluster {self.cluster_id!r}: check --endpoints"
             )
 
-    def _verify_payloads(self, group: int, after: int, response: Response) -> tuple[int, Payloads]:
+    def _verify_payloads(
+        self, group: int, after: int, through: int, response: Response
+    ) -> tuple[int, Payloads]:
         self._check_cluster(response)
         try:
-            start, through, payloads = decode_file(group, response.body)
-            if start != after or through <= after:
+            start, end, payloads = decode_file(group, response.body)
+            if start != after or not after < end <= through:
                 raise ValueError("another range")
         except ValueError as error:
             raise CliError(f"group {group}: {error} from {response.endpoint}") from error
-        return through, payloads
+        return end, payloads
 
     def _verify(self, group: int, response: Response) -> Part:
         """Check a downloaded state's cluster id and checksum, and return its manifest entry."""

@@ -6,6 +6,7 @@ from dss.core.locks.commands import Acquire, SessionCreate
 from dss.core.locks.machine import LockMachine
 from dss.core.meta.commands import Partition, PutQueue, RegisterNode, Replica, SetTable
 from dss.core.meta.machine import MetaMachine
+from dss.core.payloads import Payloads
 from dss.core.queueing.commands import Configure, Message, QueueSettings, Receive, Send
 from dss.core.queueing.machine import QueueMachine
 from dss.storage.manifest import Part, digest
@@ -32,6 +33,30 @@ class States:
             machine.set_level(1, 0, level)
             machine.apply(2, LOG_MS, commands[group])
 
-    def fetch(self, group: int) -> tuple[Part, bytes]:
+    def state(self, group: int) -> tuple[Part, bytes]:
         data = self.machines[group].snapshot()
         return Part(group, 2, LOG_MS, len(data), digest(data)), data
+
+
+class SpilledStates(States):
+    """A cluster at feature level 4 with six spilled messages and a buffered one.
+
+    Attributes:
+        spilled: the payloads in the partition's files.
+        requests: where each requested range of payloads started.
+    """
+
+    def __init__(self) -> None:
+        super().__init__(level=4)
+        self.partition = self.machines[16]
+        self.partition.apply(3, LOG_MS, [Send("q", 3, (Message(b"more"),) * 3)])
+        self.spilled = self.partition.payloads.copy()
+        self.partition.payloads.evict(6)
+        self.partition.apply(4, LOG_MS, [Send("q", 3, (Message(b"buffered"),))])
+        self.requests: list[int] = []
+
+    def payloads(self, group: int, after: int, through: int) -> tuple[int, Payloads]:
+        """Return the payloads of the next two sequence numbers."""
+        self.requests.append(after)
+        end = min(through, after + 2)
+        return end, {n: payload for n, payload in self.spilled.items() if after < n <= end}

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import json
 import secrets
 
 import pytest
-from backup_states import States
+from backup_states import LOG_MS, SpilledStates, States
+from msgspec.structs import replace
 from s3_server import BUCKET, s3_server
 
-from dss.backup.archive import create_backup, verify
+from dss.backup.archive import EXPORT_ATTEMPTS, create_backup, verify
 from dss.backup.locations import Folder, open_location
 from dss.backup.retention import Pruned, prune
 from dss.base.errors import (
@@ -21,8 +23,9 @@ from dss.base.errors import (
 )
 from dss.core.meta.commands import Partition, Replica
 from dss.core.meta.machine import MetaMachine
-from dss.core.queueing.commands import Message, Send
+from dss.core.queueing.commands import Message, Send, Withdraw
 from dss.storage.manifest import MANIFEST_NAME, decode_manifest, encode_manifest
+from dss.storage.payloads import decode_file
 
 
 @pytest.fixture(scope="module")
@@ -43,7 +46,7 @@ def location(request, tmp_path):
 
 
 def test_backup__is_read_back_and_damage_is_named(location):
-    made = create_backup(location, "team/a", States().fetch)
+    made = create_backup(location, "team/a", States())
     folder = location.child(made.name)
     assert verify(folder) == made
     assert (made.partitions, made.queues, made.messages, made.counter_max) == (1, 1, 3, 3)
@@ -58,12 +61,104 @@ def test_backup__is_read_back_and_damage_is_named(location):
         verify(folder)
 
 
+def _payloads_in(folder):
+    """Return the payloads of all payload files in a backup."""
+    files = [name for name in sorted(folder.file_sizes()) if name.endswith(".pay")]
+    return {n: one for name in files for n, one in decode_file(16, folder.read(name))[2].items()}
+
+
+def test_spilled_payloads__are_copied_and_a_damaged_file_is_named(location):
+    states, sizes = SpilledStates(), []
+    made = create_backup(location, "a", states, progress=sizes.append)
+    folder = location.child(made.name)
+    assert (verify(folder), made.messages, made.feature_level) == (made, 7, 4)
+    assert (_payloads_in(folder), len(made.parts[0].payloads)) == (states.spilled, 3)
+    assert sum(sizes) == made.size == sum(map(len, map(folder.read, (f.file for f in made.files))))
+    file = made.parts[0].payloads[0].file
+    folder.write(file, folder.read(file).replace(b"ready", b"reedy"))
+    with pytest.raises(CorruptData, match=f"{file} is damaged"):
+        verify(folder)
+    folder.remove([file])
+    with pytest.raises(CorruptData, match=f"{file} is missing"):
+        verify(folder)
+
+
+def test_payloads_of_deleted_messages__are_not_copied(tmp_path):
+    states = SpilledStates()
+    states.partition.apply(5, LOG_MS, [Withdraw("q", (2, 3, 4, 6))])
+    made = create_backup(Folder(tmp_path), "a", states)
+    assert list(_payloads_in(Folder(tmp_path / made.name))) == [1, 5]
+    assert len(made.parts[0].payloads) == 2
+
+
+def test_payloads_are_deleted_midway__the_partition_is_exported_again(location):
+    class Draining(SpilledStates):
+        def payloads(self, group, after, through):
+            if after == 4 and 5 in self.spilled:
+                self.partition.apply(5, LOG_MS, [Withdraw("q", (3, 4, 5))])
+                self.spilled = {n: self.spilled[n] for n in (1, 2, 6)}
+            return super().payloads(group, after, through)
+
+    states = Draining()
+    made = create_backup(location, "a", states)
+    folder = location.child(made.name)
+    assert (verify(folder).messages, _payloads_in(folder)) == (4, states.spilled)
+    assert set(folder.file_sizes()) == {MANIFEST_NAME, *(each.file for each in made.files)}
+
+
+def test_payload_stays_missing__the_backup_fails_and_leaves_nothing(tmp_path):
+    states = SpilledStates()
+    del states.spilled[6]
+    with pytest.raises(Unavailable, match="no backup was created: group 16"):
+        create_backup(Folder(tmp_path), "a", states)
+    assert (states.requests.count(0), list(tmp_path.iterdir())) == (EXPORT_ATTEMPTS, [])
+
+
+def test_cluster_fails_midway__the_backup_leaves_nothing(location):
+    class Failing(SpilledStates):
+        def payloads(self, group, after, through):
+            if after:
+                raise Unavailable("no node responds")
+            return super().payloads(group, after, through)
+
+    with pytest.raises(Unavailable, match="no node responds"):
+        create_backup(location, "a", Failing())
+    assert not any(location.child(name).file_sizes() for name in location.list_folders())
+
+
+def test_retention__deletes_payload_files_and_does_not_count_a_backup_that_lacks_one(location):
+    old, kept, lacking, newest = (
+        create_backup(location, "a", SpilledStates(), lock_disks=lambda: {"a"}) for _ in range(4)
+    )
+    location.child(lacking.name).remove([lacking.parts[0].payloads[1].file])
+    assert prune(location, newest, 2).deleted == [old.name]
+    assert location.child(old.name).file_sizes() == {}
+    assert verify(location.child(kept.name)) == kept
+
+
+def test_manifest_below_level_4__has_only_the_fields_that_earlier_releases_wrote(tmp_path):
+    made = create_backup(Folder(tmp_path), "a", States())
+    file = json.loads((tmp_path / made.name / MANIFEST_NAME).read_bytes())
+    assert file["format_version"] == 1
+    assert {tuple(part) for part in file["backup"]["parts"]} == {
+        ("group", "index", "log_ms", "size", "sha256")
+    }
+
+
+@pytest.mark.parametrize("name", ["../1.pay", "/1.pay", "1.pay\n", MANIFEST_NAME])
+def test_manifest_names_a_file_that_is_no_payload_file__is_refused(tmp_path, name):
+    made = create_backup(Folder(tmp_path), "a", SpilledStates())
+    part = replace(made.parts[0], payloads=(replace(made.parts[0].payloads[0], file=name),))
+    with pytest.raises(CorruptData):
+        decode_manifest(encode_manifest(replace(made, parts=(part, *made.parts[1:]))), "there")
+
+
 def _take(location, locks="a", queues="q", cluster_id="a/b", sent=0):
     """Back up a cluster. Each letter of `locks` and `queues` is the id of one disk."""
     states = States()
     states.machines[0].table = (Partition(tuple(Replica(disk, disk) for disk in queues)),)
     states.machines[16].apply(3, 5_000, [Send("q", 3, (Message(b"more"),))] * sent)
-    return create_backup(location, cluster_id, states.fetch, lock_disks=lambda: set(locks))
+    return create_backup(location, cluster_id, states, lock_disks=lambda: set(locks))
 
 
 def test_retention__deletes_only_complete_older_backups_of_this_cluster(location):
@@ -111,7 +206,7 @@ def test_backups_without_disk_ids__are_never_deleted_and_delete_nothing(tmp_path
 
 def test_cluster_recreated_during_a_backup__the_backup_belongs_to_neither(tmp_path):
     disks = iter([{"old"}, {"new"}])
-    made = create_backup(Folder(tmp_path), "a", States().fetch, lock_disks=lambda: next(disks))
+    made = create_backup(Folder(tmp_path), "a", States(), lock_disks=lambda: next(disks))
     assert made.lock_disks == ()
 
 
@@ -127,7 +222,7 @@ def test_upload__has_the_checksum_that_object_lock_requires(s3):
 def test_read_back_differs__the_backup_fails_and_leaves_nothing(tmp_path, monkeypatch):
     monkeypatch.setattr(Folder, "read", lambda self, name: b"other")
     with pytest.raises(CorruptData):
-        create_backup(Folder(tmp_path), "a", States().fetch)
+        create_backup(Folder(tmp_path), "a", States())
     assert not list(tmp_path.iterdir())
 
 
@@ -135,12 +230,12 @@ def test_no_partition_table__is_a_backup_only_without_queue_nodes(tmp_path):
     states = States()
     states.machines[0] = MetaMachine()
     with pytest.raises(Unavailable, match="no partitions yet"):
-        create_backup(Folder(tmp_path), "a", states.fetch)
-    assert create_backup(Folder(tmp_path), "a", states.fetch, has_queues=False).partitions == 0
+        create_backup(Folder(tmp_path), "a", states)
+    assert create_backup(Folder(tmp_path), "a", states, has_queues=False).partitions == 0
 
 
 def test_any_byte_of_the_manifest_changed__is_refused(tmp_path):
-    good = encode_manifest(create_backup(Folder(tmp_path), "a", States().fetch))
+    good = encode_manifest(create_backup(Folder(tmp_path), "a", States()))
     for at in range(len(good)):
         with pytest.raises((CorruptData, ConfigProblem)):
             decode_manifest(good[:at] + bytes([good[at] ^ 1]) + good[at + 1 :], "there")

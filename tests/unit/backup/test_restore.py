@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import random
 from pathlib import Path
 
 import msgspec
 import pytest
-from backup_states import LOG_MS, States
+from backup_states import LOG_MS, SpilledStates, States
 
 from dss.backup.archive import create_backup, read_manifest
 from dss.backup.locations import Folder
 from dss.backup.restore import write_seed
-from dss.base.errors import ConfigProblem
+from dss.base.errors import ConfigProblem, CorruptData
 from dss.base.limits import TOKEN_FLOOR_MAX
 from dss.cli.main import main
 from dss.consensus.seeding import origin_at, recover_interrupted_restore
@@ -22,7 +23,8 @@ from dss.core.meta.commands import Origin
 from dss.core.queueing.commands import Message, Receive, Send
 from dss.core.raft.messages import Configuration, Member
 from dss.core.restoring import initial_state, machine_from
-from dss.storage.seed import Seed
+from dss.storage.payloads import decode_file
+from dss.storage.seed import SEED_NAME, STAGING_NAME, Seed
 from dss.storage.snapshots import SnapshotStore
 from dss.storage.wal import GroupState, Wal
 from dss.topology.config import load_node_config
@@ -36,7 +38,7 @@ FLOOR = 1_800_000_000_000_000
 @pytest.fixture
 def source(tmp_path):
     location = Folder(tmp_path / "backups")
-    return location.child(create_backup(location, "old", States().fetch).name)
+    return location.child(create_backup(location, "old", States()).name)
 
 
 @pytest.fixture
@@ -122,7 +124,86 @@ def test_interrupted_restore__no_node_starts_until_it_is_rerun(source, data_dir,
     with pytest.raises(ConfigProblem, match="has not finished"):
         Seed.open(data_dir)
     assert restore(source.address) == 0
-    assert Seed.open(data_dir).read(1) == (States().fetch(1)[1], LOG_MS)
+    assert Seed.open(data_dir).read(1) == (States().state(1)[1], LOG_MS)
+
+
+@pytest.fixture
+def spilled_source(tmp_path):
+    location = Folder(tmp_path / "backups")
+    return location.child(create_backup(location, "old", SpilledStates()).name)
+
+
+@pytest.fixture
+def queue_node(tmp_path):
+    nodes = render_local(cluster_of(1, 1, 1), tmp_path, cluster_secret="s" * 16)
+    [env] = [node.env for node in nodes if node.role == "queue"]
+    return load_node_config(env | {"PARTITIONS": "1"})
+
+
+def payload_files(source):
+    return [each.file for each in read_manifest(source).parts[0].payloads]
+
+
+def test_first_state_at_level_4__still_needs_the_same_spilled_payloads():
+    pieces, level = initial_state(SpilledStates().partition, LOG_MS, Origin("b", FLOOR))
+    queue = machine_from(16, b"".join(pieces))
+    assert (level, queue.live_payloads().sequences(0, FLOOR)) == (4, [1, 2, 3, 4, 5, 6])
+    _, (_, got) = queue.apply(2, LOG_MS, [Send("q", 3, (Message(b"new"),)), Receive("q", 9)])
+    assert [each.sequence for each in got if each.on_disk] == [1, 2, 4, 5, 6]
+    assert [each.body for each in got if not each.on_disk] == [b"buffered", b"new"]
+
+
+@pytest.mark.parametrize("has_hard_links", [True, False])
+def test_payload_files__reach_the_snapshot_directory_and_outlast_the_seed(
+    spilled_source, queue_node, tmp_path, monkeypatch, has_hard_links
+):
+    def refuse(*_):
+        raise OSError(errno.EPERM, "Operation not permitted")
+
+    if not has_hard_links:
+        monkeypatch.setattr(Path, "hardlink_to", refuse)
+    write_seed(spilled_source, queue_node)
+    seed, target = Seed.open(Path(queue_node.data_dir)), tmp_path / "snapshots"
+    target.mkdir()
+    (target / payload_files(spilled_source)[0]).write_bytes(b"left by an interrupted start")
+    names = seed.link_payloads(16, target)
+    seed.remove()
+    files = [decode_file(16, (target / name).read_bytes())[2] for name in names]
+    assert {n: file[n] for file in files for n in file} == SpilledStates().spilled
+
+
+def test_lock_node__gets_no_payload_files(spilled_source, data_dir):
+    assert restore(spilled_source.address) == 0
+    assert {path.suffix for path in (data_dir / SEED_NAME).iterdir()} == {".json", ".state"}
+
+
+def test_damaged_payload_file_in_the_backup__no_node_starts(spilled_source, queue_node):
+    name = payload_files(spilled_source)[1]
+    spilled_source.write(name, spilled_source.read(name)[:-1])
+    with pytest.raises(CorruptData, match=f"{name} is damaged"):
+        write_seed(spilled_source, queue_node)
+    with pytest.raises(ConfigProblem, match="has not finished"):
+        Seed.open(Path(queue_node.data_dir))
+
+
+def test_interrupted_restore__resumes_and_copies_only_missing_or_damaged_files(
+    spilled_source, queue_node
+):
+    first, second, third = payload_files(spilled_source)
+    last = spilled_source.read(third)
+    spilled_source.remove([third])
+    with pytest.raises(CorruptData, match=f"{third} is missing"):
+        write_seed(spilled_source, queue_node)
+    staging = Folder(Path(queue_node.data_dir) / STAGING_NAME)
+    staging.write(second, b"torn")
+    staging.write("1-2-3-0.pay", b"from another backup")
+    spilled_source.write(third, last)
+    expected = {name: spilled_source.read(name) for name in (first, second, third)}
+    spilled_source.remove([first])
+
+    write_seed(spilled_source, queue_node)
+    files = (Path(queue_node.data_dir) / SEED_NAME).glob("*.pay")
+    assert {path.name: path.read_bytes() for path in files} == expected
 
 
 @pytest.mark.parametrize("durable", range(7))

@@ -27,6 +27,7 @@ class Node(ThreadingHTTPServer):
         self.requests: list[tuple[str, Any]] = []
         self.headers: dict[str, str] = {}
         """The headers of the most recent request."""
+        self.response_headers = {"ETag": '"7"'}
         self.daemon_threads = True
         threading.Thread(target=self.serve_forever, args=(0.02,), daemon=True).start()
 
@@ -55,7 +56,8 @@ class _Handler(BaseHTTPRequestHandler):
         data = result if isinstance(result, bytes) else json.dumps(result).encode()
         self.send_response(status)
         self.send_header("Content-Length", str(len(data)))
-        self.send_header("ETag", '"7"')
+        for name, value in self.server.response_headers.items():
+            self.send_header(name, value)
         self.end_headers()
         self.wfile.write(data)
 

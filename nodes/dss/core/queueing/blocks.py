@@ -42,6 +42,10 @@ ROW_OVERHEAD_BYTES: Final = 16
 Deadline = tuple[int, int]
 """A row's (`due_ms`, sequence number). Timers fire in this order."""
 
+_TRIM_ROWS: Final = 32
+"""An array keeps its capacity when items are deleted a few at a time. A shrinking block therefore
+copies its columns at each multiple of this many rows.
+"""
 _ZEROS: Final = [array(typecode, [0]) for typecode in TYPECODES]
 _ABSENT: Final = array("q")
 """Stands for a column in which every value is 0. It is shared, and must stay empty."""
@@ -92,7 +96,7 @@ class Block:
     Attributes:
         first: the first row's sequence number.
         states: one byte per row. See READY_CODE.
-        timer: the block's entry in the partition's timer heap, which timers.py maintains.
+        timer: the key of the block's entry in the timer heap, which timers.py maintains.
     """
 
     __slots__ = ("_columns", "_packed", "first", "states", "timer")
@@ -193,9 +197,13 @@ class Block:
         del self.states[start:end]
         if self.states:
             self.first = columns[SEQUENCE][0]
+            if not len(self.states) % _TRIM_ROWS:
+                columns[:] = [column[:] if column else _ABSENT for column in columns]
 
     def clear(self) -> None:
+        """Free the rows and cancel the timer. The timer heap may refer to the block for a while."""
         self._packed, self._columns, self.states = None, [_ABSENT] * len(TYPECODES), bytearray()
+        self.timer = None
 
     def take_rows(self, source: Block, start: int) -> None:
         """Move the rows of `source` from position `start` on to the end of this block."""

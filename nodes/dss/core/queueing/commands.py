@@ -122,9 +122,14 @@ class Message(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     delay_ms: DelayMs = 0
 
 
-encode_payload = msgspec.msgpack.Encoder().encode
-"""Encodes a `Message` as the payload that a partition stores."""
+_encode_message = msgspec.msgpack.Encoder().encode
 decode_payload = msgspec.msgpack.Decoder(Message).decode
+
+
+def encode_payload(message: Message) -> bytes:
+    """Encode `message` as the payload that a partition stores."""
+    # Copy the result, because msgspec allocates up to 1.5 times its length and keeps the excess.
+    return bytes(memoryview(_encode_message(message)))
 
 
 class MessageWithOptions(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):

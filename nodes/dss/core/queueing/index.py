@@ -288,14 +288,14 @@ class MessageIndex:
         """Drop block `number` if it is empty, or merge it with a neighbour if both are small."""
         blocks = self.blocks
         if not blocks[number].states:
-            blocks.pop(number).timer = None
+            blocks.pop(number).clear()
             return
         for left in (number - 1, number):
             if 0 <= left < len(blocks) - 1 and (
                 len(blocks[left]) + len(blocks[left + 1]) <= BLOCK_ROWS // 2
             ):
                 self._move_rows(blocks[left + 1], 0, blocks[left])
-                blocks.pop(left + 1).timer = None
+                blocks.pop(left + 1).clear()
                 return
 
     def _move_rows(self, source: Block, start: int, target: Block) -> None:
@@ -306,7 +306,6 @@ class MessageIndex:
     def clear(self) -> None:
         """Remove all rows."""
         for block in self.blocks:
-            block.timer = None
             block.clear()
         self.blocks, self.counts, self.failures = [], [0] * CODES, Failures()
         self._count(-self.totals.messages, -self.totals.bytes, -self.totals.metadata_bytes)

@@ -104,6 +104,7 @@ class QueueMachine(Sends, Receives, Settlements):
     def apply(self, index: int, log_ms: int, commands: Sequence[Any]) -> list[Result]:
         self._log_ms = log_ms
         self._expire_proposed_ms = None
+        self._expired_early = 0
         self._fire_timers()
         if self._dedup_sweep_ms <= log_ms:
             self._expire_ids(DEDUP_SWEEP_IDS)

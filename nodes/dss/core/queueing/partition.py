@@ -71,6 +71,8 @@ class Partition:
         messages). No client will get them, so they must be released.
         """
         self._log_ms = 0
+        self._expired_early = 0
+        """How many messages the current log entry's receives have expired ahead of their timers."""
         self.effort = 0
         """A running count of the work done, in units of one message that is leased or acked. The
         applier uses it to decide when to yield to the event loop. See core.machine.effort_of.

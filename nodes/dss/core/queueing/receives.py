@@ -10,6 +10,7 @@ from typing import Final
 
 import msgspec
 
+from dss.base.limits import DUE_ITEMS_MAX
 from dss.core.machine import Result
 from dss.core.queueing import blocks
 from dss.core.queueing.commands import (
@@ -22,9 +23,9 @@ from dss.core.queueing.commands import (
 )
 from dss.core.queueing.dead_letters import DeadLetters
 from dss.core.queueing.index import Span
-from dss.core.queueing.partition import unknown_queue
+from dss.core.queueing.partition import ROW_EFFORT, unknown_queue
 from dss.core.queueing.queue import Queue
-from dss.core.queueing.records import QUEUES_LEVEL, with_dead_headers
+from dss.core.queueing.records import BACKLOG_LEVEL, QUEUES_LEVEL, with_dead_headers
 
 ABANDONED_MAX: Final = 1_000
 """The maximum number of timed-out or cancelled receive commands that a node tracks, in order to
@@ -80,6 +81,7 @@ class Receives(DeadLetters):
         """Return up to `limit` adjacent messages that are next in delivery order, or None.
 
         Along the way, expire the messages whose TTL has passed but whose timer has not fired yet.
+        From BACKLOG_LEVEL, return None once this log entry has expired DUE_ITEMS_MAX of them.
         """
         while (span := queue.messages.next_ready(limit)) is not None:
             if not span.has(blocks.EXPIRES):
@@ -87,6 +89,11 @@ class Receives(DeadLetters):
             expired = [0 < due_ms <= self._log_ms for due_ms in span.values(blocks.DUE)]
             if not expired[0]:
                 return span.head(expired.index(True)) if True in expired else span
+            if self._expired_early >= DUE_ITEMS_MAX and self.level >= BACKLOG_LEVEL:
+                self._became_ready[queue.name] = None  # A waiting consumer must try again.
+                return None
+            self._expired_early += 1
+            self.effort += ROW_EFFORT
             self._expire_message(queue, queue.messages[span.values(blocks.SEQUENCE)[0]])
         return None
 

@@ -19,6 +19,7 @@ BACKLOG_LEVEL: Final = 4
 * A partition has no fixed limits. Admission control checks the nodes' memory and disk instead.
 * A message whose TTL expires after a failed attempt becomes a dead letter.
 * A log entry fires at most DUE_ITEMS_MAX timers, even if more are due in the same millisecond.
+  Its receives expire at most as many further messages.
 * A purge, redrive or drop proceeds in sequence order, instead of in order of arrival.
 """
 

@@ -12,8 +12,11 @@ from typing import Final
 
 from dss.core.queueing.blocks import DUE, SEQUENCE, Block, Deadline
 
-_Entry = tuple[Deadline, int, Block, str]
-"""(lower bound, tie-breaker, block, queue name). It is stale unless it is the block's `timer`."""
+_Entry = tuple[tuple[Deadline, int], Block, str]
+"""((lower bound, tie-breaker), block, queue name). It is stale unless its first item is the block's
+`timer`. The block does not refer to the whole entry, because that cycle would keep a replaced state
+in memory until the next garbage collection.
+"""
 
 _SLACK: Final = 64
 
@@ -31,22 +34,23 @@ class Timers:
         if deadline is None or (block.timer is not None and block.timer[0] <= deadline):
             return
         self._serial += 1
-        block.timer = (deadline, self._serial, block, queue)
-        heappush(self._heap, block.timer)
+        block.timer = (deadline, self._serial)
+        heappush(self._heap, (block.timer, block, queue))
         if len(self._heap) > self._compact_at:
-            self._heap = [entry for entry in self._heap if entry is entry[2].timer]
+            self._heap = [entry for entry in self._heap if entry[0] is entry[1].timer]
             heapify(self._heap)
             self._compact_at = 2 * len(self._heap) + _SLACK
 
     def next_ms(self) -> int | None:
         """Return the earliest deadline, or None if no message has one."""
         while self._heap:
-            bound, _, block, queue = entry = self._heap[0]
-            exact = block.earliest(bound) if entry is block.timer else None
+            timer, block, queue = self._heap[0]
+            bound = timer[0]
+            exact = block.earliest(bound) if timer is block.timer else None
             if exact == bound:
                 return bound[0]
             heappop(self._heap)
-            if entry is block.timer:
+            if timer is block.timer:
                 block.timer = None
                 self.watch(block, queue, exact)
         return None
@@ -58,14 +62,14 @@ class Timers:
         `limit` of them. It is empty if nothing is due.
         """
         found: list[tuple[int, str]] = []
-        if not self._heap or self._heap[0][0][0] > now_ms:
+        if not self._heap or self._heap[0][0][0][0] > now_ms:
             return 0, found
         due_ms = self.next_ms()
         if due_ms is None or due_ms > now_ms:
             return 0, found
         visited: list[_Entry] = []
         while self.next_ms() == due_ms:
-            (_, sequence), _, block, queue = self._heap[0]
+            ((_, sequence), _), block, queue = self._heap[0]
             if len(found) == limit and sequence > found[-1][0]:
                 break
             visited.append(heappop(self._heap))

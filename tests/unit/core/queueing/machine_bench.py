@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from dss.core.machine import join_items
+from dss.core.payloads import Payloads
 from dss.core.queueing.commands import (
     Configure,
     Delivered,
@@ -36,8 +37,7 @@ class Bench:
     def do(self, command: Any) -> Any:
         codec = self.machine.codec
         payload = join_items(1, [codec.encode_item(1, command)])
-        copy = QueueMachine(3)
-        copy.restore(self.machine.snapshot())
+        copy = restored(self.machine)
         [result] = self.machine.apply(1, self.now_ms, codec.decode(payload))
         assert copy.apply(1, self.now_ms, codec.decode(payload)) == [result]
         assert copy.snapshot() == self.machine.snapshot()
@@ -73,6 +73,20 @@ class Bench:
         stats = self.machine.stats(queue)
         assert stats is not None
         return stats
+
+
+def spill(machine: QueueMachine) -> Payloads:
+    """Remove and return the machine's buffered payloads, as the engine does when it spills them."""
+    payloads = machine.payloads.copy()
+    machine.payloads.evict(machine.payloads.newest)
+    return payloads
+
+
+def restored(machine: QueueMachine) -> QueueMachine:
+    """Return a new machine that is loaded from a snapshot of `machine`."""
+    copy = QueueMachine(machine.partition)
+    copy.restore(machine.snapshot())
+    return copy
 
 
 def deliveries_of(*delivered: Delivered) -> tuple[tuple[int, int], ...]:

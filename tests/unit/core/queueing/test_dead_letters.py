@@ -23,14 +23,20 @@ from dss.core.queueing.commands import (
     Release,
     Send,
     Settled,
+    decode_payload,
 )
 from dss.core.queueing.machine import QueueMachine
 from dss.core.queueing.records import CAUSES
 
 
 def letters(bench: Bench, queue: str = "jobs") -> list[tuple[Any, ...]]:
-    found = sorted(bench.machine.letters(queue), key=lambda one: one.sequence)
-    return [(one.message.body, one.tries, one.died_ms, one.cause, one.reason) for one in found]
+    """Return (body, attempts, time of failure, cause, reason) of each dead letter."""
+    payloads = bench.machine.payloads.copy()
+    bodies = {sequence: decode_payload(payload).body for sequence, payload in payloads.items()}
+    return [
+        (bodies[one.sequence], one.tries, one.died_ms, one.failure.cause, one.failure.reason)
+        for one in bench.machine.letters(queue)
+    ]
 
 
 def kill(bench: Bench, *bodies: bytes) -> None:
@@ -93,7 +99,7 @@ def test_redrive_or_drop_of_all__proceeds_in_chunks(monkeypatch: pytest.MonkeyPa
     assert bench.do(Redrive("jobs", (), until_ms)) == (200, BulkResult(1, False, until_ms))
     assert [letter[0] for letter in letters(bench)] == [b"1"], "it failed after the cutoff"
     assert bench.do(DropDead("jobs")) == (200, BulkResult(1, False, bench.now_ms))
-    assert (bench.stats()["dropped"], bench.machine._messages) == (1, 2)
+    assert (bench.stats()["dropped"], bench.machine.messages_held) == (1, 2)
 
 
 def test_dead_letter_queue__gets_the_message_at_once_with_failure_headers() -> None:
@@ -283,8 +289,8 @@ def test_ttl_expires_after_a_failed_attempt__a_dead_letter_from_level_4_on(level
         bench.do(Release("jobs", delivery))
     bench.now_ms += 2_000
     assert bench.receive() == []
-    letters = [(CAUSES[one.cause], one.reason) for one in bench.machine.letters("jobs")]
+    found = [(CAUSES[cause], reason) for *_, cause, reason in letters(bench)]
     if level == 4 and ending != "release":
-        assert letters == [("ttl", "expired after a failed attempt")]
+        assert found == [("ttl", "expired after a failed attempt")]
     else:
-        assert (letters, bench.stats()["lapsed"]) == ([], 1)
+        assert (found, bench.stats()["lapsed"]) == ([], 1)

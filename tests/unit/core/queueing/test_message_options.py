@@ -22,7 +22,6 @@ from dss.core.queueing.commands import (
     Withdraw,
     Withdrawn,
 )
-from dss.core.queueing.partition import TOMBSTONES_MAX
 
 
 def test_duplicate_dedup_id__returns_the_original_sequence() -> None:
@@ -77,13 +76,12 @@ def test_full_of_dedup_ids__the_oldest_expire_to_free_capacity(
     bench.change(dedup_window_ms=2_000)
     bench.send_with_options(b"2", b"3", dedup_id="c")
     bench.send_with_options(b"4", dedup_id="d")
-    remembered = bench.machine._queues["jobs"].dedup_ids
     refused = SendWithOptions("jobs", 1, (MessageWithOptions(Message(b"5"), dedup_id="e"),))
     assert bench.do(refused)[0] == 429
-    assert bench.machine._queues["jobs"].dedup_ids is remembered, "needlessly copied"
     bench.now_ms += 800
     assert bench.do(refused) == (200, SentWithOptions((5,)))
-    assert list(remembered) == ["b", "c", "d", "e"]
+    assert [text for text in "abcde" if bench.machine.remembers("jobs", text)] == list("bcde")
+    assert bench.machine.dedup_ids("jobs") == 4
 
 
 def test_ttl_expires__message_is_deleted_unless_leased() -> None:
@@ -158,14 +156,13 @@ def test_purge__proceeds_in_chunks_and_spares_leased_messages(
     assert bench.bodies() == [b"1", b"5"]
 
 
-def test_many_withdrawn__tombstones_stay_bounded() -> None:
+def test_many_withdrawn__their_blocks_are_freed() -> None:
     bench = Bench()
     for _ in range(3):
         bench.send(*[b"x"] * 500)
     for first in (1, 501, 1_001):
         bench.do(Withdraw("jobs", tuple(range(first, first + 499 + (first < 1_000)))))
-    queue = bench.machine._queues["jobs"]
-    assert (len(queue.records), queue.tombstones <= TOMBSTONES_MAX) == (1, True)
+    assert list(map(len, bench.machine._queues["jobs"].messages.blocks)) == [1]
     assert bench.bodies() == [b"x"]
 
 

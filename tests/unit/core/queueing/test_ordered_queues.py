@@ -107,4 +107,4 @@ def test_withdrawn_head__unblocks_the_next_message() -> None:
     bench.send(b"6", key="a")
     assert bench.do(Purge("jobs"))[1].count == 1
     bench.do(Ack("jobs", deliveries_of(fourth)))
-    assert bench.machine._queues["jobs"].key_queues == {}
+    assert bench.machine._queues["jobs"].keys.heads == {}

@@ -2,17 +2,24 @@
 
 from __future__ import annotations
 
+import gc
+from array import array
+
 import pytest
 from allocations import traced_allocations
-from machine_bench import Bench
+from machine_bench import Bench, spill
+from msgspec.structs import replace
 
 from dss.core.machine import join_items
 from dss.core.queueing import commands as c
 from dss.core.queueing import sends
+from dss.core.queueing.blocks import Block
 from dss.core.queueing.machine import QueueMachine
 
 COUNT = 3_000
 BODY = b"x" * 100
+EMPTY_BYTES = 5_000
+"""The memory that does not depend on the number of messages."""
 
 
 @pytest.fixture
@@ -38,9 +45,9 @@ def apply(machine, command, log_ms=10**9):
     return body
 
 
-def machine_with(**settings):
+def machine_with(level=4, **settings):
     machine = QueueMachine(0)
-    machine.set_level(0, 0, 4)
+    machine.set_level(0, 0, level)
     apply(machine, c.Configure("q", 1, 1, c.QueueSettings(**settings)))
     return machine
 
@@ -57,6 +64,7 @@ def leases(machine):
 
 KINDS = {
     "plain": lambda at: c.MessageWithOptions(c.Message(BODY)),
+    "1 KB": lambda at: c.MessageWithOptions(c.Message(BODY * 10)),
     "key": lambda at: c.MessageWithOptions(c.Message(BODY, key=f"customer-{at}")),
     "headers": lambda at: c.MessageWithOptions(
         c.Message(BODY, headers={f"a{at}": f"{at}", "b": "x" * 50})
@@ -67,18 +75,85 @@ KINDS = {
     "priority and TTL": lambda at: c.MessageWithOptions(
         c.Message(BODY), ttl_ms=60_000 + at, priority=3
     ),
+    "all options": lambda at: c.MessageWithOptions(
+        c.Message(BODY, headers={"a": "b"}, key=f"customer-{at}"), ttl_ms=60_000 + at, priority=3
+    ),
 }
 
 
+@pytest.mark.parametrize("level", [3, 4])
 @pytest.mark.parametrize("ordered", [False, True])
 @pytest.mark.parametrize("kind", KINDS)
-def test_estimate__covers_the_allocations_and_is_less_than_twice_as_much(allocated, kind, ordered):
-    machine = machine_with(ordered=ordered)
+def test_estimate__covers_the_allocations_and_is_less_than_twice_as_much(
+    allocated, kind, ordered, level
+):
+    machine = machine_with(level, ordered=ordered)
     allocated()
     send_all(machine, KINDS[kind])
     taken = allocated()
     assert taken <= machine.memory_bytes < 2 * taken
-    assert machine.memory_by_queue() == {"q": machine.memory_bytes}
+    if level == 3:
+        assert 0.8 < machine.memory_of("q") / machine.memory_bytes < 1.2
+    else:
+        assert machine.memory_of("q") == machine.memory_bytes - machine.payloads.memory
+
+
+@pytest.mark.parametrize("fate", ["leased", "retried", "dead", "half dead", "moved"])
+@pytest.mark.parametrize("kind", ["plain", "all options"])
+def test_estimate_of_spilled_messages__covers_any_later_state(allocated, kind, fate):
+    """Only a send can be refused, so the memory that it reserves must last until the ack."""
+    machine = machine_with(dead_letter_queue="failed" if fate == "moved" else None)
+    apply(machine, c.Configure("failed", 2, 2, c.QueueSettings()))
+    allocated()
+    send_all(machine, KINDS[kind])
+    spill(machine)
+    reserved = machine.memory_bytes
+    held = [array("q", (sequence for sequence, _ in each)) for each in leases(machine)]
+    step = 2 if fate == "half dead" else 1
+    while held and fate != "leased":
+        deliveries = tuple((sequence, 1) for sequence in held.pop(0)[::step])
+        failure = (
+            c.Fail("q", deliveries, 9) if fate == "retried" else c.Reject("q", deliveries, "x")
+        )
+        assert apply(machine, failure).stale == ()
+        del deliveries, failure
+    del held
+    assert allocated() <= reserved + EMPTY_BYTES
+    assert machine.memory_bytes <= reserved + EMPTY_BYTES
+
+
+@pytest.mark.parametrize("size", [0, 10_000])
+@pytest.mark.parametrize("kind", ["plain", "key", "delayed", "all options"])
+def test_waiting_message_after_a_snapshot__takes_under_50_bytes(allocated, kind, size):
+    def make(at):
+        item = KINDS[kind](at)
+        return replace(item, message=replace(item.message, body=bytes(size + at % 251)))
+
+    machine = machine_with()
+    allocated()
+    send_all(machine, make)
+    spill(machine)
+    assert len(machine.snapshot()) < 30 * COUNT
+    machine.shrink()
+    assert allocated() < 50 * COUNT
+
+
+def test_restore__frees_the_replaced_index_without_a_garbage_collection():
+    def blocks():
+        return sum(isinstance(each, Block) for each in gc.get_objects())
+
+    machine = machine_with()
+    empty = machine.snapshot()
+    gc.collect()
+    gc.disable()
+    try:
+        before = blocks()
+        send_all(machine, KINDS["delayed"])
+        assert blocks() > before
+        machine.restore(empty)
+        assert blocks() == before
+    finally:
+        gc.enable()
 
 
 def test_estimate__covers_dead_letters_and_their_reasons(allocated):
@@ -87,7 +162,7 @@ def test_estimate__covers_dead_letters_and_their_reasons(allocated):
     send_all(machine, KINDS["plain"])
     for deliveries in leases(machine):
         for delivery in deliveries:
-            apply(machine, c.Reject("q", (delivery,), "x" * 500))
+            apply(machine, c.Reject("q", (delivery,), f"{delivery[0]:0500}"))
     apply(machine, c.Expire(), 2 * 10**9)
     machine.shrink()
     assert COUNT * 600 < allocated() <= machine.memory_bytes
@@ -133,19 +208,17 @@ def test_dedup_ids__expire_although_no_further_send_arrives():
 @pytest.mark.parametrize(
     "limit", ["PARTITION_BYTES_MAX", "PARTITION_MESSAGES_MAX", "DEDUP_IDS_MAX"]
 )
-@pytest.mark.parametrize(("level", "fit"), [(3, 0), (4, 2)])
-def test_partition_filled_by_one_queue__accepts_a_few_messages_of_others(
-    monkeypatch, limit, level, fit
-):
-    monkeypatch.setattr(sends, limit, 64)
+@pytest.mark.parametrize(("level", "accepted"), [(3, [8, 0]), (4, [10, 10])])
+def test_partition_limits__apply_only_below_level_4(monkeypatch, limit, level, accepted):
+    monkeypatch.setattr(sends, limit, 8)
     bench = Bench(level)
 
     def count_accepted(queue):
         bench.do(c.Configure(queue, 1, 1, c.QueueSettings()))
-        messages = (c.MessageWithOptions(c.Message(b"1"), dedup_id=str(at)) for at in range(70))
+        messages = (c.MessageWithOptions(c.Message(b"1"), dedup_id=str(at)) for at in range(10))
         return sum(bench.do(c.SendWithOptions(queue, 1, (one,)))[0] == 200 for one in messages)
 
-    assert [count_accepted(queue) for queue in ["jobs", *"abcde"]] == [64, *[fit] * 4, 0]
+    assert [count_accepted("jobs"), count_accepted("other")] == accepted
     assert bench.send_with_options(b"1", dedup_id="0").duplicates == (0,), (
         "a retry needs no capacity"
     )

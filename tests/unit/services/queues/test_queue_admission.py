@@ -10,10 +10,12 @@ from waiting import run
 
 from dss.base.errors import DssError, Overloaded
 from dss.base.limits import DISK_RESERVE_BYTES, MIB
+from dss.core.queueing import sizes
 from dss.core.queueing.commands import Message, MessageWithOptions, QueueSettings
 from dss.core.queueing.receipts import receipt
 from dss.observe.metrics import Registry
 from dss.services.queues import metrics
+from dss.services.queues.admission import OMITTED_REASON
 from dss.services.queues.capacity import REPORT_EVERY_S, Usage
 
 LARGE = Message(bytes(MIB))
@@ -59,7 +61,8 @@ def receipts(leased):
     return [receipt(t.partition, t.delivered.sequence, t.delivered.deliveries) for t in leased]
 
 
-def test_full_memory__the_refusal_names_the_resource_the_largest_queue_and_the_remedy():
+@pytest.mark.parametrize("level", [3, 4], ids=["level 3", "level 4 with stalled spills"])
+def test_full_memory__the_refusal_names_the_resource_the_largest_queue_and_the_remedy(level):
     async def scenario(world, services):
         count, refusal = await fill(services[0])
         assert 15 < count < 40, "128 MiB leave 40 MiB for messages and a copy of one partition"
@@ -74,7 +77,50 @@ def test_full_memory__the_refusal_names_the_resource_the_largest_queue_and_the_r
         for service in services:
             assert (await send(service, "jobs", LARGE)).status == 429
 
-    run_with_limit(scenario)
+    run_with_limit(scenario, level=level)
+
+
+def test_spilled_payloads__count_as_disk_and_not_as_memory():
+    async def scenario(world, services):
+        world.spills = True
+        for _ in range(50):
+            assert (await send(services[0], "jobs", LARGE)).status == 200
+        await asyncio.sleep(1)
+        report = services[0].capacity.own()
+        assert (report.memory.used // 10_000, report.disk.used // MIB) == (0, 50)
+
+    run_with_limit(scenario, queues=1, replication_factor=1)
+
+
+def test_index_of_spilled_messages_fills_the_memory__sends_are_refused(monkeypatch):
+    monkeypatch.setattr(sizes, "ROW_BYTES", MIB)
+
+    async def scenario(world, services):
+        world.spills = True
+        count, refusal = await fill(services[0], message=SMALL)
+        assert 28 <= count <= 32, "128 MiB leave 32 MiB for the index"
+        assert (refusal["resource"], refusal["largest_queue"]) == ("memory", "jobs")
+        assert (await send(services[0], "other", SMALL)).status == 200
+
+    run_with_limit(scenario, queues=1, replication_factor=1)
+
+
+@pytest.mark.parametrize(("level", "expected"), [(3, range(8, 11)), (4, range(17, 20))])
+def test_disk_fills_up__payloads_need_twice_their_size_only_below_level_4(level, expected):
+    async def scenario(world, services):
+        world.spills = True
+        one = services[0]
+        for count in range(20):
+            one.capacity.resources.disk_free = DISK_RESERVE_BYTES + (20 - count) * MIB
+            outcome = await send(one, "jobs", LARGE)
+            if outcome.status != 200:
+                break
+        assert count in expected
+        assert (outcome.body["resource"], outcome.body["largest_queue"]) == ("disk", "jobs")
+        assert (await send(one, "other", SMALL)).status == 200
+        assert len(await one.receive("jobs", 1, 0, None)) == 1
+
+    run_with_limit(scenario, memory_mib=512, queues=1, replication_factor=1, level=level)
 
 
 def test_full_queue__other_queues_work_and_draining_frees_capacity():
@@ -148,16 +194,17 @@ def test_resident_memory_above_the_estimate__sends_are_refused():
     run_with_limit(scenario)
 
 
-def test_fragmented_memory__reduces_the_capacity_but_a_short_peak_does_not():
+@pytest.mark.parametrize(("level", "full_mib"), [(3, 328), (4, 296)])
+def test_fragmented_memory__reduces_the_capacity_but_a_short_peak_does_not(level, full_mib):
     async def scenario(world, services):
         capacity = services[0].capacity
         capacity.resources.resident = 256 * MIB
         await asyncio.sleep(1)
-        assert capacity.own().memory.capacity == 328 * MIB
+        assert capacity.own().memory.capacity == full_mib * MIB
         await asyncio.sleep(5)
-        assert capacity.own().memory == Usage(0, 128 * MIB)
+        assert capacity.own().memory == Usage(0, (full_mib - 200) * MIB)
 
-    run_with_limit(scenario, memory_mib=512)
+    run_with_limit(scenario, memory_mib=512, level=level)
 
 
 def test_full_node_without_a_replica__messages_without_a_key_go_to_other_partitions():
@@ -184,17 +231,17 @@ def test_full_node__a_retried_send_is_still_recognized_as_a_duplicate():
     run_with_limit(scenario)
 
 
-def test_full_node__a_reject_succeeds_and_its_reason_is_shortened():
+def test_node_is_out_of_memory__a_reject_succeeds_and_its_reason_is_omitted():
     async def scenario(world, services):
         one = services[0]
         await one.send("jobs", [SMALL, SMALL])
-        for disk_free in (2**40, 0):
-            one.capacity.resources.disk_free = disk_free
+        for resident in (0, 128 * MIB):
+            services[1].capacity.resources.resident = resident
             await asyncio.sleep(1)
             leased = await one.receive("jobs", 1, 0, None)
             await one.reject("jobs", receipts(leased), "é" + "x" * 999)
         letters, _ = await one.dead_letters("jobs", 10, (0, 0))
-        assert {letter.reason for letter in letters} == {"é" + "x" * 999, "?" + "x" * 60 + "..."}
+        assert {letter.reason for letter in letters} == {"é" + "x" * 999, OMITTED_REASON}
 
     run_with_limit(scenario)
 
@@ -206,7 +253,7 @@ def test_many_concurrent_sends__wait_in_order_and_the_excess_is_refused():
         sends = [services[0].send("jobs", batch) for batch in batches]
         results = await asyncio.gather(*sends, return_exceptions=True)
         sent = [result[0].body for result in results if not isinstance(result, Overloaded)]
-        assert 30 < len(sent) < 60, "a quarter of the free 40 MiB may wait"
+        assert 25 < len(sent) < 35, "a quarter of the free 32 MiB may wait"
         assert sent == sorted(sent)
         assert (await send(services[0], "jobs", SMALL)).status == 200
 
@@ -291,6 +338,21 @@ def test_move_to_a_node_without_capacity__waits_until_it_has_some():
         await asyncio.sleep(1)
         with pytest.raises(DssError, match="queue-3 has too little memory"):
             services[0].admission.check_move("queue-3", partition)
+
+    run_with_limit(scenario, level=3)
+
+
+def test_move_of_spilled_payloads__needs_disk_space_but_hardly_any_memory():
+    async def scenario(world, services):
+        world.spills = True
+        for _ in range(10):
+            partition, _ = (await send(services[0], "jobs", Message(LARGE.body, key="k"))).body
+        services[1].capacity.resources.disk_free = DISK_RESERVE_BYTES + 8 * MIB
+        services[2].capacity.resources.memory_limit = 80 * MIB
+        await asyncio.sleep(1)
+        with pytest.raises(DssError, match="queue-2 has too little disk left for a replica of 10"):
+            services[0].admission.check_move("queue-2", partition)
+        services[0].admission.check_move("queue-3", partition)
 
     run_with_limit(scenario)
 

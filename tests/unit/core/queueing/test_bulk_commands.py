@@ -1,4 +1,4 @@
-"""Record batches behave like individual messages in all results, counts and snapshots."""
+"""Lists of bodies and ranges of acks have the same effect as individual sends and acks."""
 
 import asyncio
 import random
@@ -14,15 +14,10 @@ from dss.base.numbering import format_sequence
 from dss.client import connect
 from dss.core.machine import join_items
 from dss.core.queueing import commands as c
-from dss.core.queueing import partition, receives, sends, settlements
+from dss.core.queueing import index, sends, settlements
 from dss.core.queueing.machine import QueueMachine
 from dss.core.queueing.receipts import parse_receipt, receipt_ranges
-from dss.core.queueing.records import RecordBatch
-from dss.services.queues.leased import Leased, LeasedBuffer, expand_batches
-
-
-def batches_in(machine, queue="jobs"):
-    return [one for one in machine._queues[queue].distinct() if isinstance(one, RecordBatch)]
+from dss.services.queues.leased import Leased, expand_batches
 
 
 def any_command(chance, machine):
@@ -49,46 +44,25 @@ def any_command(chance, machine):
 
 
 @pytest.mark.parametrize("seed", slow_after(5, range(20)))
-def test_random_commands__match_a_machine_without_record_batches(seed, monkeypatch):
-    monkeypatch.setattr(partition, "TOMBSTONES_MAX", 0)
+def test_random_commands__match_their_expanded_form(seed, monkeypatch):
     monkeypatch.setattr(sends, "SWEEP_ITEMS_MAX", 7)
     monkeypatch.setattr(sends, "PARTITION_MESSAGES_MAX", 60)
     monkeypatch.setattr(settlements, "DUE_ITEMS_MAX", 3)
-    monkeypatch.setattr(receives, "RECORD_BATCH_MESSAGES_MIN", 2 + seed % 3)
-    monkeypatch.setattr("dss.core.queueing.batches.EXPAND_CHUNK", 1 + seed % 4)
+    monkeypatch.setattr(index, "BLOCK_ROWS", 8)
     settings = {"visibility_ms": 50, "max_deliveries": 2, "ordered": seed == 0}
-    quick, plain = Bench(**settings).machine, Bench(**settings).machine
-    chance, now_ms, runs = random.Random(seed), 1_000, 0
-    for _ in range(500):
+    bulk, plain = Bench(**settings).machine, Bench(**settings).machine
+    chance, now_ms = random.Random(seed), 1_000
+    for _ in range(300):
         now_ms += chance.choice([0, 0, 1, 20])
         command = any_command(chance, plain)
-        payload = join_items(1, [quick.codec.encode_item(1, command)])
-        [(status, body)] = quick.apply(1, now_ms, quick.codec.decode(payload))
-        if isinstance(command, c.Receive):
-            body = [one for each in body for one in each.expand()]
+        payload = join_items(1, [bulk.codec.encode_item(1, command)])
+        results = bulk.apply(1, now_ms, bulk.codec.decode(payload))
         same = command.expand() if isinstance(command, c.SendBodies | c.AckRanges) else command
-        assert [(status, body)] == plain.apply(1, now_ms, [same])
-        quick.check_invariants()
+        assert results == plain.apply(1, now_ms, [same])
+        bulk.check_invariants()
         for observe in (QueueMachine.snapshot, QueueMachine.next_due_ms, QueueMachine.take_ready):
-            assert observe(quick) == observe(plain)
-        assert quick.stats("jobs") == plain.stats("jobs")
-        assert list(quick.messages("jobs", True)) == list(plain.messages("jobs", True))
-        runs += len(batches_in(quick))
-    assert (runs > 100) == (seed != 0)
-
-
-def test_one_message_fails__only_the_messages_leased_with_it_are_expanded():
-    machine = Bench().machine
-    batch, receive = c.SendBodies("jobs", 1, [b"1"] * 100), c.Receive("jobs", 10)
-    machine.apply(1, 1_000, [batch, batch, receive, c.Nack("jobs", ((3, 1),)), receive])
-    assert [len(one.bodies) for one in batches_in(machine)] == [9, 81, 100]
-
-
-def test_a_message_of_each_batch_is_withdrawn__the_rest_stays_batched():
-    machine = Bench().machine
-    batches = [c.SendBodies("jobs", 1, [b"1"] * 1_000)] * 3
-    machine.apply(1, 1_000, [*batches, c.Withdraw("jobs", (500, 1_500, 2_500))])
-    assert [len(one.bodies) for one in batches_in(machine)] == [496, 488] * 3
+            assert observe(bulk) == observe(plain)
+    assert bulk.stats("jobs")["acked"] > 20
 
 
 def test_below_level_3__batches_are_sent_as_individual_messages():
@@ -135,15 +109,15 @@ def test_receipt_ranges__match_individual_parsing_or_return_none():
     assert 500 < taken < 2_500
 
 
-@pytest.mark.parametrize("count", range(1, 13))
-def test_leased_buffer__shares_of_any_size_have_each_message_once(count):
-    five = Leased(1, c.Delivered(10, 1, b"a", token=7, more=[b"b", b"c", b"d", b"e"]))
-    taken = [five, Leased(2, c.Delivered(3, 2, b"f")), five]
-    pile, every = LeasedBuffer(taken), expand_batches(taken)
-    for at in range(0, 11, count):
-        assert pile.take(0) == []
-        assert expand_batches(pile.take(count)) == every[at : at + count]
-    assert not pile
+def test_combined_result_of_an_older_node__is_expanded_into_single_messages():
+    combined = Leased(1, c.Delivered(10, 1, b"a", tries=1, token=7, more=(b"b", b"c")))
+    single = Leased(2, c.Delivered(3, 2, b"d"))
+    assert expand_batches([combined, single]) == [
+        Leased(1, c.Delivered(10, 1, b"a", tries=1, token=7)),
+        Leased(1, c.Delivered(11, 1, b"b", tries=1, token=8)),
+        Leased(1, c.Delivered(12, 1, b"c", tries=1, token=9)),
+        single,
+    ]
 
 
 @pytest.mark.parametrize("bodies", [[b"%d" % n for n in range(60)], [{"n": n} for n in range(60)]])
@@ -167,7 +141,7 @@ def test_a_batch__the_same_by_sdk_stream_and_http_at_any_node(bodies, node):
                 (one["id"], one["receipt"], one["token"], one["tries"]) for one in received
             ] == [(one.id, f"{one.id}-1", token, 1) for token, one in enumerate(sent, 1)]
             await queue.ack(*shares[2])
-            assert [len(one.bodies) for one in batches_in(machine, "q")] == [10, 15, 15]
+            assert machine.length("q") == 40
             results = await queue.ack(*[one["receipt"] for one in received], check=False)
             assert [one.ok for one in results] == [True] * 10 + [False] * 20 + [True] * 30
             counts = setting.services[0].counts["q"]

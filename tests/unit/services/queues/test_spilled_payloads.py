@@ -1,0 +1,222 @@
+"""The queue service reads the payloads that a partition has spilled to files."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from queue_world import World
+from waiting import run, until
+
+from dss.base.errors import Unavailable
+from dss.base.ids import partition_group
+from dss.base.limits import MIB, RECEIVE_BYTES_MAX
+from dss.core.queueing.commands import Message, QueueSettings
+from dss.core.queueing.receipts import receipt
+
+MESSAGES = [Message(b"%d" % n, n == 1, {"n": str(n)}, "k") for n in range(3)]
+at_any_node = pytest.mark.parametrize("node", [0, 1], ids=["leader", "peer"])
+
+
+def run_spilling(scenario, **settings):
+    """Run the scenario with MESSAGES spilled in queue `jobs`. `queue-1` leads all partitions.
+
+    The scenario's third argument is the spilled payloads of the messages' partition.
+    """
+
+    async def whole():
+        world = World()
+        world.spills = True
+        services = await world.start()
+        try:
+            for group in world.queue_groups():
+                world.lead(group, "queue-1")
+            await services[0].put("failed", QueueSettings())
+            await services[0].put("jobs", QueueSettings(**settings))
+            partition, _ = (await services[0].send("jobs", MESSAGES))[0].body
+            spilled = world.groups[partition_group(partition)].spilled
+            assert list(spilled) == [1, 2, 3]
+            await scenario(world, services, spilled)
+        finally:
+            await world.stop()
+
+    run(whole())
+
+
+def contents(items):
+    """Return the messages in a receive result or a peek result, as they were sent."""
+    found = (getattr(one, "delivered", one) for one in items)
+    return [Message(one.body, one.base64, one.headers, one.key) for one in found]
+
+
+def receipts(leased):
+    return [receipt(t.partition, t.delivered.sequence, t.delivered.deliveries) for t in leased]
+
+
+def hold_reads(world):
+    """Make the payload reads of `queue-1` wait. Return the events (started, released)."""
+    consensus, started, released = (
+        world.nodes["queue-1"].consensus,
+        asyncio.Event(),
+        asyncio.Event(),
+    )
+    read = consensus.read_payloads
+
+    async def held(group, sequences):
+        started.set()
+        await released.wait()
+        return await read(group, sequences)
+
+    consensus.read_payloads = held
+    return started, released
+
+
+@at_any_node
+def test_receive__returns_spilled_and_buffered_messages_in_order(node):
+    async def scenario(world, services, spilled):
+        world.spills = False
+        await services[0].send("jobs", [Message(b"buffered", key="k")])
+        leased = await services[node].receive("jobs", 9, 0, None)
+        assert contents(leased) == [*MESSAGES, Message(b"buffered", key="k")]
+        assert [(one.delivered.tries, one.delivered.token) for one in leased] == [
+            (1, token) for token in (1, 2, 3, 4)
+        ]
+        assert {one.status for one in await services[node].ack("jobs", receipts(leased))} == {200}
+
+    run_spilling(scenario)
+
+
+@at_any_node
+def test_receive_cancelled_during_the_read__releases_without_counting_an_attempt(node):
+    async def scenario(world, services, spilled):
+        started, released = hold_reads(world)
+        receiving = asyncio.create_task(services[node].receive("jobs", 9, 0, None))
+        await started.wait()
+        receiving.cancel()
+        await asyncio.sleep(0)
+        released.set()
+        leased = await services[0].receive("jobs", 9, 20_000, None)
+        assert contents(leased) == MESSAGES
+        assert {(one.delivered.deliveries, one.delivered.tries) for one in leased} == {(2, 1)}
+
+    run_spilling(scenario, visibility_ms=600_000)
+
+
+def test_peer_disconnects_during_the_read__its_messages_are_released():
+    async def scenario(world, services, spilled):
+        started, released = hold_reads(world)
+        receiving = asyncio.create_task(services[1].receive("jobs", 9, 0, None))
+        await started.wait()
+        world.link("queue-2", up=False)
+        released.set()
+        assert await receiving == []
+        assert contents(await services[0].receive("jobs", 9, 20_000, None)) == MESSAGES
+
+    run_spilling(scenario, visibility_ms=600_000)
+
+
+def test_read_fails__the_receive_fails_and_releases_its_messages():
+    async def scenario(world, services, spilled):
+        async def fail(group, sequences):
+            raise Unavailable("queue-1 is stopping")
+
+        world.nodes["queue-1"].consensus.read_payloads = fail
+        with pytest.raises(Unavailable):
+            await services[0].receive("jobs", 9, 0, None)
+        await until(lambda: services[0].partitions.counts("jobs")["ready"] == 3)
+
+    run_spilling(scenario, visibility_ms=600_000)
+
+
+@at_any_node
+def test_unreadable_payload__is_not_delivered_and_the_others_are(node):
+    async def scenario(world, services, spilled):
+        del spilled[2]
+        assert contents(await services[node].receive("jobs", 9, 0, None)) == MESSAGES[::2]
+        assert services[0].payloads.unreadable == 1
+
+    run_spilling(scenario)
+
+
+@at_any_node
+def test_unreadable_payload_at_the_front__a_long_poll_gets_the_next_message(node):
+    async def scenario(world, services, spilled):
+        del spilled[1], spilled[2]
+        assert contents(await services[node].receive("jobs", 1, 20_000, None)) == MESSAGES[2:]
+
+    run_spilling(scenario, visibility_ms=600_000)
+
+
+def test_unreadable_payload_in_an_ordered_queue__becomes_a_dead_letter_and_unblocks_its_key():
+    async def scenario(world, services, spilled):
+        del spilled[1]
+        assert contents(await services[0].receive("jobs", 9, 20_000, 100)) == [MESSAGES[1]]
+        [letter, *_], _ = await services[0].dead_letters("jobs", 1, (-1, 0))
+        assert (letter.sequence, letter.tries, letter.cause) == (1, 2, "expired")
+        assert (letter.body, letter.headers) == (b"", {"dss-unreadable": "true"})
+
+    run_spilling(scenario, ordered=True, max_deliveries=2)
+
+
+@at_any_node
+def test_peek__shows_spilled_payloads(node):
+    async def scenario(world, services, spilled):
+        assert contents(await services[node].peek("jobs", 2, False)) == MESSAGES[:2]
+        [newest] = await services[node].peek("jobs", 1, True)
+        assert contents([newest]) == MESSAGES[2:]
+
+    run_spilling(scenario)
+
+
+def test_peek_at_large_messages__reads_only_what_fits_into_the_response():
+    async def scenario(world, services, spilled):
+        await services[0].purge("jobs")
+        for key in range(24):
+            await services[0].send("jobs", [Message(bytes(MIB // 2), key=str(key))])
+        consensus, sizes = world.nodes["queue-1"].consensus, []
+        read = consensus.read_payloads
+
+        async def measured(group, sequences):
+            found = await read(group, sequences)
+            sizes.extend(map(len, found.values()))
+            return found
+
+        consensus.read_payloads = measured
+        assert len(await services[0].peek("jobs", 100, False)) == len(sizes) == 15
+        assert sum(sizes) <= RECEIVE_BYTES_MAX
+
+    run_spilling(scenario)
+
+
+@at_any_node
+def test_dead_letters__are_paged_with_their_spilled_payloads(node):
+    async def scenario(world, services, spilled):
+        await services[0].reject(
+            "jobs", receipts(await services[0].receive("jobs", 9, 0, None)), "r"
+        )
+        first, cursor = await services[node].dead_letters("jobs", 2, (-1, 0))
+        second, end = await services[node].dead_letters("jobs", 2, cursor)
+        assert (contents(first + second), end) == (MESSAGES, None)
+        assert {(one.cause, one.reason) for one in first + second} == {("rejected", "r")}
+
+    run_spilling(scenario)
+
+
+@at_any_node
+def test_dead_letter_queue__spilled_payloads_get_the_dead_letter_headers(node):
+    async def scenario(world, services, spilled):
+        await services[0].reject(
+            "jobs", receipts(await services[0].receive("jobs", 1, 0, None)), "r"
+        )
+        headers = {
+            "n": "0",
+            "dss-dead-queue": "jobs",
+            "dss-dead-cause": "rejected",
+            "dss-dead-reason": "r",
+            "dss-dead-tries": "1",
+        }
+        expected = [Message(b"0", False, headers, "k")]
+        assert contents(await services[node].peek("failed", 9, False)) == expected
+        assert contents(await services[node].receive("failed", 9, 0, None)) == expected
+
+    run_spilling(scenario, dead_letter_queue="failed")
