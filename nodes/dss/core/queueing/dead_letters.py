@@ -16,6 +16,7 @@ from typing import Final
 
 from dss.base.limits import SWEEP_ITEMS_MAX
 from dss.core.machine import Result
+from dss.core.queueing.blocks import DUE, FAILURE
 from dss.core.queueing.commands import BulkResult, DeadHeaders, DropDead, Redrive
 from dss.core.queueing.index import MessageIndex
 from dss.core.queueing.partition import ROW_EFFORT, Partition, problem, unknown_queue
@@ -136,7 +137,7 @@ class DeadLetters(Partition):
             if (target or self._queues.get(origin, queue)) is queue:
                 continue
             for record in named if command.sequences else _moved_from(queue.messages, origin):
-                if record.state != LEASED and _is_from(record, origin):
+                if record.state != LEASED and _is_from(record.failure, origin):
                     yield record
 
     def _drop_dead(self, command: DropDead) -> Result:
@@ -171,17 +172,23 @@ def _select(index: MessageIndex, sequences: Iterable[int]) -> list[Record]:
     return [record for record in map(index.get, dict.fromkeys(sequences)) if record is not None]
 
 
-def _is_from(record: Record, origin: str) -> bool:
-    return record.failure.moved and record.failure.origin == origin
+def _is_from(failure: Failure, origin: str) -> bool:
+    return failure.moved and failure.origin == origin
 
 
 def _moved_from(index: MessageIndex, origin: str) -> Iterator[Record]:
     """Yield the messages that were moved from queue `origin` to this dead-letter queue."""
     failures = index.failures
     in_sequence = index.arrival is None
-    records = index.records(failures.moved_from[origin] - 1) if in_sequence else index.in_order()
-    found = islice((one for one in records if _is_from(one, origin)), failures.origins[origin])
-    for number, record in enumerate(found):
+    if in_sequence:
+        found = index.matching(
+            FAILURE,
+            lambda failure_id: failure_id > 0 and _is_from(failures[failure_id], origin),
+            index.blocks_after(failures.moved_from[origin]),
+        )
+    else:
+        found = (one for one in index.in_order() if _is_from(one.failure, origin))
+    for number, record in enumerate(islice(found, failures.origins[origin])):
         if in_sequence and not number:
             failures.moved_from[origin] = record.sequence  # The next search starts here.
         yield record
@@ -192,4 +199,4 @@ def _died_by(dead: MessageIndex, until_ms: int) -> Iterator[Record]:
     if dead.arrival is not None:
         return takewhile(lambda letter: letter.died_ms <= until_ms, dead.in_order())
     blocks = (block for block in dead.blocks if (block.earliest() or (0, 0))[0] <= until_ms)
-    return (letter for letter in dead.records(blocks=blocks) if letter.died_ms <= until_ms)
+    return dead.matching(DUE, lambda died_ms: died_ms <= until_ms, blocks)

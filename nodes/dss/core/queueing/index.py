@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import compress
 from operator import attrgetter
 from typing import Final
 
@@ -151,6 +152,16 @@ class MessageIndex:
         for block in self.blocks_after(after) if blocks is None else blocks:
             for position in range(block.position(after + 1), len(block)):
                 yield self._record(block, position)
+
+    def matching(
+        self, column: int, wanted: Callable[[int], bool], blocks: Iterable[Block]
+    ) -> Iterator[Record]:
+        """Yield the rows of `blocks` whose value in `column` is wanted, without copying others."""
+        for block in blocks:
+            values = block.values(column, 0, len(block))
+            if found := set(filter(wanted, dict.fromkeys(values))):
+                for position in compress(range(len(block)), map(found.__contains__, values)):
+                    yield self._record(block, position)
 
     def in_order(self, *, reverse: bool = False) -> Iterator[Record]:
         """Iterate over the rows in order of arrival if that is tracked, else in sequence order."""

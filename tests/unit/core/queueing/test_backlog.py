@@ -212,3 +212,14 @@ def test_page_of_many_dead_letters__reads_only_the_blocks_of_that_page(work):
     assert page == list(range(9_001, 9_101))
     assert machine.oldest_dead("jobs", 2) == [(2, 1), (2, 2)]
     assert work == {"record": 100, "unpack": 2}
+
+
+def test_few_dead_letters_among_many_messages__a_redrive_reads_only_their_rows(work):
+    machine = Bench(BACKLOG_LEVEL, dead_letter_queue="failed").machine
+    machine.apply(1, 1, [c.Configure("failed", 2, 2, c.QueueSettings())])
+    mixed = [c.SendBodies("jobs", 1, [b"job"]), c.SendBodies("failed", 2, [b""] * 1_000)] * 10
+    *_, (_, leased) = machine.apply(1, 1, [*mixed, c.Receive("jobs", 10)])
+    machine.apply(1, 1, [c.Reject("jobs", deliveries_of(*leased))])
+    work.update(record=0)
+    assert machine.apply(1, 1, [c.Redrive("failed")]) == [(200, c.BulkResult(10, False, 1))]
+    assert (work["record"], machine.length("jobs")) == (10, 10)
