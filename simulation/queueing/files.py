@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from simulation.raftsim import Simulation
 
 POLL_INTERVAL_MS: Final = 200.0
+PEEK_EVERY_MS: Final = 100.0
 SETTLE_MS_MAX: Final = 60_000.0
 """Without faults, the nodes must repair their files, or reclaim them, within this time."""
 
@@ -77,9 +78,10 @@ class PayloadFiles:
     def start(self) -> None:
         if self.models:
             self._poll()
+            self._peek()
             self._schedule_fault()
 
-    # --- counting ---
+    # --- observing ---
 
     def attach(self, node: SimNode, engine: Engine) -> None:
         """Configure a new engine, and watch its compactions, catch-ups, reads and deletions."""
@@ -88,7 +90,7 @@ class PayloadFiles:
         manager: Any = engine.payloads
         self._plan.configure(manager)
         fetch, rebuild, read = manager.fetch, manager._rebuild, manager.reader._read_from_peers
-        remove = manager.store.remove
+        remove, empty_trash = manager.store.remove, manager._empty_trash
 
         def counting(event: str, done: Callable[[bool], None], complete: bool) -> None:
             self.counts[event] += complete
@@ -119,7 +121,11 @@ class PayloadFiles:
             for gid in sorted({file.group for file in files} & manager.groups.keys()):
                 self._check_durable_snapshot(node, engine, gid)
 
-        manager.fetch, manager._rebuild = fetching, rebuilding
+        def emptying() -> None:
+            self.counts["reclaims_during_reads"] += any(file.readers for file in manager._trash)
+            empty_trash()
+
+        manager.fetch, manager._rebuild, manager._empty_trash = fetching, rebuilding, emptying
         manager.reader._read_from_peers, manager.store.remove = reading, removing
 
     def detach(self, node: SimNode, engine: Engine) -> None:
@@ -129,6 +135,22 @@ class PayloadFiles:
         assert not engine.payloads.reader.damaged or node.incarnation in self._ever_damaged, (
             f"{node.node_id} reported damage to its payload files, but none was injected"
         )
+
+    def _peek(self) -> None:
+        """Read a few spilled payloads on every replica, as a user who browses a queue would."""
+        if self._sim.chaos.active:
+            self._sim.world.after(self._rng.expovariate(1.0) * PEEK_EVERY_MS, self._peek)
+        for node, state in self._replicas():
+            gid, spilled = state.group.gid, state.machine.payloads.spilled
+            existing = list(filter(self.models[gid].exists, range(1, spilled + 1)))
+            if existing and node.engine and not node.paused and not state.reading.busy:
+                wanted = self._rng.sample(existing, min(3, len(existing)))
+                check = partial(self._check_read, gid)
+                node.guard(partial(node.engine.payloads.reader.read, gid, wanted, check))
+
+    def _check_read(self, gid: int, found: Payloads) -> None:
+        for sequence, payload in found.items():
+            assert self.models[gid].is_payload_of(sequence, payload), (sequence, payload)
 
     # --- faults ---
 

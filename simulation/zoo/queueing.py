@@ -12,7 +12,7 @@ import msgspec
 from dss.core.machine import Result
 from dss.core.queueing import blocks, settlements
 from dss.core.queueing.blocks import Block
-from dss.core.queueing.commands import Ack, Nack, Release, Withdraw
+from dss.core.queueing.commands import Ack, AckRanges, Nack, Release, Withdraw
 from dss.core.queueing.index import MessageIndex, Span
 from dss.core.queueing.machine import QueueMachine
 from dss.core.queueing.queue import Queue
@@ -75,7 +75,8 @@ def batch_acknowledges_its_first() -> Iterator[None]:
     """Planted bug: acknowledge only the first message of a batch, so the rest are redelivered."""
     original = QueueMachine._ack
 
-    def broken(self: QueueMachine, command: Ack) -> Result:
+    def broken(self: QueueMachine, command: Ack | AckRanges) -> Result:
+        command = command.expand() if isinstance(command, AckRanges) else command
         return original(self, Ack(command.queue, command.deliveries[:1]))
 
     with mock.patch.object(QueueMachine, "_ack", broken):
@@ -87,7 +88,8 @@ def stale_receipt_is_accepted() -> Iterator[None]:
     """Planted bug: accept an ack for an earlier delivery, which ends another consumer's lease."""
     original = QueueMachine._ack
 
-    def broken(self: QueueMachine, command: Ack) -> Result:
+    def broken(self: QueueMachine, command: Ack | AckRanges) -> Result:
+        command = command.expand() if isinstance(command, AckRanges) else command
         queue = self._queues.get(command.queue)
         held = {one.sequence: one for one in queue.messages.records()} if queue else {}
         newest = tuple(
