@@ -88,7 +88,7 @@ class PayloadManager:
         state = self.groups[group.gid] = GroupFiles(
             group, machine, self.store.open_group(group.gid)
         )
-        state.kept_until_ms = self._engine.hooks.now_ms() + limits.SNAPSHOT_KEEP_MS
+        self.keep(group)
         for file in state.files:
             if file.damaged:
                 problem = f"the page table of {file.name} is damaged"
@@ -116,6 +116,12 @@ class PayloadManager:
             return lambda data: []
         files, machine = list(state.files), state.machine
         return lambda data: survey(files, machine.live_payloads(data), self.file_bytes).missing
+
+    def keep(self, group: Group) -> None:
+        """Keep the files of a group without state for a while, so that its catch-up can resume."""
+        if group.gid in self.groups:
+            until_ms = self._engine.hooks.now_ms() + limits.SNAPSHOT_KEEP_MS
+            self.groups[group.gid].kept_until_ms = until_ms
 
     def hold(self, group: Group) -> None:
         """Keep all of the group's spilled payloads for a while, because a backup needs them."""
@@ -218,8 +224,8 @@ class PayloadManager:
             self._engine.snapshotter.take(group)
         if state.writing.busy:
             return
-        if group.incoming is not None or group.receiver is not None:
-            state.kept_until_ms = now_ms + limits.SNAPSHOT_KEEP_MS
+        if group.incoming is not None:
+            self.keep(group)
         elif not (durable_index or group.applied_index) and now_ms >= state.kept_until_ms:
             self._discard(state, state.files)  # This node has left the group, or never joined it.
         if state.surveyed is not state.live and now_ms >= state.held_until_ms:

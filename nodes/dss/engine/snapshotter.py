@@ -395,6 +395,7 @@ class Snapshotter:
             return
         if group.incoming is not None:
             return  # A thread is using the file, which this chunk would start over.
+        self._engine.payloads.keep(group)
         receiver = self._installer.receiver(group, chunk)
         if chunk.offset == receiver.received and not is_last(chunk):
             receiver.write_chunk(chunk.offset, chunk.data)
