@@ -142,7 +142,9 @@ def test_each_upgrade_scenario__ends_at_the_expected_level(scenario: str):
     if scenario != "new":  # in "new", replaced nodes may start on the old release
         upgraded = simulation.chaos.counts["upgraded"]
         assert upgraded >= len(simulation.nodes) if scenario == "rolling" else upgraded == 0
-    assert simulation.upgrades.level == (1 if scenario == "old" else FEATURE_LEVEL)
+    old_level = simulation.upgrades.old_level
+    assert old_level < FEATURE_LEVEL
+    assert simulation.upgrades.level == (old_level if scenario == "old" else FEATURE_LEVEL)
 
 
 @pytest.mark.parametrize("bug", slow_after(6, sorted(RECORDED)))
