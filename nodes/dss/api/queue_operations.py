@@ -171,7 +171,7 @@ async def put(
 ) -> Result:
     """Create a queue, or replace its settings with those in `fields`.
 
-    Omitted settings are reset to their defaults, except `ordered` and `paused`, which are kept.
+    Omitted settings are reset to their defaults, except PRESERVED_SETTINGS, which are kept.
 
     `nested` is True if `fields` is the request's `settings` field rather than the whole request. It
     only affects the field paths in errors.

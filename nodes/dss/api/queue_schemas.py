@@ -249,6 +249,7 @@ class QueueDetail(msgspec.Struct):
     paused: bool
     expires_ms: int | None
     max_bytes: int | None
+    partitions: int | None
     version: int
     """A number that increases with every change of the settings."""
 

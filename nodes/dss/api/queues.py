@@ -193,7 +193,7 @@ def routes(service: QueueService) -> list[Route]:
             method="PUT", path=queue, handler=handlers.put, request=QueueSettings,
             status=201, response=QueueDetail, also={200: QueueDetail}, errors=write_errors,
             summary="Create a queue (201) or replace its settings; omitted ones get their "
-            "defaults, except `ordered` and `paused`, which keep their values",
+            "defaults, except `ordered`, `partitions` and `paused`, which keep their values",
         ),
         Route(
             method="PATCH", path=queue, handler=handlers.change, request=QueueSettings,

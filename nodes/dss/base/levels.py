@@ -27,6 +27,7 @@ LEVELS: Final[dict[int, str]] = {
     "dead letters, release without counting an attempt, partial updates of settings, record "
     "batches; cache: another node serves a node's keys during its graceful shutdown",
     4: "queues: max_bytes, a message whose TTL expires after a failed attempt becomes a dead "
-    "letter, small queues can use a partition that another queue has filled",
+    "letter, small queues can use a partition that another queue has filled, a number of "
+    "partitions per queue",
 }
 """The features that each level adds. Every level up to FEATURE_LEVEL must have an entry."""

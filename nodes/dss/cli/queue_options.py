@@ -133,6 +133,11 @@ def _add_create_arguments(parser: argparse.ArgumentParser) -> None:
         help="strict FIFO per key: lease only one message of each key at a time; can be set only "
         "when the queue is created",
     )  # fmt: skip
+    parser.add_argument(
+        "--partitions", type=int, metavar="N",
+        help="spread the queue over this many partitions, for more throughput but FIFO order only "
+        "per key; can be set only when the queue is created (default: 1)",
+    )  # fmt: skip
 
 
 def _add_send_arguments(parser: argparse.ArgumentParser) -> None:

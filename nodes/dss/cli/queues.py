@@ -29,6 +29,7 @@ def create(args: argparse.Namespace) -> int:
         max_dead_letters=args.max_dead_letters,
         dead_letter_queue=args.dead_letter_queue,
         ordered=args.ordered,
+        partitions=args.partitions,
         dedup_window_ms=_ms(args.dedup_window),
         expires_ms="" if args.expires == "" else _ms(args.expires),
     )

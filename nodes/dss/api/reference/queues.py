@@ -22,6 +22,7 @@ _QUEUE: Final[dict[str, Any]] = {
     "paused": False,
     "expires_ms": None,
     "max_bytes": None,
+    "partitions": 1,
     "version": 5,
 }
 _SETTINGS: Final = {"visibility_ms": 60_000, "max_deliveries": 5}

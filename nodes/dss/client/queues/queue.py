@@ -263,6 +263,8 @@ class Queue:
         * `max_dead_letters`: the most dead letters to keep. The oldest are dropped.
         * `dead_letter_queue`: another queue that receives the dead letters.
         * `ordered`: deliver only one message per key at a time. It cannot be changed later.
+        * `partitions`: how many partitions share the load (default 1). With more than one, only
+          messages with the same key are in FIFO order. It cannot be changed later.
         * `dedup_window`: seconds for which a `dedup_id` is remembered (default 300).
         * `expires`: delete the queue after this many seconds without use.
         """

@@ -73,6 +73,12 @@ class QueueEntry(msgspec.Struct, frozen=True, omit_defaults=True):
     incarnation: int
     version: int
     settings: QueueSettings
+    layout: tuple[int, ...] = ()
+    """The partitions to which the queue's messages are sent. Empty means all partitions.
+
+    An older release would ignore this field and misroute messages. The field is therefore set only
+    together with `settings.partitions`, which an older release refuses to decode.
+    """
 
 
 class RegisterNode(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -159,7 +165,8 @@ class ChangeQueue(msgspec.Struct, frozen=True, omit_defaults=True):
     """Update only the settings listed in `named`, taking their values from `settings`.
 
     The merge is atomic, so concurrent changes to different settings do not overwrite each other. A
-    missing queue is created, with defaults for the other settings.
+    missing queue is created, with defaults for the other settings. A new queue takes `partitions`
+    from `settings` even if it is not named, because the proposer chooses that default.
     """
 
     since_level: ClassVar[int] = 3
@@ -245,12 +252,12 @@ def merge_settings(
 ) -> QueueSettings:
     """Return `settings` with the `named` fields taken from `requested`.
 
-    If `settings` is None, the queue is new and the other fields get their defaults.
+    If `settings` is None, the queue is new and the other fields get their defaults. The default of
+    `partitions` is its value in `requested`.
     """
     known = [name for name in QueueSettings.__struct_fields__ if name in named]
-    return msgspec.structs.replace(
-        settings or QueueSettings(), **{name: getattr(requested, name) for name in known}
-    )
+    base = settings or QueueSettings(partitions=requested.partitions)
+    return msgspec.structs.replace(base, **{name: getattr(requested, name) for name in known})
 
 
 def meta_codec() -> CommandCodec:

@@ -42,6 +42,8 @@ from dss.core.meta.commands import (
     merge_settings,
     meta_codec,
 )
+from dss.core.meta.layout import choose_layout
+from dss.core.queueing.commands import QueueSettings
 
 _state_encoder = msgspec.msgpack.Encoder()
 _state_decoder = msgspec.msgpack.Decoder(State)
@@ -150,6 +152,7 @@ class MetaMachine:
         assert len(incarnations) == len(dict.fromkeys(incarnations)), context
         for queue in self.queues.values():
             assert queue.incarnation <= queue.version <= self.version, f"{context}: {queue}"
+            assert len(queue.layout) == (queue.settings.partitions or 0), f"{context}: {queue}"
 
     # --- reads ---
 
@@ -292,24 +295,41 @@ class MetaMachine:
 
     def _put_queue(self, command: PutQueue) -> Result:
         queue = self.queues.get(command.name)
-        if queue is not None and queue.settings == command.settings:
-            return 200, {"version": self.version, "queue": queue, "created": False}
-        if queue is None and len(self.queues) >= QUEUES_MAX:
-            return _error(429, "too_many_queues", f"there are {QUEUES_MAX} queues, the limit")
-        if queue is not None and queue.settings.ordered != command.settings.ordered:
+        if queue is None:
+            return self._create_queue(command.name, command.settings)
+        partitions = len(queue.layout or self.table)
+        if command.settings.partitions not in (None, partitions):
+            return _error(
+                409,
+                "partitions_fixed",
+                f"queue {command.name!r} has partitions={partitions}, which cannot be changed: "
+                "create another queue",
+            )
+        settings = msgspec.structs.replace(command.settings, partitions=queue.settings.partitions)
+        if queue.settings.ordered != settings.ordered:
             was = "ordered" if queue.settings.ordered else "not ordered"
             return _error(
                 409,
                 "ordered_fixed",
                 f"queue {command.name!r} is {was}, which cannot be changed: create another queue",
             )
-        version = self._bump_version()
+        if queue.settings != settings:
+            queue = msgspec.structs.replace(queue, version=self._bump_version(), settings=settings)
+            self.queues[command.name] = queue
+        return 200, {"version": self.version, "queue": queue, "created": False}
+
+    def _create_queue(self, name: str, settings: QueueSettings) -> Result:
+        if len(self.queues) >= QUEUES_MAX:
+            return _error(429, "too_many_queues", f"there are {QUEUES_MAX} queues, the limit")
+        layout: tuple[int, ...] = ()
+        if settings.partitions is not None:
+            if settings.partitions > len(self.table):
+                return _error(422, "invalid", f"the cluster has only {len(self.table)} partitions")
+            layout = choose_layout(settings.partitions, self.table, self.queues.values())
         # Versions are never reused, so the creation version identifies the queue uniquely.
-        incarnation = version if queue is None else queue.incarnation
-        entry = QueueEntry(command.name, incarnation, version, command.settings)
-        self.queues[command.name] = entry
-        created = queue is None
-        return 201 if created else 200, {"version": version, "queue": entry, "created": created}
+        version = self._bump_version()
+        entry = self.queues[name] = QueueEntry(name, version, version, settings, layout)
+        return 201, {"version": version, "queue": entry, "created": True}
 
     def _change_queue(self, command: ChangeQueue) -> Result:
         queue = self.queues.get(command.name)

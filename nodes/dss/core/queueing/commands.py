@@ -26,6 +26,7 @@ from dss.base.limits import (
     HEADERS_MAX,
     MESSAGE_PRIORITY_MAX,
     NAME_BYTES_MAX,
+    PARTITIONS_MAX,
     QUEUE_BYTES_MAX,
     QUEUE_DELIVERIES_MAX,
     QUEUE_EXPIRES_MS_MIN,
@@ -67,6 +68,7 @@ class QueueSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
         "paused": 3,
         "expires_ms": 3,
         "max_bytes": 4,
+        "partitions": 4,
     }
     """The cluster feature level that each newer setting requires. A command that uses the setting
     is refused until all nodes support that level.
@@ -106,6 +108,11 @@ class QueueSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
     max_bytes: Annotated[int, msgspec.Meta(ge=1, le=QUEUE_BYTES_MAX)] | None = None
     """The limit in bytes on the bodies, headers and keys of the queue's messages and dead letters.
     A send beyond it is refused with `queue_full`. If null, only the cluster's capacity limits them.
+    """
+    partitions: Annotated[int, msgspec.Meta(ge=1, le=PARTITIONS_MAX)] | None = None
+    """How many of the cluster's partitions the queue uses. It cannot change after the queue is
+    created. A new queue has one by default, which makes it FIFO within a priority. A queue that was
+    created below feature level 4 has null, and uses all partitions.
     """
 
 

@@ -29,7 +29,7 @@ from dss.base.limits import EXPIRY_RETRY_MS, KIB, MIB, QUEUES_MAX
 from dss.core.machine import CommandCodec, Result, SnapshotData, Wake, swap_state
 from dss.core.payloads import LivePayloads, PayloadBuffer, Payloads
 from dss.core.queueing import legacy_snapshots, sizes, snapshots, views
-from dss.core.queueing.blocks import ROW_OVERHEAD_BYTES, SEQUENCE, Deadline
+from dss.core.queueing.blocks import ROW_OVERHEAD_BYTES, SENT, SEQUENCE, Deadline
 from dss.core.queueing.commands import (
     Ack,
     AckRanges,
@@ -263,6 +263,14 @@ class QueueMachine(Sends, Receives, Settlements):
         found = self._queues.get(queue)
         return views.ready(found) if found is not None else 0
 
+    def next_visible(self, queue: str) -> tuple[int, int] | None:
+        """Return (priority, time of sending) of the next message to deliver, or None."""
+        found = self._queues.get(queue)
+        if found is None or not found.messages.blocks or found.settings.paused:
+            return None
+        span = found.messages.next_ready(1)
+        return None if span is None else (found.messages.top_priority, span.values(SENT)[0])
+
     def top_priority(self, queue: str) -> int:
         """Return the highest priority among the visible messages of `queue`, or 0."""
         found = self._queues.get(queue)
@@ -379,6 +387,11 @@ class QueueMachine(Sends, Receives, Settlements):
         names = list(self._became_ready)
         self._became_ready = {}
         return names
+
+    def counts(self, queue: str) -> dict[str, int]:
+        """Count the messages of `queue` by state. The result is empty if there are none."""
+        found = self._queues.get(queue)
+        return views.counts(found) if found is not None and found.held else {}
 
     def stats(self, queue: str) -> dict[str, int] | None:
         """Return the statistics of `queue` in this partition, or None if it is unknown here."""

@@ -13,11 +13,24 @@ from dss.core.queueing.records import BEHIND, DELAYED, LEASED, Counters
 
 HELD: Final = ("ready", "leased", "delayed", "behind")
 """The message states that count towards `max_length`."""
+STATES: Final = (*HELD, "dead")
 
 
 def ready(queue: Queue) -> int:
     """Return the number of messages that can be received, which is 0 while the queue is paused."""
     return 0 if queue.settings.paused else queue.messages.ready
+
+
+def counts(queue: Queue) -> dict[str, int]:
+    """Return the number of the queue's messages in each of STATES."""
+    messages = queue.messages
+    return {
+        "ready": messages.ready,
+        "leased": messages.counts[LEASED],
+        "delayed": messages.counts[DELAYED],
+        "behind": messages.counts[BEHIND],
+        "dead": len(queue.dead),
+    }
 
 
 def stats(queue: Queue) -> dict[str, int]:
@@ -27,14 +40,7 @@ def stats(queue: Queue) -> dict[str, int]:
     """
     counters = queue.counters
     found = {field: getattr(counters, field) for field in Counters.__struct_fields__}
-    found.update(
-        ready=queue.messages.ready,
-        leased=queue.messages.counts[LEASED],
-        delayed=queue.messages.counts[DELAYED],
-        behind=queue.messages.counts[BEHIND],
-        dead=len(queue.dead),
-        bytes=queue.bytes,
-    )
+    found.update(counts(queue), bytes=queue.bytes)
     oldest = next(queue.messages.in_order(), None)
     if oldest is not None:
         found["oldest_ms"] = oldest.sent_ms

@@ -1,30 +1,34 @@
 """Receive balancing: choosing which partition or node a receive request tries first.
 
-A receive request normally tries this node's partitions in round-robin order. It tries another node
-first if that node has a higher-priority message or a much larger backlog. For fairness, it also
-occasionally starts at a random node. This node estimates the other nodes' backlogs from its own
-follower replicas, which are slightly stale.
+A receive prefers the partition whose next message has the highest priority, and among those the
+oldest. This node sees the other leaders' messages in its follower replicas, which are slightly
+stale. If it lacks a replica of some partition, it also probes the other nodes in turn.
+
+Every partition has its own clock, so messages are compared by age instead of by timestamp.
 """
 
 from __future__ import annotations
 
-from random import choice, random
+import asyncio
 from typing import Final
 
+from dss.base.limits import QUEUES_MAX
 from dss.services.queues.partitions import Partitions
 
-RANDOM_PEER_EVERY: Final = 64
-"""On average, one receive in this many starts at another node that has messages. Under overload,
-local messages would otherwise starve those of other nodes.
+AGE_TOLERANCE_MS: Final = 100
+"""A message on another node goes first only if it is older by more than this, because receiving it
+costs a round trip.
 """
 BACKLOG_RATIO: Final = 2
-"""A receive goes to another node first only if that node can supply this many times as many
-messages as this node, because receiving from it costs a round trip.
+"""If the ages are similar, a receive goes to another node first only if that node can supply this
+many times as many messages as this node.
 """
-LOCAL_EVERY: Final = 8
-"""One receive in this many ignores the peers' backlogs, so that a few local messages do not starve
-behind a large remote backlog.
-"""
+PROBE_INTERVAL_S: Final = 0.25
+"""How often, per queue, a node that lacks some replicas probes a peer for older messages."""
+
+Rank = tuple[int, int]
+"""The (priority, age in ms) of a partition's next message. The highest rank is delivered first."""
+NO_RANK: Final[Rank] = (-1, 0)
 
 
 class ReceiveBalancer:
@@ -32,68 +36,81 @@ class ReceiveBalancer:
 
     def __init__(self, partitions: Partitions) -> None:
         self._partitions = partitions
-        self._offset = 0
-        self._receives = 0
+        self._probes: dict[str, tuple[int, float]] = {}
+        """For each queue, the number of fruitless probes, and when the next probe is due."""
 
-    def local_order(self, queue: str) -> list[int]:
-        """Return the partitions that this node leads, in the order in which to receive from them.
+    def rank(self, partition: int, queue: str) -> Rank:
+        """Return the rank of the next message in a local replica, or NO_RANK if there is none."""
+        visible = self._partitions.machines[partition].next_visible(queue)
+        if visible is None:
+            return NO_RANK
+        return visible[0], self._partitions.log_ms(partition) - visible[1]
 
-        Those with the highest-priority message of `queue` come first. Ties rotate round-robin.
+    def local_rank(self, queue: str) -> Rank:
+        """Return the highest rank in the partitions that this node leads."""
+        return max([self.rank(p, queue) for p in self._partitions.led], default=NO_RANK)
+
+    def peer_ranks(self, queue: str) -> dict[str, Rank]:
+        """Return the highest rank of each other leader that is known to have visible messages."""
+        partitions = self._partitions
+        ranks: dict[str, Rank] = {}
+        for partition in partitions.machines:
+            rank = self.rank(partition, queue)
+            if rank is not NO_RANK and partition not in partitions.led:
+                node = partitions.leader(partition)
+                if node is not None:
+                    ranks[node] = max(rank, ranks.get(node, NO_RANK))
+        return ranks
+
+    def preferred_peer(self, queue: str, wanted: int) -> tuple[str, Rank | None] | None:
+        """Return a peer to try before this node's own messages, or None.
+
+        The result is (peer, rank). If the rank is set, the request is a probe: the peer should
+        lease messages only if it has one of a higher rank.
         """
-        led = self._partitions.led
-        if not led:
-            return []
-        self._offset = (self._offset + 1) % len(led)
-        order = led[self._offset :] + led[: self._offset]
-        if queue in self._partitions.prioritized:
-            machines = self._partitions.machines
-            order.sort(key=lambda partition: -machines[partition].top_priority(queue))
-        return order
-
-    def preferred_peer(self, queue: str) -> str | None:
-        """Return a peer to ask for messages before this node's own partitions are tried, or None.
-
-        A peer is chosen if it has a higher-priority message than this node. Occasionally a random
-        peer is chosen, so that no node's messages are starved.
-        """
-        prioritized = queue in self._partitions.prioritized
-        random_peer = random() * RANDOM_PEER_EVERY < 1.0  # noqa: S311  # not used for security
-        if not (random_peer or prioritized):
+        local, ranks = self.local_rank(queue), self.peer_ranks(queue)
+        best = max([local, *ranks.values()])
+        if best is NO_RANK:
             return None
-        machines = self._partitions.machines
-        priorities = {p: one.top_priority(queue) for p, one in machines.items() if one.ready(queue)}
-        local = max(
-            (priorities.pop(partition, -1) for partition in self._partitions.led), default=-1
-        )
-        most = max(priorities.values(), default=-1)
-        if (prioritized and most > local) or (random_peer and most == local >= 0):
-            best = [partition for partition, one in priorities.items() if one == most]
-            return self._partitions.leader(choice(best))  # noqa: S311
-        return None
+        if not self._partitions.has_all and (node := self._peer_to_probe(queue)) is not None:
+            return node, (best[0], best[1] + AGE_TOLERANCE_MS)
+        if local is NO_RANK:
+            return None
+        if best > (local[0], local[1] + AGE_TOLERANCE_MS):
+            return max(ranks, key=ranks.__getitem__), None
+        similar = [node for node in ranks if ranks[node] >= (local[0], local[1] - AGE_TOLERANCE_MS)]
+        node = self._fullest_peer(queue, wanted, similar) if similar else None
+        return None if node is None else (node, None)
 
-    def fullest_peer(self, queue: str, wanted: int) -> str | None:
-        """Return a peer that has far more messages available than this node, or None.
+    def _peer_to_probe(self, queue: str) -> str | None:
+        """Return the next peer in turn if a probe is due, and schedule the following probe."""
+        nodes, now_s = list(self._partitions.leaders()), asyncio.get_running_loop().time()
+        count, due_s = self._probes.get(queue, (0, now_s))
+        if not nodes or now_s < due_s:
+            return None
+        if queue not in self._probes and len(self._probes) >= QUEUES_MAX:
+            self._probes.clear()  # The entries of deleted queues pile up.
+        self._probes[queue] = count + 1, now_s + PROBE_INTERVAL_S
+        return nodes[count % len(nodes)]
+
+    def probe_succeeded(self, queue: str, node: str) -> None:
+        """Make the next receive probe `node` again, because it had older messages."""
+        nodes = list(self._partitions.leaders())
+        if node in nodes and queue in self._probes:
+            self._probes[queue] = nodes.index(node), 0.0
+
+    def _fullest_peer(self, queue: str, wanted: int, nodes: list[str]) -> str | None:
+        """Return one of `nodes` that has far more messages available than this node, or None.
 
         In the comparison, a peer's backlog is capped at `wanted`, the number of messages requested.
-        A receive request costs a log write even if it gets few messages, so the request should go
-        to the node with the largest backlog. Also, messages with keys are spread over all nodes. If
-        a consumer always took the few messages on its own node, the other nodes' backlogs would
-        grow.
+        A receive costs a log write even if it gets few messages, so it should get many.
         """
-        if wanted < BACKLOG_RATIO or queue in self._partitions.prioritized:
-            return None
-        self._receives += 1
-        if self._receives % LOCAL_EVERY == 0:
-            return None
-        led, local = self._partitions.led, 0
-        others: dict[str | None, int] = {}
-        for partition, machine in self._partitions.machines.items():
-            if ready := machine.ready(queue):
-                if partition in led:
-                    local += ready
-                else:
-                    node = self._partitions.leader(partition)
-                    others[node] = others.get(node, 0) + ready
-        others.pop(None, None)
-        node = max(others, key=others.__getitem__, default=None)
-        return node if local and min(wanted, others.get(node, 0)) >= BACKLOG_RATIO * local else None
+        partitions = self._partitions
+        local, others = 0, dict.fromkeys(nodes, 0)
+        for partition, machine in partitions.machines.items():
+            if partition in partitions.led:
+                local += machine.ready(queue)
+            elif (node := partitions.leader(partition)) in others:
+                others[node] += machine.ready(queue)
+        fullest = max(others, key=others.__getitem__)
+        return fullest if min(wanted, others[fullest]) >= BACKLOG_RATIO * local else None

@@ -12,6 +12,7 @@ from dss.base.errors import Invalid
 from dss.core.queueing.commands import Message, MessageWithOptions
 from dss.services.metadata.view import MetadataView
 from dss.services.queues.admission import Admission
+from dss.services.queues.levels import Levels
 from dss.services.queues.maintenance import Maintenance
 from dss.services.queues.partitions import Partitions
 from dss.services.queues.registry import Registry
@@ -127,7 +128,8 @@ class QueueBase:
         self.admission = admission
         self.partitions = partitions
         self.counts: dict[str, Counts] = {}
-        self._registry = Registry(view, partitions, config.node_id)
+        levels = Levels(transport, view, partitions, config)
+        self._registry = Registry(view, partitions, levels, config.node_id)
         self._maintenance = Maintenance(
             transport, partitions, view, self._registry, lambda: view.queue_nodes
         )

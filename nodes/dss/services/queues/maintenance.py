@@ -144,7 +144,8 @@ class Maintenance:
         machines = self._partitions.machines
         held = sum(machine.dead(entry.name) for machine in machines.values())
         bound = entry.settings.max_dead_letters
-        if held * self._partitions.count <= bound * len(machines):
+        is_known = self._partitions.has_all or not entry.layout
+        if is_known and held * self._partitions.count <= bound * len(machines):
             return
         responses = await self._call_all(OLDEST_DEAD, (entry.name, DROPS_MAX))
         if responses is None:

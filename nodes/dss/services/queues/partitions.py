@@ -15,29 +15,27 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
+from random import choice
 from typing import Any, Final
 
 import msgspec
 
-from dss.base.errors import DssError, Indeterminate, RemoteError, Unavailable
+from dss.base.errors import DssError, Indeterminate, Unavailable
 from dss.base.ids import FIRST_PARTITION_GROUP, GroupId, group_partition, partition_group
-from dss.base.levels import BASE_LEVEL
 from dss.core.machine import Result, join_items
 from dss.core.meta.commands import Origin, QueueEntry, Replica
 from dss.core.queueing.commands import (
-    Configure,
     Delivered,
     Nack,
-    QueueSettings,
     Release,
     queue_codec,
 )
 from dss.core.queueing.machine import QueueMachine
 from dss.core.queueing.records import QUEUES_LEVEL
-from dss.core.queueing.views import HELD
+from dss.core.queueing.views import STATES
 from dss.core.raft.messages import Configuration, Member
 from dss.core.ring.ring import point
-from dss.engine.levels import is_too_new, refusal
+from dss.engine.levels import is_too_new
 from dss.engine.ports import Consensus, Seeds
 from dss.observe.logs import log_unexpected
 from dss.services.metadata.view import MetadataView
@@ -131,6 +129,10 @@ class Partitions:
         self.prioritized: dict[str, None] = {}
         """The queues that have, or have had, messages with a priority."""
         self.piggyback = Piggyback()
+        self._clock_offsets_ms: dict[int, int] = {}
+        """How far each partition's clock is ahead of this node's. A follower sees that clock only
+        in log entries, so the messages of an idle partition would otherwise never seem to age.
+        """
         self._opened = False
         self._caught_up = False
         """True once this process has been a voter in all of its assigned partitions. From then on,
@@ -143,6 +145,7 @@ class Partitions:
 
     async def start(self) -> None:
         """Open the partitions found on disk, yielding after each so that peers are still served."""
+        self._loop = asyncio.get_running_loop()
         self._transport.on_call(COMMAND, self._on_command)
         self._consensus.on_role(self._role_changed)
         for group in sorted(self._consensus.recovered_groups()):
@@ -176,12 +179,38 @@ class Partitions:
             )
         return count
 
-    def partition_for(self, queue: str, name: str) -> int:
+    def layout(self, entry: QueueEntry) -> Sequence[int]:
+        """Return the partitions to which the queue's messages are sent.
+
+        Any other partition may hold messages of the queue too, because a message stays in its
+        partition when it moves to a dead-letter queue or is redriven to another queue.
+        """
+        return entry.layout or range(self.count)
+
+    def partition_for(self, entry: QueueEntry, name: str) -> int:
         """Return the partition of a key or `dedup_id`, by hashing it with the queue's name.
 
-        The hash is BLAKE2b-64 of `queue NUL name`, modulo the number of partitions.
+        The hash is BLAKE2b-64 of `queue NUL name`, modulo the number of the queue's partitions.
         """
-        return point(f"{queue}\0{name}".encode("utf-8", "surrogatepass")) % self.count
+        layout = self.layout(entry)
+        return layout[point(f"{entry.name}\0{name}".encode("utf-8", "surrogatepass")) % len(layout)]
+
+    def better_node(self, entry: QueueEntry) -> str | None:
+        """Return a node that leads one of the queue's partitions, unless this node leads one.
+
+        Without a replica, this node assumes that a partition is on its preferred leader.
+        """
+        if not entry.layout or not self._view.table or any(p in self.led for p in entry.layout):
+            return None
+        partition = choice(entry.layout)  # noqa: S311  # not used for security
+        if partition in self.machines:
+            return self.leader(partition)
+        return next(iter(self.reachable_peers(partition)), None)
+
+    @property
+    def has_all(self) -> bool:
+        """True if this node has a replica of every partition."""
+        return len(self.machines) >= len(self._view.table)
 
     def readiness(self) -> str | None:
         if not self._opened:
@@ -233,8 +262,8 @@ class Partitions:
 
     def counts(self, queue: str) -> dict[str, int]:
         """Count a queue's messages by state, in this node's replicas."""
-        parts = [machine.stats(queue) or {} for machine in self.machines.values()]
-        return {state: sum(part.get(state, 0) for part in parts) for state in (*HELD, "dead")}
+        parts = [machine.counts(queue) for machine in self.machines.values()]
+        return {state: sum(part.get(state, 0) for part in parts) for state in STATES}
 
     def leader(self, partition: int) -> str | None:
         """Return the node id of the partition's leader, or None if it is unknown."""
@@ -247,13 +276,24 @@ class Partitions:
         a replica of every partition, it therefore returns all other queue nodes. That includes
         nodes with no assigned partition, which may still lead one that is being moved.
         """
-        if len(self.machines) < len(self._view.table):
+        if not self.has_all:
             return dict.fromkeys(self._view.queue_nodes)
         leaders = (self.leader(partition) for partition in self.machines)
         return dict.fromkeys(node for node in leaders if node not in (None, self._me))
 
     def log_ms(self, partition: int) -> int:
-        return self._consensus.log_ms(partition_group(partition))
+        """Return the current time on the partition's clock. A follower estimates it."""
+        offset_ms = self._clock_offsets_ms.get(partition)
+        if offset_ms is None or partition in self.led:
+            return self._consensus.log_ms(partition_group(partition))
+        return self._now_ms() + offset_ms
+
+    def _now_ms(self) -> int:
+        return int(self._loop.time() * 1_000)
+
+    def _set_clock(self, partition: int) -> None:
+        log_ms = self._consensus.log_ms(partition_group(partition))
+        self._clock_offsets_ms[partition] = log_ms - self._now_ms()
 
     # --- commands -----------------------------------------------------------------------
 
@@ -310,34 +350,6 @@ class Partitions:
         The result is False if this node has no replica of the partition.
         """
         return partition in self.machines and self.machines[partition].level >= QUEUES_LEVEL
-
-    def check_level(self, settings: QueueSettings) -> None:
-        """Refuse queue settings that some queue node's release is too old to support.
-
-        Every queue node reads every queue's settings, so all of them must support the settings.
-
-        Raises:
-            RemoteError: 409 `feature_level`, if a partition's feature level is too low.
-            Unavailable: the feature level of a queue node cannot be confirmed.
-        """
-        need = self._codec.level_of(Configure("", 0, 0, settings))
-        if need == BASE_LEVEL:
-            return
-        confirmed: dict[str, None] = {self._me: None}
-        for partition, machine in self.machines.items():
-            if machine.level < need:
-                refused = refusal(partition_group(partition), machine.level, need)
-                raise RemoteError(409, refused)
-            row = self._view.table[partition].replicas
-            confirmed.update((replica.node_id, None) for replica in row)
-        for node in self._view.queue_nodes:
-            peer = self._transport.peer(node)
-            if node not in confirmed and (peer is None or peer.feature_level < need):
-                raise Unavailable(
-                    f"{node} is unreachable or runs an older release, and may not support these "
-                    "settings: retry when it is back and upgraded",
-                    retry_after_ms=1_000,
-                )
 
     async def configure(self, entry: QueueEntry) -> None:
         """Apply a queue's definition to all partitions.
@@ -426,6 +438,7 @@ class Partitions:
 
     def _adopt(self, partition: int, machine: QueueMachine) -> None:
         self.non_voting[partition] = machine
+        self._set_clock(partition)
         self._consensus.on_applied(
             partition_group(partition), lambda: self._applied(partition, machine)
         )
@@ -549,6 +562,7 @@ class Partitions:
             self._on_ready(queue, partition)
 
     def _applied(self, partition: int, machine: QueueMachine) -> None:
+        self._set_clock(partition)
         if partition in self.non_voting:
             self._promote(partition, machine)
         if partition in self.led:

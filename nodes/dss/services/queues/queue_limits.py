@@ -1,69 +1,128 @@
 """Enforces a queue's `max_length` and `max_bytes` on the node that gets a send request.
 
-Both limits are approximate. The node does not count messages that are still being replicated. If it
-has no replica of a partition, it assumes that the partition holds the average of the partitions
-that it does have.
+Both limits are approximate, because messages that are still being replicated are not counted. A
+node that has no replica of one of the queue's partitions requests the figures from a node that has.
+For a queue that uses all partitions, it extrapolates from its own replicas instead.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
+from typing import Final
 
-from dss.base.errors import RemoteError
+import msgspec
+
+from dss.base.errors import DssError, RemoteError
 from dss.base.limits import QUEUE_LENGTH_MAX
 from dss.core.meta.commands import QueueEntry
 from dss.core.queueing import views
-from dss.core.queueing.commands import Message
-from dss.core.queueing.machine import QueueMachine
+from dss.core.queueing.commands import MessageWithOptions
 from dss.core.queueing.sizes import payload_bytes
-from dss.services.queues.base import AnyMessage, partition_key
+from dss.services.queues.base import AnyMessage, Bodies, partition_key
 from dss.services.queues.partitions import Partitions
+from dss.transport.ports import Peer, Transport
+
+USAGE: Final = "queue.usage"
+CALL_TIMEOUT_MS: Final = 1_000
+
+_DedupIds = dict[int, list[tuple[int, str]]]
+"""For each partition, the (position in the batch, `dedup_id`) of the messages that go to it."""
 
 
-def check_limits(partitions: Partitions, entry: QueueEntry, messages: Sequence[AnyMessage]) -> None:
-    """Refuse a batch that would take the queue beyond its `max_length` or `max_bytes`.
+class _Usage(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """What one partition holds of a queue."""
 
-    Messages that will be dropped as duplicates do not count.
-
-    Raises:
-        RemoteError: 429 `queue_full`.
-    """
-    name, settings = entry.name, entry.settings
-    if settings.max_length != QUEUE_LENGTH_MAX:
-        held = _total(partitions, name, QueueMachine.length)
-        if held + len(messages) > settings.max_length:
-            new = len(_new(partitions, name, messages))
-            _check(partitions, name, "max_length", "messages", settings.max_length, held, new)
-    if settings.max_bytes is not None:
-        held = _total(partitions, name, QueueMachine.size)
-        new = sum(map(payload_bytes, _new(partitions, name, messages)))
-        _check(partitions, name, "max_bytes", "bytes", settings.max_bytes, held, new)
+    length: int
+    size: int
+    counts: dict[str, int]
+    """The number of messages in each state. Empty if the partition holds none."""
+    duplicates: list[int]
+    """The positions in the batch of the messages whose `dedup_id` the partition remembers."""
 
 
-def _total(partitions: Partitions, queue: str, measure: Callable[[QueueMachine, str], int]) -> int:
-    machines = partitions.machines.values()
-    held = sum(measure(machine, queue) for machine in machines)
-    return held * partitions.count // max(1, len(machines))
+_encode = msgspec.msgpack.Encoder().encode
+_decode_request = msgspec.msgpack.Decoder(tuple[str, _DedupIds]).decode
+_decode_usages = msgspec.msgpack.Decoder(dict[int, _Usage]).decode
 
 
-def _new(partitions: Partitions, queue: str, messages: Sequence[AnyMessage]) -> list[AnyMessage]:
-    return [message for message in messages if not _is_duplicate(partitions, queue, message)]
+class QueueLimits:
+    """Checks sends against their queue's limits, and serves the `queue.usage` RPC."""
 
+    def __init__(self, transport: Transport, partitions: Partitions) -> None:
+        self._transport = transport
+        self._partitions = partitions
 
-def _is_duplicate(partitions: Partitions, queue: str, message: AnyMessage) -> bool:
-    """Check whether a replica on this node remembers the message's `dedup_id`."""
-    if isinstance(message, Message) or message.dedup_id is None:
-        return False
-    machine = partitions.machines.get(partitions.partition_for(queue, partition_key(message) or ""))
-    return machine is not None and machine.remembers(queue, message.dedup_id)
+    def start(self) -> None:
+        self._transport.on_call(USAGE, self._on_usage)
+
+    async def check(self, entry: QueueEntry, messages: Sequence[AnyMessage]) -> None:
+        """Refuse a batch that would take the queue beyond its `max_length` or `max_bytes`.
+
+        Messages that will be dropped as duplicates do not count.
+
+        Raises:
+            RemoteError: 429 `queue_full`.
+        """
+        name, settings, partitions = entry.name, entry.settings, self._partitions
+        if settings.max_length == QUEUE_LENGTH_MAX and settings.max_bytes is None:
+            return
+        usages = (await self._usages(entry, self._dedup_ids(entry, messages))).values()
+        scale = 1 if entry.layout else partitions.count / max(1, len(usages))
+        duplicates = {position for usage in usages for position in usage.duplicates}
+        if duplicates:
+            messages = [one for position, one in enumerate(messages) if position not in duplicates]
+        if settings.max_length != QUEUE_LENGTH_MAX:
+            held, new = int(scale * sum(usage.length for usage in usages)), len(messages)
+            _check(usages, name, "max_length", "messages", settings.max_length, held, new)
+        if settings.max_bytes is not None:
+            held = int(scale * sum(usage.size for usage in usages))
+            new = sum(map(payload_bytes, messages))
+            _check(usages, name, "max_bytes", "bytes", settings.max_bytes, held, new)
+
+    def _dedup_ids(self, entry: QueueEntry, messages: Sequence[AnyMessage]) -> _DedupIds:
+        ids: _DedupIds = {}
+        for position, message in enumerate(() if type(messages) is Bodies else messages):
+            if isinstance(message, MessageWithOptions) and message.dedup_id is not None:
+                partition = self._partitions.partition_for(entry, partition_key(message) or "")
+                ids.setdefault(partition, []).append((position, message.dedup_id))
+        return ids
+
+    async def _usages(self, entry: QueueEntry, ids: _DedupIds) -> dict[int, _Usage]:
+        """Return the usage of the local replicas, and of all reachable partitions of the layout."""
+        usages = self._local_usages(entry.name, ids)
+        called: set[str] = set()
+        for partition in entry.layout:
+            for node in () if partition in usages else self._partitions.reachable_peers(partition):
+                if partition not in usages and node not in called:
+                    called.add(node)
+                    body = _encode((entry.name, ids))
+                    with suppress(DssError):
+                        response = await self._transport.call(node, USAGE, body, CALL_TIMEOUT_MS)
+                        usages = _decode_usages(response) | usages
+        return usages
+
+    def _local_usages(self, queue: str, ids: _DedupIds) -> dict[int, _Usage]:
+        return {
+            partition: _Usage(
+                machine.length(queue),
+                machine.size(queue),
+                machine.counts(queue),
+                [at for at, each in ids.get(partition, ()) if machine.remembers(queue, each)],
+            )
+            for partition, machine in self._partitions.machines.items()
+        }
+
+    def _on_usage(self, peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
+        reply(200, _encode(self._local_usages(*_decode_request(body))))
 
 
 def _check(
-    partitions: Partitions, name: str, setting: str, unit: str, limit: int, held: int, new: int
+    usages: Collection[_Usage], name: str, setting: str, unit: str, limit: int, held: int, new: int
 ) -> None:
     if not new or held + new <= limit:
         return
-    counts = partitions.counts(name)
+    counts = {state: sum(one.counts.get(state, 0) for one in usages) for state in views.STATES}
     message = f"queue {name!r} holds {held} {unit}, its {setting} is {limit}"
     if new <= limit:  # Otherwise draining the queue would not help.
         message += f": {views.describe_counts(counts)}. {views.suggest_remedy(name, counts)}"

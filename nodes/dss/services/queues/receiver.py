@@ -1,8 +1,8 @@
 """The receive path: leasing messages from local partitions and from other nodes.
 
 A receive request first tries the partitions that this node leads, unless balancing.py prefers
-another node. It then tries the other leaders in round-robin order; those that recently had no
-messages come last. If the request finds nothing and may wait, it becomes a long poll (polls.py).
+another node. It then tries the other leaders, starting with those known to have the oldest
+messages. If the request finds nothing and may wait, it becomes a long poll (polls.py).
 
 Messages leased for a client that has cancelled or disconnected are released immediately, so they do
 not stay hidden until their visibility timeout.
@@ -20,13 +20,14 @@ from random import getrandbits
 from typing import Any, Final, Protocol, TypeVar
 
 import msgspec
+from msgspec.structs import replace
 
 from dss.base.errors import DssError, Indeterminate, NotFound, Unavailable
 from dss.base.limits import QUEUES_MAX, RECEIVE_BYTES_MAX, RECEIVE_PARTITIONS_MAX
 from dss.core.machine import Result
 from dss.core.meta.commands import QueueEntry
 from dss.core.queueing.commands import Delivered, Receive
-from dss.services.queues.balancing import ReceiveBalancer
+from dss.services.queues.balancing import NO_RANK, Rank, ReceiveBalancer
 from dss.services.queues.in_flight import InFlightSends
 from dss.services.queues.leased import Leased, expand_batches
 from dss.services.queues.partitions import Partitions, ResultFuture
@@ -80,6 +81,8 @@ class ReceiveRequest(msgspec.Struct, frozen=True, array_like=True):
     interested: bool
     bytes_max: int = RECEIVE_BYTES_MAX
     """The response size that the requesting node has memory for. Older releases ignore it."""
+    above: Rank | None = None
+    """If set, lease nothing unless a message has a higher rank. Older releases ignore it."""
 
 
 class RegistryView(Protocol):
@@ -202,15 +205,16 @@ class Receiver:
         Only the partitions that this node leads are used. No command asks for messages that other
         pending receive requests will take. This avoids log entries that lease nothing.
         """
-        wanted = request.max
+        wanted, queue = request.max, request.queue
+        available = {p: n for p in self._partitions.led if (n := self._available(p, queue)) > 0}
+        order = list(available)
+        if len(order) > 1:
+            order.sort(key=lambda partition: self._balancer.rank(partition, queue), reverse=True)
         shares: list[tuple[int, int]] = []
-        for partition in self._balancer.local_order(request.queue):
-            share = min(wanted, self._available(partition, request.queue))
-            if share > 0:
+        for partition in order[:RECEIVE_PARTITIONS_MAX]:
+            if share := min(wanted, available[partition]):
                 shares.append((partition, share))
                 wanted -= share
-                if wanted == 0 or len(shares) == RECEIVE_PARTITIONS_MAX:
-                    break
         if not shares:
             return []
         bytes_max = min(request.bytes_max, self._budget.allowance()) // len(shares)
@@ -375,7 +379,7 @@ class Receiver:
     async def _receive_remote(self, request: ReceiveRequest, hinted: str | None) -> list[Leased]:
         """Try the other partition leaders one at a time, until one returns messages.
 
-        `hinted` is a node that has just reported messages; it is tried first. A long poll skips
+        `hinted` is a node that has just reported messages. A long poll skips other
         nodes that recently had no messages, provided that they will report new ones. Waiting for
         their responses would only delay messages that arrive on this node in the meantime.
 
@@ -402,25 +406,27 @@ class Receiver:
         return []
 
     async def _receive_preferred(self, request: ReceiveRequest) -> list[Leased]:
-        """Lease from another node first, if it has higher-priority or many more messages.
+        """Lease from another node first, if it has higher-priority, older or many more messages.
 
         `ReceiveBalancer` chooses the node. Return an empty list if it chooses none, or on timeout.
         """
-        queue, balancer = request.queue, self._balancer
-        node = balancer.preferred_peer(queue) or balancer.fullest_peer(queue, request.max)
-        if node is None:
+        preferred = self._balancer.preferred_peer(request.queue, request.max)
+        if preferred is None:
             return []
-        try:
+        node, above = preferred
+        leased = None
+        with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(PREFERRED_PEER_TIMEOUT_S):
-                return await self._receive_from(node, request) or []
-        except TimeoutError:
-            return []
+                leased = await self._receive_from(node, replace(request, above=above))
+        if leased and above is not None:
+            self._balancer.probe_succeeded(request.queue, node)
+        return leased or []
 
     async def _receive_from(self, node: str, request: ReceiveRequest) -> list[Leased] | None:
         """Lease messages from one peer. Return None if the call fails."""
         requested_s = asyncio.get_running_loop().time()
         try:
-            body = _encode(msgspec.structs.replace(request, bytes_max=self._budget.allowance()))
+            body = _encode(replace(request, bytes_max=self._budget.allowance()))
             call = self._transport.call(node, RECEIVE, body, CALL_TIMEOUT_MS)
             response = await self._await_or_release(request.queue, call, _decode_response)
         except DssError as error:
@@ -428,15 +434,16 @@ class Receiver:
             return None
         self._budget.charge(len(response))
         leased = _decode_response(response)
-        if not leased:
+        if not leased and request.above is None:
             self._mark_empty(request.queue, node, requested_s)
         return leased
 
     def _peer_order(self, queue: str, hinted: str | None) -> list[str]:
         """Return the peers in the order in which to ask them for messages of `queue`.
 
-        `hinted`, a node that has just reported messages, goes first. The others follow in
-        round-robin order, except that peers that recently had no messages go last.
+        The peers that are known to have messages go first, by rank. Next is `hinted`, a node that
+        has just reported messages. The others follow in round-robin order, except that peers that
+        recently had no messages go last.
         """
         nodes = list(self._partitions.leaders())
         if not nodes:
@@ -444,12 +451,11 @@ class Receiver:
         self._rotation += 1
         offset = self._rotation % len(nodes)
         nodes = nodes[offset:] + nodes[:offset]
-        empty_s = self._empty_s.get(queue)
-        if empty_s is None and hinted is None:
-            return nodes
         old_s = asyncio.get_running_loop().time() - EMPTY_PENALTY_S
-        times_s = empty_s or {}
+        times_s = self._empty_s.get(queue, {})
         nodes.sort(key=lambda node: (node != hinted, times_s.get(node, old_s) > old_s))
+        ranks = self._balancer.peer_ranks(queue)
+        nodes.sort(key=lambda node: ranks.get(node, NO_RANK), reverse=True)
         return nodes
 
     def _all_will_hint(self, queue: str) -> bool:
@@ -488,7 +494,8 @@ class Receiver:
         request = _decode_request(body)
         if request.interested:
             self._polls.interested(peer.node_id, request.queue)
-        pending = self._propose_receives(request)
+        outranked = request.above and self._balancer.local_rank(request.queue) <= request.above
+        pending = [] if outranked else self._propose_receives(request)
         if not pending:
             reply(200, _encode([]))
             return

@@ -9,7 +9,10 @@ from __future__ import annotations
 import asyncio
 from typing import Any, Final
 
+import msgspec
+
 from dss.base.errors import Conflict, Invalid, RemoteError, Unavailable
+from dss.core.machine import Result
 from dss.core.meta.commands import (
     ChangeQueue,
     DeleteQueue,
@@ -21,19 +24,24 @@ from dss.core.meta.commands import (
 from dss.core.queueing.commands import Drop, QueueSettings
 from dss.engine.levels import is_too_new
 from dss.services.metadata.view import MetadataView
+from dss.services.queues.levels import LAYOUT_LEVEL, Levels
 from dss.services.queues.partitions import Partitions
 from dss.services.queues.receiver import as_kind, unknown_queue
 
-PRESERVED_SETTINGS: Final = ("ordered", "paused")
-"""The settings that `put` preserves unless the caller sets them explicitly. `ordered` cannot
-change, and an application that declares its queue at startup must not resume a paused queue.
+PRESERVED_SETTINGS: Final = ("ordered", "partitions", "paused")
+"""The settings that `put` preserves unless the caller sets them explicitly. `ordered` and
+`partitions` cannot change, and an application that declares its queue at startup must not resume a
+paused queue.
 """
 
 
 class Registry:
     """Reads and changes the queue definitions in the metadata, and applies them to partitions."""
 
-    def __init__(self, view: MetadataView, partitions: Partitions, node_id: str) -> None:
+    def __init__(
+        self, view: MetadataView, partitions: Partitions, levels: Levels, node_id: str
+    ) -> None:
+        self._levels = levels
         self._view = view
         self._partitions = partitions
         self._me = node_id
@@ -48,7 +56,7 @@ class Registry:
 
         Args:
             named: the names of the settings that the caller set explicitly. This matters only for
-                `ordered` and `paused`: if they are not named, an existing queue keeps their values.
+                PRESERVED_SETTINGS: if they are not named, an existing queue keeps their values.
         """
         preserved = [field for field in PRESERVED_SETTINGS if field not in named]
         replaced = [field for field in QueueSettings.__struct_fields__ if field not in preserved]
@@ -80,15 +88,40 @@ class Registry:
         return await self._set(command)
 
     async def _set(self, command: PutQueue | ChangeQueue) -> tuple[QueueEntry, bool]:
-        self._partitions.count  # noqa: B018  # raises if there is no partition table yet
-        self._partitions.check_level(command.settings)
+        count = self._partitions.count
+        if (command.settings.partitions or 0) > count:
+            raise Invalid(
+                f"field 'partitions': the cluster has only {count} partitions",
+                field="partitions",
+                limit=count,
+            )
+        self._levels.check(msgspec.structs.replace(command.settings, partitions=None))
         target = command.settings.dead_letter_queue
         if target is not None:
             await self._check_dead_letter_queue(command.name, target)
-        body = _checked(*await self._view.propose(command))
+        body = _checked(*await self._propose(command))
         entry = as_kind(QueueEntry, body["queue"])
         await self._partitions.configure(entry)
         return entry, bool(body["created"])
+
+    async def _propose(self, command: PutQueue | ChangeQueue) -> Result:
+        """Propose `command`. If the cluster supports it, a new queue defaults to one partition."""
+        supported = await self._levels.supports_layouts()
+        if command.settings.partitions is not None:
+            if not supported:
+                raise Conflict(
+                    "feature_level",
+                    f"'partitions' needs feature level {LAYOUT_LEVEL} in all partitions: it rises "
+                    "by itself once every queue node supports it (dss members list)",
+                )
+        elif supported and isinstance(command, ChangeQueue):
+            # The default is not named, so that it cannot conflict with an existing queue.
+            settings = msgspec.structs.replace(command.settings, partitions=1)
+            named = tuple(field for field in command.named if field != "partitions")
+            result = await self._view.propose(ChangeQueue(command.name, settings, named))
+            if not is_too_new(*result):
+                return result
+        return await self._view.propose(command)
 
     async def _check_dead_letter_queue(self, name: str, target: str) -> None:
         field = "dead_letter_queue"

@@ -1,11 +1,11 @@
 """The send path: choosing a partition for each message, proposing it, and retrying.
 
-A message with a key goes to partition BLAKE2b-64(queue NUL key) modulo the number of partitions, so
-that messages with the same key keep their order. A message with a `dedup_id` but no key is hashed
-by its `dedup_id`, so that a retry reaches the same partition. All other messages go to one "sticky"
-partition, so that a batch is a single command. The sender prefers a partition that this node leads.
-It switches to another sticky partition after STICKY_MESSAGES messages, unless the current one is
-nearly empty.
+A queue's messages go to the partitions of its layout, which is normally a single one. If there are
+several, a message with a key is hashed by that key, so that messages with the same key keep their
+order. A message with a `dedup_id` but no key is hashed by its `dedup_id`, so that a retry reaches
+the same partition. All other messages go to one "sticky" partition, so that a batch is a single
+command. The sender prefers a partition that this node leads. It switches to another sticky
+partition after STICKY_MESSAGES messages, unless the current one is nearly empty.
 
 A send that fails with 503 had no effect and is safe to retry. After 504 (`indeterminate`) the
 messages may have been stored, and a retry duplicates them unless they have a `dedup_id`.
@@ -21,7 +21,7 @@ from typing import Any, Final
 import msgspec
 
 from dss.base.errors import DssError, Invalid
-from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX, RECORD_BATCH_MESSAGES_MIN
+from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX, QUEUES_MAX, RECORD_BATCH_MESSAGES_MIN
 from dss.core.machine import Result
 from dss.core.meta.commands import QueueEntry
 from dss.core.queueing.commands import (
@@ -36,7 +36,7 @@ from dss.core.queueing.commands import (
 from dss.core.queueing.sizes import bodies_memory, messages_memory
 from dss.services.queues.base import AnyMessage, Bodies, Outcome, SentRange, partition_key
 from dss.services.queues.partitions import Partitions, gather_results
-from dss.services.queues.queue_limits import check_limits
+from dss.services.queues.queue_limits import QueueLimits
 from dss.services.queues.receiver import Receiver, as_kind
 from dss.services.queues.reconcile import configure
 from dss.services.queues.registry import Registry
@@ -60,18 +60,65 @@ Group = tuple[int, Sequence[int]]
 """A partition, and the positions in the batch of the messages that go to it."""
 
 
+class _Sticky:
+    """Chooses among a layout's partitions for messages that have neither a key nor a `dedup_id`."""
+
+    def __init__(self, partitions: Partitions, layout: Sequence[int]) -> None:
+        self._partitions = partitions
+        self._layout = layout
+        self._current = -1
+        self._left = 0
+
+    def choose(self, count: int) -> int:
+        """Return the partition for `count` messages. It stays the same for a while."""
+        is_led = self._current in self._partitions.led
+        if (not is_led and self._led()) or (
+            self._left <= 0 and not (is_led and self._is_drained())
+        ):
+            self.rotate()
+        self._left -= count
+        return self._current
+
+    def rotate(self) -> None:
+        candidates = (
+            self._led()
+            or [p for p in self._layout if self._partitions.leader(p) is not None]
+            or self._layout
+        )
+        later = [partition for partition in candidates if partition > self._current]
+        self._current = (later or candidates)[0]
+        self._left = STICKY_MESSAGES
+
+    def _led(self) -> list[int]:
+        return [partition for partition in self._partitions.led if partition in self._layout]
+
+    def _is_drained(self) -> bool:
+        """Return True if the current partition is nearly empty.
+
+        In that case its consumers are keeping up, so there is no need to switch to another
+        partition. Using a second partition would only cause more Raft writes and heartbeats.
+        """
+        machine = self._partitions.machines[self._current]
+        return machine.messages_held < DRAINED_MESSAGES and machine.bytes_held < DRAINED_BYTES
+
+
 class Sender:
     """Routes messages to partitions and proposes them, subject to backpressure and queue limits."""
 
     def __init__(
-        self, partitions: Partitions, registry: Registry, receiver: Receiver, window: SendWindow
+        self,
+        partitions: Partitions,
+        registry: Registry,
+        receiver: Receiver,
+        window: SendWindow,
+        limits: QueueLimits,
     ) -> None:
+        self._limits = limits
         self._window = window
         self._partitions = partitions
         self._registry = registry
         self._receiver = receiver
-        self._sticky = -1
-        self._sticky_left = 0
+        self._sticky: dict[tuple[int, ...], _Sticky] = {}
 
     async def send(self, entry: QueueEntry, messages: Sequence[AnyMessage]) -> Sequence[Outcome]:
         """Send a batch, and return one outcome per message, in order.
@@ -87,14 +134,15 @@ class Sender:
         )
         await self._window.acquire(entry.name, size)
         try:
-            check_limits(self._partitions, entry, messages)
+            await self._limits.check(entry, messages)
             return await self._send(entry, messages)
         finally:
             self._window.release(entry.name, size)
 
     async def _send(self, entry: QueueEntry, messages: Sequence[AnyMessage]) -> Sequence[Outcome]:
         outcomes: list[Outcome] = [Outcome(500)] * len(messages)
-        pending, everything = self._groups(entry.name, messages), range(len(messages))
+        everything = range(len(messages))
+        pending = self._groups(entry, messages, everything)
         for _ in range(SEND_ATTEMPTS):
             commands = [self._command(entry, messages, *group) for group in pending]
             results = await gather_results(
@@ -107,22 +155,39 @@ class Sender:
             pending = await self._record_results(entry, messages, attempted, outcomes)
             if not pending:
                 break
-            entry = await self._registry.get(entry.name)
+            previous, entry = entry, await self._registry.get(entry.name)
+            if entry.layout != previous.layout:  # The queue was deleted and created again.
+                unsent = sorted(position for _, positions in pending for position in positions)
+                pending = self._groups(entry, messages, unsent)
         return outcomes
 
-    def _groups(self, queue: str, messages: Sequence[AnyMessage]) -> list[Group]:
-        named = () if type(messages) is Bodies else messages
-        names = [one.key if type(one) is Message else partition_key(one) for one in named]
-        if messages and names.count(None) == len(names):
-            return [(self._sticky_partition(len(messages)), range(len(messages)))]
+    def _groups(
+        self, entry: QueueEntry, messages: Sequence[AnyMessage], positions: Sequence[int]
+    ) -> list[Group]:
+        """Group the messages at `positions` by partition, keeping their order."""
+        if not positions:
+            return []
+        if len(entry.layout) == 1:
+            return [(entry.layout[0], positions)]
+        names = [] if type(messages) is Bodies else [partition_key(messages[p]) for p in positions]
+        unnamed = names.count(None)
+        if unnamed == len(names):
+            return [(self._sticky_of(entry).choose(len(positions)), positions)]
+        sticky = self._sticky_of(entry).choose(unnamed) if unnamed else -1
         groups: dict[int, list[int]] = {}
-        for position, name in enumerate(names):
-            partition = -1 if name is None else self._partitions.partition_for(queue, name)
+        for position, name in zip(positions, names, strict=True):
+            partition = sticky if name is None else self._partitions.partition_for(entry, name)
             groups.setdefault(partition, []).append(position)
-        if -1 in groups:
-            unkeyed = groups.pop(-1)
-            groups.setdefault(self._sticky_partition(len(unkeyed)), []).extend(unkeyed)
         return list(groups.items())
+
+    def _sticky_of(self, entry: QueueEntry) -> _Sticky:
+        sticky = self._sticky.get(entry.layout)
+        if sticky is None:
+            if len(self._sticky) >= QUEUES_MAX:  # The layouts of deleted queues pile up.
+                self._sticky.clear()
+            layout = self._partitions.layout(entry)
+            sticky = self._sticky[entry.layout] = _Sticky(self._partitions, layout)
+        return sticky
 
     def _command(
         self,
@@ -177,11 +242,14 @@ class Sender:
                 except DssError as error:
                     for position in positions:
                         outcomes[position] = Outcome(error.status, error.body())
-            elif self._may_fit_elsewhere(status, body) and all(
-                partition_key(messages[p]) is None for p in positions
+            elif (
+                len(entry.layout) != 1
+                and self._may_fit_elsewhere(status, body)
+                and all(partition_key(messages[p]) is None for p in positions)
             ):
-                self._rotate_sticky()
-                retry.append((self._sticky_partition(len(positions)), positions))
+                sticky = self._sticky_of(entry)
+                sticky.rotate()
+                retry.append((sticky.choose(len(positions)), positions))
         return retry
 
     def _may_fit_elsewhere(self, status: int, body: Any) -> bool:
@@ -192,18 +260,14 @@ class Sender:
         if body.get("code") != "queue_full":
             return status == 503
         # A full node refuses all its partitions, so only those on other nodes are worth a try.
-        return "node" not in body or len(self._partitions.machines) < self._partitions.count
+        return "node" not in body or not self._partitions.has_all
 
     def _submit(
         self, entry: QueueEntry, partition: int, command: AnySend
     ) -> asyncio.Future[Result]:
         submit = partial(self._partitions.submit, partition, command)
         settings = entry.settings
-        if (
-            not isinstance(command, SendWithOptions)
-            and partition in self._partitions.led
-            and not (settings.ordered or settings.paused)
-        ):
+        if partition in self._partitions.led and not (settings.ordered or settings.paused):
             if isinstance(command, SendBodies):
                 visible = len(command.bodies)
             else:
@@ -211,40 +275,6 @@ class Sender:
             if visible:
                 return self._receiver.propose_send(entry.name, partition, visible, submit)
         return submit()
-
-    def _sticky_partition(self, count: int) -> int:
-        """Choose one partition for `count` messages that have neither a key nor a `dedup_id`.
-
-        Successive calls stick to the same partition for a while, so that messages are batched.
-        """
-        led = self._partitions.led
-        if (led and self._sticky not in led) or (self._sticky_left <= 0 and not self._is_drained()):
-            self._rotate_sticky()
-        self._sticky_left -= count
-        return self._sticky
-
-    def _rotate_sticky(self) -> None:
-        partitions = self._partitions
-        everywhere = range(partitions.count)
-        candidates: Sequence[int] = (
-            partitions.led
-            or [p for p in everywhere if partitions.leader(p) is not None]
-            or everywhere
-        )
-        later = [partition for partition in candidates if partition > self._sticky]
-        self._sticky = (later or candidates)[0]
-        self._sticky_left = STICKY_MESSAGES
-
-    def _is_drained(self) -> bool:
-        """Return True if the partition that now gets the messages without a key is nearly empty.
-
-        In that case its consumers are keeping up, so there is no need to switch to another
-        partition. Using a second partition would only cause more Raft writes and heartbeats.
-        """
-        if self._sticky not in self._partitions.led:
-            return False
-        machine = self._partitions.machines[self._sticky]
-        return machine.messages_held < DRAINED_MESSAGES and machine.bytes_held < DRAINED_BYTES
 
 
 def _with_options(message: AnyMessage) -> MessageWithOptions:

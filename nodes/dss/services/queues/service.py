@@ -30,6 +30,7 @@ from dss.services.queues.partitions import Partitions
 from dss.services.queues.payloads import PayloadLoader
 from dss.services.queues.peek import PeekedItem, Peeker
 from dss.services.queues.polls import Polls
+from dss.services.queues.queue_limits import QueueLimits
 from dss.services.queues.receive_budget import ReceiveBudget
 from dss.services.queues.receiver import Receiver, ReceiveRequest
 from dss.services.queues.registry import PRESERVED_SETTINGS
@@ -79,7 +80,8 @@ class QueueService(Settlements, Management):
             transport, self.partitions, self.polls, budget, self.payloads, config.node_id
         )
         window = SendWindow(self.capacity, lambda: len(view.queue_nodes))
-        self._sender = Sender(self.partitions, self._registry, self._receiver, window)
+        self._limits = QueueLimits(transport, partitions)
+        self._sender = Sender(partitions, self._registry, self._receiver, window, self._limits)
         self._peeker = Peeker(transport, self.partitions, self.payloads)
         self.moves = Moves(
             consensus, transport, view, partitions, config.node_id, admission.check_move
@@ -89,6 +91,7 @@ class QueueService(Settlements, Management):
         self.capacity.start()
         self._receiver.start()
         self._peeker.start()
+        self._limits.start()
         self._maintenance.start()
         self._transport.on_call(STATS, self._on_stats)
         self.polls.start()
@@ -155,6 +158,11 @@ class QueueService(Settlements, Management):
         The lock nodes store the definitions. If none of them responds, the list may be stale.
         """
         return await self._registry.all()
+
+    def better_node(self, queue: str) -> str | None:
+        """Return the node to which a client should send the queue's requests, if not this one."""
+        entry = self._view.queues.get(queue)
+        return None if entry is None else self.partitions.better_node(entry)
 
     # --- sending ------------------------------------------------------------------------
 

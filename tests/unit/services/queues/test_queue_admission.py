@@ -209,9 +209,10 @@ def test_fragmented_memory__reduces_the_capacity_but_a_short_peak_does_not(level
 
 def test_full_node_without_a_replica__messages_without_a_key_go_to_other_partitions():
     async def scenario(world, services):
+        await services[0].put("wide", QueueSettings(partitions=8))
         services[1].capacity.resources.disk_free = 0
-        assert (await send(services[0], "jobs", SMALL)).status == 200
-        keyed = [await send(services[0], "jobs", Message(b"", key=str(at))) for at in range(20)]
+        assert (await send(services[0], "wide", SMALL)).status == 200
+        keyed = [await send(services[0], "wide", Message(b"", key=str(at))) for at in range(20)]
         assert {outcome.status for outcome in keyed} == {200, 429}
 
     run_with_limit(scenario, replication_factor=1)

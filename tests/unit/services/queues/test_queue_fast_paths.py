@@ -69,7 +69,7 @@ def test_compact_responses__match_the_http_responses(bodies):
 def test_compact_encoding_requested__a_failure_is_reported_per_item():
     async def scenario(setting):
         stream = Stream(setting.urls, path=PATH, brief=True)
-        await stream.request("queue.put", {"queue": "q"})
+        await stream.request("queue.put", {"queue": "q", "settings": {"partitions": 8}})
         _, sent = await stream.request("send", {"queue": "q", "bodies_bytes": [b"a", b"b"]})
         assert (sent["done"], sent["first"]) == (2, 1)
         assert list((await stream.request("receive", {"queue": "q", "max": 2}))[1]) == ["packed"]
@@ -105,7 +105,7 @@ def test_invalid_bodies__the_error_names_the_field_and_nothing_is_sent(args, fie
 async def ack_with_receive(setting, **settings):
     """Send an ack with the next receive, as a consumer does. Return (stream, the ack's id)."""
     stream = await setting.stream()
-    await stream.one("queue.put", queue="q", settings=settings)
+    await stream.one("queue.put", queue="q", settings={"partitions": 8, **settings})
     await stream.one("send", queue="q", body_json=b"1")
     [message] = (await stream.one("receive", queue="q"))[1]["messages"]
     ack, _ = await stream.send(

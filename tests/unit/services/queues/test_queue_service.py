@@ -20,7 +20,7 @@ from dss.services.metadata.calls import REGISTER
 from dss.services.queues import partitions as queue_partitions
 from dss.services.queues import polls as queue_polls
 from dss.services.queues import receiver as queue_receiver
-from dss.services.queues.balancing import LOCAL_EVERY
+from dss.services.queues.balancing import AGE_TOLERANCE_MS
 from dss.services.queues.base import Outcome
 from dss.services.queues.in_flight import STALL_TIMEOUT_S, InFlightSends
 from dss.services.queues.leased import Leased
@@ -31,6 +31,7 @@ from dss.transport.ports import Peer
 from dss.transport.reachability import REACH
 
 Scenario = Callable[[World, list[QueueService]], Awaitable[None]]
+SPREAD = QueueSettings(partitions=8)
 
 
 def run_with_services(scenario: Scenario, **settings: Any) -> None:
@@ -90,7 +91,7 @@ def test_message_for_a_long_poll__is_sent_and_leased_in_one_log_write() -> None:
     async def scenario(world: World, services: list[QueueService]) -> None:
         one = services[0]
         lead_all(world, "queue-1")
-        await one.put("jobs", QueueSettings())
+        await one.put("jobs", SPREAD)
         waiting = asyncio.create_task(one.receive("jobs", 1, 30_000, None))
         await until(lambda: one.polls.waiting == 1)
         proposed, released = held(world, "queue-1")
@@ -108,7 +109,7 @@ def test_in_flight_send_is_refused__the_long_poll_gets_the_next_message() -> Non
     async def scenario(world: World, services: list[QueueService]) -> None:
         one = services[0]
         lead_all(world, "queue-1")
-        await one.put("jobs", QueueSettings())
+        await one.put("jobs", SPREAD)
         waiting = asyncio.create_task(one.receive("jobs", 1, 30_000, None))
         await until(lambda: one.polls.waiting == 1)
         call = world.nodes["queue-1"].consensus.call
@@ -145,9 +146,9 @@ def test_in_flight_sends__count_until_they_complete_or_stall() -> None:
 def test_put_on_one_node__send_and_receive_on_the_others() -> None:
     async def scenario(world: World, services: list[QueueService]) -> None:
         one, two, three = services
-        _, created = await one.put("jobs", QueueSettings())
+        _, created = await one.put("jobs", SPREAD)
         assert created
-        assert (await one.put("jobs", QueueSettings()))[1] is False
+        assert (await one.put("jobs", SPREAD))[1] is False
         assert ok(await two.send("jobs", body(1, 2, 3)))
         leased = await three.receive("jobs", 10, 0, None)
         assert bodies(leased) == [1, 2, 3]
@@ -184,7 +185,7 @@ def test_concurrent_changes__no_setting_is_lost() -> None:
             services[2].change("jobs", QueueSettings(max_length=7), ("max_length",)),
         )
         assert [queue.settings for queue in await services[0].list_queues()] == [
-            QueueSettings(5, 6, 7)
+            QueueSettings(5, 6, 7, partitions=1)
         ]
 
     run_with_services(scenario)
@@ -207,7 +208,7 @@ def test_unknown_queue__404_that_explains_how_to_create_it() -> None:
 
 def test_batch_without_keys__one_command_in_one_led_partition() -> None:
     async def scenario(world: World, services: list[QueueService]) -> None:
-        await services[0].put("jobs", QueueSettings())
+        await services[0].put("jobs", SPREAD)
         before = {number: group.index for number, group in world.groups.items()}
         outcomes = await services[0].send("jobs", body(*range(10)))
         changed = [n for n, group in world.groups.items() if group.index != before[n]]
@@ -227,7 +228,7 @@ def test_batch_without_keys__one_command_in_one_led_partition() -> None:
 def test_consumers_keep_up__messages_without_keys_stay_in_one_partition() -> None:
     async def scenario(world: World, services: list[QueueService]) -> None:
         service, partitions = services[0], set()
-        await service.put("jobs", QueueSettings())
+        await service.put("jobs", SPREAD)
         for _ in range(2 * DRAINED_MESSAGES // 100):
             sent = await service.send("jobs", body(*range(100)))
             assert len(await service.receive("jobs", 100, 0, None)) == 100
@@ -240,14 +241,14 @@ def test_consumers_keep_up__messages_without_keys_stay_in_one_partition() -> Non
 
 def test_keyed_messages__same_partition_from_every_node_and_in_order() -> None:
     async def scenario(world: World, services: list[QueueService]) -> None:
-        await services[0].put("jobs", QueueSettings())
+        entry, _ = await services[0].put("jobs", SPREAD)
         for number in range(30):
             service = services[number % 3]
             outcomes = await service.send(
                 "jobs", body(number, key="a") + body(1_000 + number, key="b") + body(2_000)
             )
-            assert outcomes[0].body[0] == service.partitions.partition_for("jobs", "a")
-            assert outcomes[1].body[0] == service.partitions.partition_for("jobs", "b")
+            assert outcomes[0].body[0] == service.partitions.partition_for(entry, "a")
+            assert outcomes[1].body[0] == service.partitions.partition_for(entry, "b")
         leased: list[Leased] = []
         while some := await services[len(leased) % 3].receive("jobs", 7, 0, None):
             assert len(some) <= 7
@@ -266,7 +267,7 @@ def test_long_poll__woken_by_a_hint_of_the_leading_node(
     monkeypatch.setattr(queue_polls, "RECHECK_INTERVAL_S", 60.0)
 
     async def scenario(world: World, services: list[QueueService]) -> None:
-        await services[0].put("jobs", QueueSettings())
+        await services[0].put("jobs", SPREAD)
         lead_all(world, leader)
         poll = asyncio.ensure_future(services[0].receive("jobs", 5, 600_000, None))
         await until(lambda: services[0].polls.waiting == 1)
@@ -289,30 +290,32 @@ def lead_by_two_others(world: World) -> None:
 
 
 def key_led_by(world: World, service: QueueService, node: str) -> str:
+    entry = world.nodes[node].view.queues["jobs"]
     keys = (str(number) for number in range(1_000))
     return next(
         key
         for key in keys
-        if service.partitions.leader(service.partitions.partition_for("jobs", key)) == node
+        if service.partitions.leader(service.partitions.partition_for(entry, key)) == node
     )
 
 
-def test_two_other_nodes_have_messages__tried_round_robin() -> None:
+def test_two_other_nodes_have_messages__the_older_ones_come_first() -> None:
     async def scenario(world: World, services: list[QueueService]) -> None:
-        await services[0].put("jobs", QueueSettings())
+        await services[0].put("jobs", SPREAD)
         lead_by_two_others(world)
         for first, node in ((0, "queue-2"), (100, "queue-3")):
             key = key_led_by(world, services[0], node)
             await services[0].send("jobs", body(*range(first, first + 10), key=key))
-        got = [bodies(await services[0].receive("jobs", 1, 0, None))[0] for _ in range(10)]
-        assert sorted(got) == [0, 1, 2, 3, 4, 100, 101, 102, 103, 104]
+            await asyncio.sleep(2 * AGE_TOLERANCE_MS / 1_000)
+        got = [bodies(await services[0].receive("jobs", 1, 0, None))[0] for _ in range(20)]
+        assert got == [*range(10), *range(100, 110)]
 
     run_with_services(scenario)
 
 
 def test_one_other_node_was_empty__tried_last_until_it_hints() -> None:
     async def scenario(world: World, services: list[QueueService]) -> None:
-        await services[0].put("jobs", QueueSettings())
+        await services[0].put("jobs", SPREAD)
         lead_by_two_others(world)
         key = key_led_by(world, services[0], "queue-3")
         await services[0].send("jobs", body(*range(10), key=key))
@@ -343,7 +346,7 @@ def test_consecutive_polls__peers_are_not_queried_again_before_they_hint(
     monkeypatch.setattr(queue_receiver, "TRUST_HINTS_S", 60.0)
 
     async def scenario(world: World, services: list[QueueService]) -> None:
-        await services[0].put("jobs", QueueSettings())
+        await services[0].put("jobs", SPREAD)
         lead_all(world, "queue-1")
         world.lead(world.queue_groups()[0], "queue-2")
         called = world.nodes["queue-1"].transport.called
@@ -365,7 +368,7 @@ def test_consecutive_polls__peers_are_not_queried_again_before_they_hint(
 
 def test_long_poll__ends_empty_after_its_time() -> None:
     async def scenario(world: World, services: list[QueueService]) -> None:
-        await services[0].put("jobs", QueueSettings())
+        await services[0].put("jobs", SPREAD)
         began = world.loop.time()
         assert await services[1].receive("jobs", 5, 150, None) == []
         assert 0.1 < world.loop.time() - began < 1
@@ -395,7 +398,7 @@ def test_many_polls_and_messages__each_is_delivered_once_and_no_wake_up_is_lost(
     monkeypatch.setattr(queue_polls, "RECHECK_INTERVAL_S", 60.0)
 
     async def scenario(world: World, services: list[QueueService]) -> None:
-        await services[0].put("jobs", QueueSettings())
+        await services[0].put("jobs", SPREAD)
         got: list[int] = []
 
         async def consume(number: int) -> None:
@@ -421,7 +424,7 @@ def test_woken_poll_is_cancelled__the_next_one_gets_the_message(
     monkeypatch.setattr(queue_polls, "RECHECK_INTERVAL_S", 60.0)
 
     async def scenario(world: World, services: list[QueueService]) -> None:
-        await services[0].put("jobs", QueueSettings())
+        await services[0].put("jobs", SPREAD)
         lead_all(world, "queue-1")
         polls = []
         for number in range(2):
@@ -489,7 +492,7 @@ def test_preferred_leader_does_not_reach_all_voters__no_transfer_until_it_does(
 
 def test_leader_moves_while_a_poll_waits__the_message_still_arrives() -> None:
     async def scenario(world: World, services: list[QueueService]) -> None:
-        await services[0].put("jobs", QueueSettings())
+        await services[0].put("jobs", SPREAD)
         lead_all(world, "queue-2")
         poll = asyncio.ensure_future(services[0].receive("jobs", 5, 600_000, None))
         await until(lambda: services[0].polls.waiting == 1)
@@ -504,7 +507,7 @@ def test_leader_moves_while_a_poll_waits__the_message_still_arrives() -> None:
 
 def test_no_leaders__send_and_receive_return_503_at_once() -> None:
     async def scenario(world: World, services: list[QueueService]) -> None:
-        await services[0].put("jobs", QueueSettings())
+        await services[0].put("jobs", SPREAD)
         lead_all(world, None)
         [outcome] = await services[0].send("jobs", body(1))
         assert (outcome.status, outcome.body["code"]) == (503, "no_quorum")
@@ -518,7 +521,7 @@ def test_no_leaders__send_and_receive_return_503_at_once() -> None:
 
 def test_one_partition_without_leader__keyless_messages_go_elsewhere() -> None:
     async def scenario(world: World, services: list[QueueService]) -> None:
-        await services[0].put("jobs", QueueSettings())
+        await services[0].put("jobs", SPREAD)
         lead_all(world, "queue-2")
         groups = world.queue_groups()
         for group in groups[1:]:
@@ -532,7 +535,7 @@ def test_one_partition_without_leader__keyless_messages_go_elsewhere() -> None:
 def test_partition_missed_the_put__configured_by_the_first_send() -> None:
     async def scenario(world: World, services: list[QueueService]) -> None:
         lead_all(world, None)
-        await services[0].put("jobs", QueueSettings())
+        await services[0].put("jobs", SPREAD)
         for group in world.queue_groups():
             # No listener is notified, so the leader does not reconcile.
             world.groups[group].leader = "queue-1"
@@ -545,7 +548,7 @@ def test_partition_missed_the_put__configured_by_the_first_send() -> None:
 def test_partition_missed_the_put__reconciled_by_its_next_leader() -> None:
     async def scenario(world: World, services: list[QueueService]) -> None:
         lead_all(world, None)
-        await services[0].put("jobs", QueueSettings())
+        await services[0].put("jobs", SPREAD)
         lead_all(world, "queue-3")
         machines = world.nodes["queue-1"].queues.partitions.machines
         await until(lambda: all(machine.configured("jobs") for machine in machines.values()))
@@ -557,10 +560,10 @@ def test_partition_missed_the_put__reconciled_by_its_next_leader() -> None:
 
 def test_deleted_and_recreated__old_messages_gone_everywhere() -> None:
     async def scenario(world: World, services: list[QueueService]) -> None:
-        await services[0].put("jobs", QueueSettings())
+        await services[0].put("jobs", SPREAD)
         await services[0].send("jobs", body(*range(10)))
         await services[1].delete("jobs")
-        await services[2].put("jobs", QueueSettings())
+        await services[2].put("jobs", SPREAD)
         assert ok(await services[1].send("jobs", body(99)))
         assert bodies(await services[0].receive("jobs", 100, 0, None)) == [99]
 
@@ -636,7 +639,7 @@ def test_retry_to_a_full_queue__is_a_duplicate() -> None:
 
 def test_copy_of_the_registry_is_still_empty__priorities_still_count() -> None:
     async def scenario(world: World, services: list[QueueService]) -> None:
-        await services[0].put("jobs", QueueSettings())
+        await services[0].put("jobs", SPREAD)
         await services[0].send("jobs", [MessageWithOptions(Message(b"1"), priority=5)])
         partitions, view = services[0].partitions, services[0]._view
         queues, view.queues = view.queues, {}
@@ -667,7 +670,7 @@ def test_first_lock_node_knows_no_leader__a_queue_node_registers_through_another
 def test_fewer_replicas_than_nodes__every_node_still_serves_everything() -> None:
     async def scenario(world: World, services: list[QueueService]) -> None:
         assert all(0 < len(s.partitions.machines) < 8 for s in services)
-        await services[0].put("jobs", QueueSettings())
+        await services[0].put("jobs", SPREAD)
         for number in range(24):
             assert ok(await services[number % 3].send("jobs", body(number, key=str(number))))
         got: list[int] = []
@@ -695,7 +698,7 @@ def test_queue_nodes_before_lock_nodes__everything_comes_up() -> None:
         table = world.nodes["queue-1"].view.table
         assert len(table) == 8
         assert table == world.nodes["queue-2"].view.table
-        await world.nodes["queue-1"].queues.put("jobs", QueueSettings())
+        await world.nodes["queue-1"].queues.put("jobs", SPREAD)
         world.link("lock-1", up=False)
         assert ok(await world.nodes["queue-2"].queues.send("jobs", body(1)))
         await world.stop()
@@ -769,7 +772,7 @@ def test_node_with_another_disk__not_ready_and_bootstraps_nothing() -> None:
 
 def test_priorities_in_partitions_of_all_nodes__highest_first() -> None:
     async def scenario(world: World, services: list[QueueService]) -> None:
-        await services[0].put("jobs", QueueSettings())
+        await services[0].put("jobs", SPREAD)
         sent = [(number, service) for number in range(9) for service in services]
         for priority, service in sorted(sent, key=lambda one: one[0] * 5 % 9):
             await service.send(
@@ -785,13 +788,11 @@ def test_priorities_in_partitions_of_all_nodes__highest_first() -> None:
 
 def test_local_partitions_never_empty__messages_of_other_nodes_do_not_starve() -> None:
     async def scenario(world: World, services: list[QueueService]) -> None:
-        await services[0].put("jobs", QueueSettings())
+        await services[0].put("jobs", SPREAD)
         await services[1].send("jobs", body(7))
-        for _ in range(5_000):
-            await services[0].send("jobs", body(1))
-            if 7 in bodies(await services[0].receive("jobs", 1, 0, None)):
-                return
-        raise AssertionError("the other node's message was never received")
+        await asyncio.sleep(2 * AGE_TOLERANCE_MS / 1_000)
+        await services[0].send("jobs", body(1))
+        assert bodies(await services[0].receive("jobs", 1, 0, None)) == [7]
 
     run_with_services(scenario)
 
@@ -800,12 +801,10 @@ def test_local_partitions_never_empty__messages_of_other_nodes_do_not_starve() -
     ("there", "wanted", "first"), [(10, 20, range(10, 20)), (5, 20, range(3)), (10, 4, range(3))]
 )
 def test_three_local_messages__a_peer_is_preferred_if_it_has_far_more(
-    monkeypatch: pytest.MonkeyPatch, there: int, wanted: int, first: range
+    there: int, wanted: int, first: range
 ) -> None:
-    monkeypatch.setattr("dss.services.queues.balancing.random", lambda: 1.0)
-
     async def scenario(world: World, services: list[QueueService]) -> None:
-        await services[0].put("jobs", QueueSettings())
+        await services[0].put("jobs", SPREAD)
         await services[0].send("jobs", body(*range(3)))
         await services[1].send("jobs", body(*range(10, 10 + there)))
         assert bodies(await services[0].receive("jobs", wanted, 0, None)) == list(first)
@@ -813,17 +812,12 @@ def test_three_local_messages__a_peer_is_preferred_if_it_has_far_more(
     run_with_services(scenario)
 
 
-def test_backlog_at_another_node__a_single_local_message_does_not_starve(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    # Disable the random choice of a peer, which could hit the receive that must stay local.
-    monkeypatch.setattr("dss.services.queues.balancing.random", lambda: 1.0)
-
+def test_backlog_at_another_node__a_single_local_message_does_not_starve() -> None:
     async def scenario(world: World, services: list[QueueService]) -> None:
-        await services[0].put("jobs", QueueSettings())
+        await services[0].put("jobs", SPREAD)
         await services[0].send("jobs", body(7))
+        await asyncio.sleep(2 * AGE_TOLERANCE_MS / 1_000)
         await services[1].send("jobs", body(*[1] * 1_000))
-        got = [await services[0].receive("jobs", 10, 0, None) for _ in range(LOCAL_EVERY)]
-        assert [7] in map(bodies, got)
+        assert bodies(await services[0].receive("jobs", 10, 0, None)) == [7]
 
     run_with_services(scenario)
