@@ -16,6 +16,9 @@ binary data (`body_base64` over HTTP). A received message has the field that it 
 Requests in one WebSocket message that have the same op, queue and options go to the queue service
 as one batch. For example, 64 concurrent sends from one process cost one Raft log entry instead of
 64. Each request still gets the same response as it would without batching.
+
+A client that sends the header `DSS-Leader-Hints` also gets pushes of `{queue, leader}`, which
+name the node to which it should send the queue's requests. A client may ignore them.
 """
 
 from __future__ import annotations
@@ -46,13 +49,15 @@ from dss.api.routes import Route
 from dss.api.stream import StreamConnection, session_handler
 from dss.api.stream_dispatch import Op, StreamDispatcher
 from dss.base.errors import Invalid, Overloaded, RemoteError, TooLarge
-from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX
+from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX, QUEUES_MAX
 from dss.core.machine import Result
 from dss.services.queues.base import AnyMessage, Bodies, Outcome
 from dss.services.queues.leased import Leased
 from dss.services.queues.service import QueueService
 
 PATH: Final = "/v1/queues:stream"
+HINT_INTERVAL_S: Final = 1.0
+"""How often a connection gets a leader hint for a queue, while it uses the wrong node for it."""
 
 
 class _Request(msgspec.Struct, frozen=True, gc=False):
@@ -100,6 +105,7 @@ class QueueStream(StreamDispatcher):
         """
         self._polls: dict[int, asyncio.Task[None]] = {}
         """The task of each receive request that is long polling, by request id."""
+        self._hint_due_s: dict[str, float] = {}
 
     def ops(self) -> Mapping[str, Op]:
         return {
@@ -213,11 +219,24 @@ class QueueStream(StreamDispatcher):
         """Start executing the request batches collected from one incoming WebSocket message."""
         batches, self._batches = self._batches, {}
         for key, batch in batches.items():
+            if self.connection.wants_hints:
+                self._hint_leader(key[1])
             if key[0] == "ack" and _is_followed_by_poll(batches):
                 (request,) = batch.requests
                 self.spawn([request.request_id], self._run_piggybacked_ack(key[1], request))
             else:
                 self._start_batch(key, batch.requests)
+
+    def _hint_leader(self, queue: str) -> None:
+        """Tell the client which node leads the queue, unless this node does."""
+        now_s = self._loop.time()
+        if now_s < self._hint_due_s.get(queue, now_s):
+            return
+        if (leader := self._service.better_node(queue)) is not None:
+            if len(self._hint_due_s) >= QUEUES_MAX:  # The entries of deleted queues pile up.
+                self._hint_due_s.clear()
+            self._hint_due_s[queue] = now_s + HINT_INTERVAL_S
+            self.connection.push({"queue": queue, "leader": leader})
 
     def _start_batch(self, key: _BatchKey, requests: list[_Request]) -> None:
         op, queue, options = key

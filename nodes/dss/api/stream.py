@@ -32,7 +32,7 @@ from aiohttp import web
 
 from dss.api.routes import Handler
 from dss.api.websocket_handshake import upgrade
-from dss.base.compact_encoding import COMPACT_ENCODING, ENCODING_HEADER
+from dss.base.compact_encoding import COMPACT_ENCODING, ENCODING_HEADER, HINTS_HEADER
 from dss.base.errors import DssError, Indeterminate, Invalid
 from dss.base.limits import (
     STREAM_CLOSE_S,
@@ -94,6 +94,7 @@ class StreamConnection:
         "app",
         "compact",
         "draining",
+        "wants_hints",
     )
 
     def __init__(self, app: web.Application, transport: asyncio.Transport) -> None:
@@ -113,6 +114,7 @@ class StreamConnection:
         """True if the client requested the compact format for responses to batched queue
         operations.
         """
+        self.wants_hints = False
         self.draining = False
         """True once the connection ignores new requests and only finishes the accepted ones."""
 
@@ -289,6 +291,7 @@ def session_handler(create_session: Callable[[StreamConnection], StreamSession])
             return response
         connection = StreamConnection(request.app, transport)
         connection.compact = request.headers.get(ENCODING_HEADER) == COMPACT_ENCODING
+        connection.wants_hints = HINTS_HEADER in request.headers
         _connections.add(connection)
         session = create_session(connection)
         try:

@@ -11,6 +11,8 @@ from typing import Any, Final
 
 from dss.base.numbering import format_sequence
 
+HINTS_HEADER: Final = "DSS-Leader-Hints"
+"""A client sends this header in its handshake to get pushes that name each queue's leader."""
 ENCODING_HEADER: Final = "DSS-Answers"
 COMPACT_ENCODING: Final = "brief"
 

@@ -42,10 +42,11 @@ from dss.client.queues.queue import Queue
 from dss.client.transport.channel import Channel
 from dss.client.transport.discovery import Nodes, endpoints_of
 from dss.client.transport.http import HttpTransport, http_session
-from dss.client.transport.send_batcher import SendBatcher
+from dss.client.transport.queue_router import QueueRouter
 from dss.client.transport.stream import Stream
 
 DEFAULT_TTL_S = SESSION_TTL_MS_DEFAULT / 1_000
+_QUEUE_STREAM = "/v1/queues:stream"
 
 C = TypeVar("C", bound=Channel)
 
@@ -290,15 +291,19 @@ class Connection(AsyncOnly):
             locks = Locks(to_locks, partial(LockEvents, http, nodes), affinity, self._name)
             to_locks.stream.on_push = lambda _, body: locks.pushed(body)
             to_locks.stream.on_broken = locks.disconnected
-            queues = channel_to(Channel, "queue", "/v1/queues:stream", brief=True)
-            queues.interceptor = SendBatcher(queues.stream)
+            queues = channel_to(Channel, "queue", _QUEUE_STREAM, brief=True, hints=True)
+            direct = partial(
+                Stream, http=http, path=_QUEUE_STREAM, role="queue", brief=True, hints=True
+            )
+            router = QueueRouter(queues.stream, nodes.url_of, lambda url: direct([url]))
+            queues.interceptor = router
             caches = channel_to(
                 Channel, "cache", "/v1/cache:stream", message_requests=REQUESTS_PER_MESSAGE
             )
             near = NearCache(caches, self._near_bytes) if self._near_bytes else None
             kept = AsyncExitStack()
             client = self._client = Client(locks, queues, Cache(caches, self._limits, near), kept)
-            for close in (to_locks.close, locks.close, queues.close, caches.close):
+            for close in (to_locks.close, locks.close, router.close, queues.close, caches.close):
                 stack.push_async_callback(close)
             if near is not None:
                 stack.push_async_callback(near.close)

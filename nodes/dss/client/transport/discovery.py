@@ -82,6 +82,12 @@ class Nodes:
         await self.refresh()
         return await self.of_role(role)
 
+    async def url_of(self, node_id: str) -> str | None:
+        """Return the base URL of a node, refreshing the node list if the node is unknown."""
+        if node_id not in self._url_of:
+            await self.refresh()
+        return self._url_of.get(node_id)
+
     def skipped(self, role: str) -> dict[str, str]:
         """Return the discovered URLs that the client must not use, each with the reason.
 

@@ -35,7 +35,7 @@ class SendBatcher:
     """
 
     def __init__(self, stream: Stream) -> None:
-        self._stream = stream
+        self.stream = stream
         self._sends: list[_Send] = []
         """The sends of the current batch. They have the same queue and the same kind of body."""
         self._queue = self._field = ""
@@ -47,10 +47,10 @@ class SendBatcher:
     ) -> Awaitable[Response]:
         """If the request sends one message without options, batch it. Otherwise send it now."""
         field = "body_bytes" if "body_bytes" in args else "body_json"
-        loop = self._stream.loop
+        loop = self.stream.loop
         if loop is None or len(args) > 2 or field not in args or len(args[field]) > BYTES_MAX:
             self.flush()  # the request must not overtake earlier sends
-            return self._stream.request(op, args, on_late_response)
+            return self.stream.request(op, args, on_late_response)
         queue, size = args["queue"], len(args[field])
         if (
             (queue, field) != (self._queue, self._field)
@@ -78,14 +78,14 @@ class SendBatcher:
         field = self._field
         batch = {"queue": self._queue, _PLURAL[field]: [args[field] for args, _ in sends]}
         try:
-            self._stream.submit("send", batch).add_done_callback(partial(self._on_response, sends))
+            self.stream.submit("send", batch).add_done_callback(partial(self._on_response, sends))
         except DssError as error:
             _fail(sends, error)
 
     def _send_singly(self, sends: Sequence[_Send]) -> None:
         for send in sends:
             try:
-                self._stream.submit("send", *send)
+                self.stream.submit("send", *send)
             except DssError as error:
                 _fail([send], error)
 

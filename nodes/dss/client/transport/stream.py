@@ -18,7 +18,7 @@ import aiohttp
 import msgspec
 
 from dss.base.bearer import authorization
-from dss.base.compact_encoding import COMPACT_ENCODING, ENCODING_HEADER
+from dss.base.compact_encoding import COMPACT_ENCODING, ENCODING_HEADER, HINTS_HEADER
 from dss.base.errors import DssError, Indeterminate, Invalid, TooLarge, Unavailable
 from dss.base.limits import (
     STREAM_IN_FLIGHT_MAX,
@@ -76,6 +76,7 @@ class Stream:
             nonzero, requests that are made one at a time are also sent without delay. With 0, all
             requests of an event loop iteration share one message.
         brief: request the compact encoding of responses.
+        hints: request pushes that name the leader of each queue.
         reached_before: returns True if the cluster has ever responded, for error messages.
     """
 
@@ -91,6 +92,7 @@ class Stream:
         on_broken: Callable[[], None] | None = None,
         message_requests: int = 0,
         brief: bool = False,
+        hints: bool = False,
         reached_before: Callable[[], bool] = lambda: False,
     ) -> None:
         self._endpoints = endpoints
@@ -100,6 +102,8 @@ class Stream:
         self._headers = dict(authorization(token)) if token else {}
         if brief:
             self._headers[ENCODING_HEADER] = COMPACT_ENCODING
+        if hints:
+            self._headers[HINTS_HEADER] = "1"
         self._http = http
         self._own_http: aiohttp.ClientSession | None = None
         self.on_push = on_push
