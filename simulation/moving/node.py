@@ -20,16 +20,6 @@ if TYPE_CHECKING:
     from simulation.raftsim import Simulation
 
 
-class _Partitions(Partitions):
-    """The real `Partitions` service, except that it does not create queues from the metadata.
-
-    The simulated workload configures its queues directly.
-    """
-
-    def _reconcile(self, partition: int) -> None:
-        """Do nothing, because the simulated cluster metadata has no queue definitions."""
-
-
 class QueueNode(SimNode):
     """A simulated queue node with the real services for metadata, replicas and partition moves."""
 
@@ -55,7 +45,7 @@ class QueueNode(SimNode):
         self.transport = SimTransport(self)
         config = self.sim.config_of(self.node_id)
         self.view = MetadataView(self.transport, config)
-        self.partitions = _Partitions(
+        self.partitions = Partitions(
             self.consensus, self.transport, self.view, config,
             on_ready=lambda queue, partition: None,
             on_orphaned=lambda queue, partition, messages: None,

@@ -162,7 +162,7 @@ def build_app(
     page = _built_once(lambda: _openapi().docs_page(node_routes, tokens=tokens))
 
     async def metrics(request: web.Request) -> web.Response:
-        return web.Response(body=registry.render(), headers={"Content-Type": METRICS_TYPE})
+        return web.Response(body=await registry.scrape(), headers={"Content-Type": METRICS_TYPE})
 
     async def openapi_json(request: web.Request) -> web.Response:
         return web.Response(body=await document(), content_type="application/json")

@@ -12,8 +12,8 @@ import gc
 import platform
 import time
 from bisect import bisect_left
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from itertools import accumulate
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import accumulate, islice
 from typing import Any, Final, Literal
 
 from prometheus_client import CollectorRegistry, ProcessCollector, generate_latest
@@ -35,10 +35,15 @@ SECONDS_BUCKETS: Final = (
 LAG_SAMPLE_INTERVAL_S: Final = 1.0
 """How often event loop lag is sampled. One wake-up per second adds no measurable idle CPU."""
 
+SAMPLES_PER_PART: Final = 500
+"""How many samples a scrape formats in one event-loop iteration."""
+
 Value = int | float
-Values = Value | None | Mapping[tuple[str, ...], Value]
+Samples = Mapping[tuple[str, ...], Value]
+Values = Value | None | Samples | Iterator[Samples]
 """The result of a metric callback: one value, a mapping from label values to values, or None if
-there is nothing to report.
+there is nothing to report. A costly callback yields several mappings with distinct keys, and the
+event loop runs between them.
 """
 
 
@@ -92,29 +97,29 @@ class _Family:
         self.callback = callback
         self.children: dict[tuple[str, ...], Counter | Histogram] = {}
 
-    def collect(self) -> Metric:
+    def collect(self) -> Iterator[Metric]:
+        """Yield the metric in one or more parts of at most SAMPLES_PER_PART samples."""
         if self.kind == "histogram":
-            return self._collect_histogram()
-        family: CounterMetricFamily | GaugeMetricFamily
-        if self.kind == "counter":
-            family = CounterMetricFamily(self.name, self.help, labels=self.labels)
-        else:
-            family = GaugeMetricFamily(self.name, self.help, labels=self.labels)
-        for key, value in self._values().items():
-            family.add_metric([str(part) for part in key], float(value))
-        return family
+            yield self._collect_histogram()
+            return
+        kind = CounterMetricFamily if self.kind == "counter" else GaugeMetricFamily
+        yield kind(self.name, self.help, labels=self.labels)
+        for values in self._values():
+            samples = iter(values.items())
+            while some := list(islice(samples, SAMPLES_PER_PART)):
+                family = kind(self.name, self.help, labels=self.labels)
+                for key, value in some:
+                    family.add_metric([str(part) for part in key], float(value))
+                yield family
 
-    def _values(self) -> Mapping[tuple[str, ...], Value]:
+    def _values(self) -> Iterable[Samples]:
         if self.callback is None:
-            return {
-                key: child.value
-                for key, child in self.children.items()
-                if isinstance(child, Counter)
-            }
+            children = self.children.items()
+            return [{key: child.value for key, child in children if isinstance(child, Counter)}]
         values = self.callback()
-        if values is None:
-            return {}
-        return values if isinstance(values, Mapping) else {(): values}
+        if values is None or isinstance(values, Iterator):
+            return values or ()
+        return [values if isinstance(values, Mapping) else {(): values}]
 
     def _collect_histogram(self) -> Metric:
         family = HistogramMetricFamily(self.name, self.help, labels=self.labels)
@@ -132,7 +137,6 @@ class Registry:
     def __init__(self) -> None:
         self._families: dict[str, _Family] = {}
         self._prometheus = CollectorRegistry(auto_describe=False)
-        self._prometheus.register(_FamilyCollector(self._families))
         ProcessCollector(registry=self._prometheus)
 
     def counter(self, name: str, help: str, **labels: str) -> Counter:
@@ -191,7 +195,23 @@ class Registry:
 
     def render(self) -> bytes:
         """Return all metrics in Prometheus' text format 0.0.4 (CONTENT_TYPE)."""
-        return generate_latest(self._prometheus)
+        return b"".join(self._render_parts())
+
+    async def scrape(self) -> bytes:
+        """Return the same as `render`, but yield to the event loop between parts."""
+        parts = []
+        for part in self._render_parts():
+            parts.append(part)
+            await asyncio.sleep(0)
+        return b"".join(parts)
+
+    def _render_parts(self) -> Iterator[bytes]:
+        for family in list(self._families.values()):
+            for number, metric in enumerate(family.collect()):
+                text = _format(metric)
+                # Only the first part keeps its HELP and TYPE lines.
+                yield text.split(b"\n", 2)[2] if number else text
+        yield generate_latest(self._prometheus)
 
     def _family(
         self,
@@ -211,15 +231,8 @@ class Registry:
         return family
 
 
-class _FamilyCollector(Collector):
-    """Exposes the registry's metric families to prometheus_client's renderer."""
-
-    def __init__(self, families: dict[str, _Family]) -> None:
-        self._families = families
-
-    def collect(self) -> Iterable[Metric]:
-        for family in self._families.values():
-            yield family.collect()
+def _format(metric: Metric) -> bytes:
+    return generate_latest(_CallbackCollector(lambda: [metric]))
 
 
 class _CallbackCollector(Collector):

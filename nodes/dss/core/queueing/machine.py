@@ -55,12 +55,13 @@ from dss.core.queueing.invariants import check_queue
 from dss.core.queueing.partition import DONE, problem
 from dss.core.queueing.queue import Queue
 from dss.core.queueing.receives import Receives
-from dss.core.queueing.records import BACKLOG_LEVEL, LEASED, QUEUES_LEVEL, Record
+from dss.core.queueing.records import BACKLOG_LEVEL, LEASED, QUEUES_LEVEL, Counters, Record
 from dss.core.queueing.sends import DEDUP_SWEEP_IDS, Sends
 from dss.core.queueing.settlements import Settlements
 
 SNAPSHOT_BUFFER_BYTES: Final = MIB
 """About the most buffered payloads that a snapshot holds, because a spill precedes it."""
+_UNUSED: Final = Counters()
 _REPLACED: Final = (
     "level", "payloads", "_sequence", "_token", "_queues", "_totals", "_timers",
     "_expire_proposed_ms", "_became_ready", "_dedup_sweep_ms",
@@ -387,6 +388,11 @@ class QueueMachine(Sends, Receives, Settlements):
         names = list(self._became_ready)
         self._became_ready = {}
         return names
+
+    def was_used(self, queue: str) -> bool:
+        """Return True if any statistic of `queue` in this partition is not 0."""
+        found = self._queues.get(queue)
+        return found is not None and (found.held > 0 or found.counters != _UNUSED)
 
     def counts(self, queue: str) -> dict[str, int]:
         """Count the messages of `queue` by state. The result is empty if there are none."""

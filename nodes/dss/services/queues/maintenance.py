@@ -117,6 +117,7 @@ class Maintenance:
             for entry in list(self._view.queues.values()):
                 if entry.settings.max_dead_letters < QUEUE_LENGTH_MAX:
                     await self._drop_letters(entry)
+                    await asyncio.sleep(0)
             now_s = asyncio.get_running_loop().time()
             if now_s - self._expiry_checked_s >= EXPIRY_INTERVAL_S:
                 self._expiry_checked_s = now_s

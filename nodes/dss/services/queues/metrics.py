@@ -6,15 +6,18 @@ cluster total. Nothing here runs on the request path.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Final
 
-from dss.core.queueing.views import HELD
+from dss.core.queueing.machine import QueueMachine
+from dss.core.queueing.views import STATES
 from dss.observe.metrics import Registry
 from dss.services.queues.capacity import Usage
 from dss.services.queues.service import QueueService
+from dss.services.queues.statistics import in_steps
 
-STATES: Final = (*HELD, "dead")
+Samples = dict[tuple[str, ...], float]
+
 COUNTED: Final = {
     "sent": "Messages accepted from producers, counted on the node that served the request.",
     "received": "Messages delivered, counted on the node that served the request.",
@@ -31,13 +34,13 @@ def register(registry: Registry, service: QueueService) -> None:
     registry.gauge(
         "dss_queue_messages",
         "Messages in the partitions that this node leads; leased ones are in flight.",
-        lambda: _messages(service),
+        lambda: _by_queue(service, _messages),
         ("queue", "state"),
     )
     registry.gauge(
         "dss_queue_bytes",
         "Bodies, headers and keys in the partitions that this node leads: what max_bytes limits.",
-        lambda: _bytes(service),
+        lambda: _by_queue(service, _bytes),
         ("queue",),
     )
     registry.gauge(
@@ -84,25 +87,23 @@ def register(registry: Registry, service: QueueService) -> None:
     )
 
 
-def _messages(service: QueueService) -> dict[tuple[str, ...], float]:
-    found: dict[tuple[str, ...], float] = {}
-    for partition in service.partitions.led:
-        machine = service.partitions.machines[partition]
-        for queue in machine.queues():
-            stats = machine.stats(queue) or {}
-            for state in STATES:
-                key = (queue, state)
-                found[key] = found.get(key, 0) + stats[state]
-    return found
+def _by_queue(
+    service: QueueService, read: Callable[[list[QueueMachine], str], Samples]
+) -> Iterator[Samples]:
+    """Yield the samples that `read` returns for each queue, a few queues at a time."""
+    partitions = service.partitions
+    for names in in_steps(service.queue_names(), len(partitions.led)) if partitions.led else ():
+        machines = [partitions.machines[partition] for partition in partitions.led]
+        yield {key: value for name in names for key, value in read(machines, name).items()}
 
 
-def _bytes(service: QueueService) -> dict[tuple[str, ...], float]:
-    found: dict[tuple[str, ...], float] = {}
-    for partition in service.partitions.led:
-        machine = service.partitions.machines[partition]
-        for queue in machine.queues():
-            found[queue,] = found.get((queue,), 0) + machine.size(queue)
-    return found
+def _messages(machines: list[QueueMachine], queue: str) -> Samples:
+    parts = [counts for machine in machines if (counts := machine.counts(queue))]
+    return {(queue, state): sum([part[state] for part in parts]) for state in STATES}
+
+
+def _bytes(machines: list[QueueMachine], queue: str) -> Samples:
+    return {(queue,): sum([machine.size(queue) for machine in machines])}
 
 
 def _usages(service: QueueService) -> dict[str, Usage]:
@@ -110,7 +111,7 @@ def _usages(service: QueueService) -> dict[str, Usage]:
     return {"memory": own.memory, "disk": own.disk}
 
 
-def _counter(service: QueueService, name: str) -> Callable[[], dict[tuple[str, ...], float]]:
+def _counter(service: QueueService, name: str) -> Callable[[], Samples]:
     return lambda: {
         (queue,): float(getattr(counts, name)) for queue, counts in service.counts.items()
     }

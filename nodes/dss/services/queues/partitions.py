@@ -3,10 +3,6 @@
 A node bootstraps a partition's Raft group only if the cluster's initial assignment gives it that
 partition, and only if the node still has the data directory that it had then. After the first
 reassignment, nodes only join existing groups (moves.py).
-
-Creating, changing or deleting a queue updates every partition immediately. In case a partition
-misses that update, its leader also reconciles it with the queue definitions in the cluster
-metadata.
 """
 
 from __future__ import annotations
@@ -40,7 +36,6 @@ from dss.engine.ports import Consensus, Seeds
 from dss.observe.logs import log_unexpected
 from dss.services.metadata.view import MetadataView
 from dss.services.queues.piggyback import Piggyback
-from dss.services.queues.reconcile import configure, reconcile_commands
 from dss.topology.nodes import NodeConfig
 from dss.transport.ports import Peer, Transport
 from dss.transport.reachability import decode_reachable, probe_via
@@ -52,9 +47,7 @@ COMMAND_TIMEOUT_MS: Final = 5_000
 NO_REPLICA: Final = "no_replica"
 REACH_TIMEOUT_MS: Final = 1_000
 RECONCILE_INTERVAL_S: Final = 5.0
-"""How often a leader updates its partitions to match the queue definitions in the cluster metadata,
-and transfers leaderships to preferred leaders. The update also runs on every metadata change.
-"""
+"""How often a node transfers leaderships to preferred leaders."""
 TRANSFERS_MAX: Final = 4
 """The most leadership transfers that a node starts per RECONCILE_INTERVAL_S. Each stalls its
 partition for a round trip.
@@ -139,7 +132,8 @@ class Partitions:
         joining further partitions does not make the node unready.
         """
         self._reconcile_timer: asyncio.TimerHandle | None = None
-        self._reconciling: dict[tuple[int, str], None] = {}
+        self.on_lead: Callable[[], None] = lambda: None
+        """Called when this node becomes the leader of a partition."""
         self._transferred_s: dict[int, float] = {}
         """For each partition, when a transfer to its preferred leader was last attempted."""
 
@@ -178,6 +172,11 @@ class Partitions:
                 retry_after_ms=500,
             )
         return count
+
+    @property
+    def known(self) -> int:
+        """The number of partitions, or of local replicas while the table is unknown."""
+        return len(self._view.table or self.machines)
 
     def layout(self, entry: QueueEntry) -> Sequence[int]:
         """Return the partitions to which the queue's messages are sent.
@@ -351,20 +350,6 @@ class Partitions:
         """
         return partition in self.machines and self.machines[partition].level >= QUEUES_LEVEL
 
-    async def configure(self, entry: QueueEntry) -> None:
-        """Apply a queue's definition to all partitions.
-
-        A partition that has no quorum now is updated later.
-        """
-        known = (entry.incarnation, entry.version)
-        behind = [
-            partition
-            for partition in range(self.count)
-            if partition not in self.machines
-            or (self.machines[partition].configured(entry.name) or (0, 0)) < known
-        ]
-        await asyncio.gather(*(self.submit(p, configure(entry)) for p in behind))
-
     def reachable_peers(self, partition: int) -> list[str]:
         """Return the other reachable queue nodes, with the partition's assigned replicas first."""
         assigned = [replica.node_id for replica in self._view.table[partition].replicas]
@@ -534,8 +519,6 @@ class Partitions:
             del self.prioritized[queue]
         if self._view.is_current:
             self._bootstrap()
-        for partition in self.led:
-            self._reconcile(partition)
 
     def _is_deleted(self, queue: str) -> bool:
         """Return True if neither the cluster metadata nor any local partition has `queue`.
@@ -557,7 +540,7 @@ class Partitions:
     def _lead(self, partition: int) -> None:
         if partition not in self.led:
             self.led = sorted([*self.led, partition])
-        self._reconcile(partition)
+        self.on_lead()
         for queue in self.machines[partition].ready_queues():
             self._on_ready(queue, partition)
 
@@ -578,8 +561,6 @@ class Partitions:
         self._reconcile_timer = loop.call_later(RECONCILE_INTERVAL_S, self._reconcile_all)
 
     def _reconcile_all(self) -> None:
-        for partition in self.led:
-            self._reconcile(partition)
         self._check_caught_up()
         self._rebalance_leaders()
         self._schedule_reconcile()
@@ -630,18 +611,3 @@ class Partitions:
             self._transferred_s.pop(partition, None)
         elif partition in self.led:
             self._consensus.transfer(partition_group(partition), node)
-
-    def _reconcile(self, partition: int) -> None:
-        """Propose commands that make the partition's queues match those in the cluster metadata."""
-        for command in reconcile_commands(
-            self._view.queues, self._view.version, self.machines[partition]
-        ):
-            key = (partition, command.queue)
-            if key in self._reconciling:
-                continue
-            self._reconciling[key] = None
-            future = self.submit(partition, command)
-            future.add_done_callback(partial(self._reconciled, key))
-
-    def _reconciled(self, key: tuple[int, str], future: asyncio.Future[Result]) -> None:
-        del self._reconciling[key]

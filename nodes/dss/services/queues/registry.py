@@ -27,6 +27,7 @@ from dss.services.metadata.view import MetadataView
 from dss.services.queues.levels import LAYOUT_LEVEL, Levels
 from dss.services.queues.partitions import Partitions
 from dss.services.queues.receiver import as_kind, unknown_queue
+from dss.services.queues.reconcile import configure
 
 PRESERVED_SETTINGS: Final = ("ordered", "partitions", "paused")
 """The settings that `put` preserves unless the caller sets them explicitly. `ordered` and
@@ -101,8 +102,22 @@ class Registry:
             await self._check_dead_letter_queue(command.name, target)
         body = _checked(*await self._propose(command))
         entry = as_kind(QueueEntry, body["queue"])
-        await self._partitions.configure(entry)
+        await self._configure(entry)
         return entry, bool(body["created"])
+
+    async def _configure(self, entry: QueueEntry) -> None:
+        """Apply a queue's definition to all partitions, because dead letters can arrive in any.
+
+        A partition that has no quorum now is updated later.
+        """
+        partitions, known = self._partitions, (entry.incarnation, entry.version)
+        behind = [
+            partition
+            for partition in range(partitions.count)
+            if partition not in partitions.machines
+            or (partitions.machines[partition].configured(entry.name) or (0, 0)) < known
+        ]
+        await asyncio.gather(*(partitions.submit(p, configure(entry)) for p in behind))
 
     async def _propose(self, command: PutQueue | ChangeQueue) -> Result:
         """Propose `command`. If the cluster supports it, a new queue defaults to one partition."""

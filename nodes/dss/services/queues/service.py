@@ -5,18 +5,12 @@ Acks are safe to retry: a second ack of the same receipt is reported as stale.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Sequence
-from typing import Any, Final
+from typing import Any
 
-import msgspec
-
-from dss.base.errors import DssError
 from dss.base.ids import partition_group
 from dss.core.meta.commands import QueueEntry
 from dss.core.queueing.commands import Delivered, QueueSettings
-from dss.core.queueing.records import Counters
-from dss.core.queueing.views import HELD
 from dss.engine.ports import Consensus, Seeds
 from dss.observe.resources import Resources
 from dss.services.metadata.view import MetadataView
@@ -33,21 +27,14 @@ from dss.services.queues.polls import Polls
 from dss.services.queues.queue_limits import QueueLimits
 from dss.services.queues.receive_budget import ReceiveBudget
 from dss.services.queues.receiver import Receiver, ReceiveRequest
+from dss.services.queues.reconcile import Reconciler
 from dss.services.queues.registry import PRESERVED_SETTINGS
 from dss.services.queues.send_window import SendWindow
 from dss.services.queues.sender import Sender
 from dss.services.queues.settlements import Settlements
+from dss.services.queues.statistics import Statistics, Stats
 from dss.topology.nodes import NodeConfig
-from dss.transport.ports import Peer, Transport
-
-STATS: Final = "queue.stats"
-CALL_TIMEOUT_MS: Final = 5_000
-
-Stats = dict[str, int]
-
-_encode = msgspec.msgpack.Encoder().encode
-_decode_names = msgspec.msgpack.Decoder(list[str]).decode
-_decode_stats = msgspec.msgpack.Decoder(dict[int, dict[str, Stats]]).decode
+from dss.transport.ports import Transport
 
 
 class QueueService(Settlements, Management):
@@ -71,7 +58,8 @@ class QueueService(Settlements, Management):
         admission = Admission(self.capacity, partitions)
         consensus.set_admission(admission)
         super().__init__(transport, view, partitions, config, admission)
-        self._transport = transport
+        self._statistics = Statistics(transport, partitions)
+        self._reconciler = Reconciler(view, partitions)
         self._view = view
         self.polls = Polls(transport, lambda: view.queue_nodes)
         budget = ReceiveBudget(resources, lambda: self.capacity.largest_copy)
@@ -93,9 +81,10 @@ class QueueService(Settlements, Management):
         self._peeker.start()
         self._limits.start()
         self._maintenance.start()
-        self._transport.on_call(STATS, self._on_stats)
+        self._statistics.start()
         self.polls.start()
         await self.partitions.start()
+        self._reconciler.start()
         self.moves.start()
         self._view.on_change(self._forget_counts)
 
@@ -103,6 +92,7 @@ class QueueService(Settlements, Management):
         """Stop the background tasks, and wake all long polls."""
         self.capacity.stop()
         self._maintenance.stop()
+        self._reconciler.stop()
         self.polls.stop()
         self._receiver.stop()
         await self.moves.stop()
@@ -158,6 +148,16 @@ class QueueService(Settlements, Management):
         The lock nodes store the definitions. If none of them responds, the list may be stale.
         """
         return await self._registry.all()
+
+    def queue_names(self) -> list[str]:
+        """Return the names of all queues, as far as this node knows them.
+
+        Until the lock nodes have responded after a start, the names come from a local replica.
+        """
+        machines = self.partitions.machines.values()
+        if self._view.version or not machines:
+            return list(self._view.queues)
+        return list(next(iter(machines)).queues())
 
     def better_node(self, queue: str) -> str | None:
         """Return the node to which a client should send the queue's requests, if not this one."""
@@ -231,41 +231,9 @@ class QueueService(Settlements, Management):
     async def stats(self, names: Sequence[str]) -> dict[str, Stats]:
         """Return the statistics of each named queue, summed over all partitions.
 
-        Each partition's figures come from its leader, or from this node's replica if the leader
-        does not respond. `oldest_age_ms` is the age of the oldest stored message.
+        See `Statistics.collect`.
         """
-        nodes = list(self.partitions.leaders())
-        body = _encode(list(names))
-        responses = await asyncio.gather(
-            *(self._transport.call(node, STATS, body, CALL_TIMEOUT_MS) for node in nodes),
-            return_exceptions=True,
-        )
-        found: dict[int, dict[str, Stats]] = {
-            partition: self._stats_of(partition, names) for partition in self.partitions.machines
-        }
-        for response in responses:
-            if isinstance(response, bytes):
-                found.update(_decode_stats(response))
-            elif not isinstance(response, DssError):
-                raise response
-        found.update((p, self._stats_of(p, names)) for p in self.partitions.led)
-        return {name: _sum_stats(part.get(name) for part in found.values()) for name in names}
-
-    def _stats_of(self, partition: int, names: Sequence[str]) -> dict[str, Stats]:
-        machine = self.partitions.machines[partition]
-        found = {}
-        for name in names:
-            stats = machine.stats(name)
-            if stats is not None:
-                oldest_ms = stats.pop("oldest_ms", None)
-                if oldest_ms is not None:
-                    stats["oldest_age_ms"] = max(0, self.partitions.log_ms(partition) - oldest_ms)
-                found[name] = stats
-        return found
-
-    def _on_stats(self, peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
-        names = _decode_names(body)
-        reply(200, _encode({p: self._stats_of(p, names) for p in self.partitions.led}))
+        return await self._statistics.collect(names)
 
     def placement(self) -> list[dict[str, Any]]:
         """Return each partition's assigned replicas, and its leader as far as this node knows.
@@ -293,22 +261,3 @@ class QueueService(Settlements, Management):
     def _forget_counts(self) -> None:
         for name in [name for name in self.counts if name not in self._view.queues]:
             del self.counts[name]
-
-
-_SUMMED: Final = (*HELD, "dead", "bytes", *Counters.__struct_fields__)
-
-
-def _sum_stats(parts: Any) -> Stats:
-    total = dict.fromkeys(_SUMMED, 0)
-    oldest: int | None = None
-    for part in parts:
-        if part is None:
-            continue
-        for name in _SUMMED:
-            total[name] += part.get(name, 0)  # An older node omits some counters.
-        age = part.get("oldest_age_ms")
-        if age is not None and (oldest is None or age > oldest):
-            oldest = age
-    if oldest is not None:
-        total["oldest_age_ms"] = oldest
-    return total

@@ -1,0 +1,102 @@
+"""Listing, scraping and reconciling many queues does bounded work per event-loop iteration."""
+
+from __future__ import annotations
+
+import asyncio
+
+from prometheus_client.parser import text_string_to_metric_families
+from queue_world import World
+from waiting import run, until
+
+from dss.base.ids import META_GROUP
+from dss.core.meta.commands import PutQueue
+from dss.core.queueing.commands import Message
+from dss.core.queueing.machine import QueueMachine
+from dss.observe import metrics as observe_metrics
+from dss.services.queues import metrics, reconcile, statistics
+
+NAMES = [f"queue-{number}" for number in range(20)]
+PARTITIONS = 4
+
+
+def run_with_many_queues(scenario):
+    """Run the scenario on one node. Its partitions learn of the queues only by reconciling."""
+
+    async def whole():
+        world = World(queues=1, partitions=PARTITIONS)
+        [service] = await world.start(queues=1)
+        try:
+            await scenario(world, service)
+        finally:
+            await world.stop()
+
+    run(whole())
+
+
+async def create_queues(world, service):
+    world.apply(META_GROUP, [PutQueue(name) for name in NAMES])
+    machines = service.partitions.machines.values()
+    await until(lambda: all(len(machine.queues()) == len(NAMES) for machine in machines))
+
+
+async def most_calls_per_iteration(monkeypatch, owner, method, work):
+    """Await `work`. Return its result, and the most calls of `method` in one loop iteration."""
+    calls, original = [0], getattr(owner, method)
+
+    def counted(*args):
+        calls[-1] += 1
+        return original(*args)
+
+    monkeypatch.setattr(owner, method, counted)
+    task = asyncio.ensure_future(work)
+    while not task.done():
+        calls.append(0)
+        await asyncio.sleep(0)
+    return task.result(), max(calls)
+
+
+def test_many_missed_definitions__are_reconciled_in_batches_without_waiting(monkeypatch):
+    monkeypatch.setattr(reconcile, "COMMANDS_MAX", 3)
+    monkeypatch.setattr(reconcile, "INTERVAL_S", 3_600)
+
+    async def scenario(world, service):
+        work = create_queues(world, service)
+        _, most = await most_calls_per_iteration(monkeypatch, service.partitions, "submit", work)
+        assert most == 3
+
+    run_with_many_queues(scenario)
+
+
+def test_statistics_of_many_queues__are_read_in_steps(monkeypatch):
+    monkeypatch.setattr(statistics, "READS_PER_STEP", 3 * PARTITIONS)
+
+    async def scenario(world, service):
+        await create_queues(world, service)
+        for count, name in enumerate(NAMES):
+            await service.send(name, [Message(b"1", key=str(key)) for key in range(count)])
+        work = service.stats(NAMES)
+        stats, most = await most_calls_per_iteration(monkeypatch, QueueMachine, "was_used", work)
+        assert [stats[name]["ready"] for name in NAMES] == list(range(len(NAMES)))
+        assert most == 3 * PARTITIONS
+
+    run_with_many_queues(scenario)
+
+
+def test_scrape_of_many_queues__is_rendered_in_steps_with_one_header_per_metric(monkeypatch):
+    monkeypatch.setattr(statistics, "READS_PER_STEP", 3 * PARTITIONS)
+    monkeypatch.setattr(observe_metrics, "SAMPLES_PER_PART", 4)
+
+    async def scenario(world, service):
+        await create_queues(world, service)
+        await service.send(NAMES[-1], [Message(b"1")])
+        registry = observe_metrics.Registry()
+        metrics.register(registry, service)
+        work = registry.scrape()
+        page, most = await most_calls_per_iteration(monkeypatch, QueueMachine, "counts", work)
+        assert most == 3 * PARTITIONS
+        families = text_string_to_metric_families(page.decode())
+        [family] = [each for each in families if each.name == "dss_queue_messages"]
+        ready = {s.labels["queue"]: s.value for s in family.samples if s.labels["state"] == "ready"}
+        assert ready == dict.fromkeys(NAMES, 0) | {NAMES[-1]: 1}
+
+    run_with_many_queues(scenario)
