@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, cast
 from dss.core.raft.messages import Configuration
 from dss.engine.engine import Engine
 from dss.services.metadata.view import MetadataView
+from dss.services.queues.leadership import LeaderBalancer
 from dss.services.queues.moves import Moves
 from dss.services.queues.partitions import Partitions
 from dss.transport.ports import Peer
@@ -50,11 +51,15 @@ class QueueNode(SimNode):
             on_ready=lambda queue, partition: None,
             on_orphaned=lambda queue, partition, messages: None,
         )  # fmt: skip
+        leaders = LeaderBalancer(
+            self.consensus, self.transport, self.view, self.partitions, self.node_id
+        )
         moves = Moves(self.consensus, self.transport, self.view, self.partitions, self.node_id)
 
         async def serve() -> None:
             await self.view.start()
             await self.partitions.start()
+            leaders.start()
             moves.start()
 
         self.loop.run(lambda: self.loop.create_task(serve()))

@@ -13,22 +13,22 @@ from dss.base.ids import partition_group
 from dss.core.raft import membership
 from dss.core.raft.messages import Configuration
 from dss.core.raft.raft import Raft
+from dss.services.queues.bootstrap import Bootstrap
 from dss.services.queues.moves import Moves
-from dss.services.queues.partitions import Partitions
 
 
 @contextlib.contextmanager
 def bootstraps_a_group_again() -> Iterator[None]:
     """Planted bug: bootstrap a newly assigned partition although its Raft group already exists."""
-    original = Partitions._bootstrap
+    original = Bootstrap.run
 
-    def broken(self: Partitions) -> None:
+    def broken(self: Bootstrap) -> None:
         state = self._view.state
         self._view.state = msgspec.structs.replace(state, founded=False)
         original(self)
         self._view.state = state
 
-    with mock.patch.object(Partitions, "_bootstrap", broken):
+    with mock.patch.object(Bootstrap, "run", broken):
         yield
 
 

@@ -1,83 +1,42 @@
-"""The partition replicas of a queue node: bootstrap, routing, reconciliation and leader balancing.
-
-A node bootstraps a partition's Raft group only if the cluster's initial assignment gives it that
-partition, and only if the node still has the data directory that it had then. After the first
-reassignment, nodes only join existing groups (moves.py).
-"""
+"""The partition replicas of a queue node: their lifecycle and roles, and routing to them."""
 
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Awaitable, Callable, Sequence
-from functools import partial
 from random import choice
-from typing import Any, Final
 
 import msgspec
 
-from dss.base.errors import DssError, Indeterminate, Unavailable
+from dss.base.errors import Unavailable
 from dss.base.ids import FIRST_PARTITION_GROUP, GroupId, group_partition, partition_group
-from dss.core.machine import Result, join_items
-from dss.core.meta.commands import Origin, QueueEntry, Replica
+from dss.core.machine import Result
+from dss.core.meta.commands import QueueEntry
 from dss.core.queueing.commands import (
     Delivered,
     Nack,
     Release,
-    queue_codec,
 )
 from dss.core.queueing.machine import QueueMachine
 from dss.core.queueing.records import QUEUES_LEVEL
 from dss.core.queueing.views import STATES
-from dss.core.raft.messages import Configuration, Member
+from dss.core.raft.messages import Configuration
 from dss.core.ring.ring import point
 from dss.engine.levels import is_too_new
 from dss.engine.ports import Consensus, Seeds
-from dss.observe.logs import log_unexpected
 from dss.services.metadata.view import MetadataView
+from dss.services.queues.bootstrap import Bootstrap
+from dss.services.queues.forwarding import Forwarder
 from dss.services.queues.piggyback import Piggyback
 from dss.topology.nodes import NodeConfig
-from dss.transport.ports import Peer, Transport
-from dss.transport.reachability import decode_reachable, probe_via
-
-log = logging.getLogger("dss.queues")
-
-COMMAND: Final = "queue.command"
-COMMAND_TIMEOUT_MS: Final = 5_000
-NO_REPLICA: Final = "no_replica"
-REACH_TIMEOUT_MS: Final = 1_000
-RECONCILE_INTERVAL_S: Final = 5.0
-"""How often a node transfers leaderships to preferred leaders."""
-TRANSFERS_MAX: Final = 4
-"""The most leadership transfers that a node starts per RECONCILE_INTERVAL_S. Each stalls its
-partition for a round trip.
-"""
-TRANSFER_RETRY_S: Final = 60.0
-"""The minimum time before a leadership transfer that failed or was undone is tried again."""
+from dss.transport.ports import Transport
 
 ResultFuture = asyncio.Future[Result]
-
-_encode = msgspec.msgpack.Encoder().encode
-_decode_command = msgspec.msgpack.Decoder(tuple[int, bytes]).decode
-_decode_result = msgspec.msgpack.Decoder(tuple[int, Any]).decode
 
 
 async def gather_results(pending: Sequence[Awaitable[Result]]) -> list[Result]:
     """Await all results concurrently. A single one is awaited directly, which is faster."""
     return [await pending[0]] if len(pending) == 1 else await asyncio.gather(*pending)
-
-
-class _ReplySink:
-    __slots__ = ("_reply",)
-
-    def __init__(self, reply: Callable[[int, bytes], None]) -> None:
-        self._reply = reply
-
-    def respond(self, request_id: int, status: int, body: Any) -> None:
-        self._reply(200, _encode((status, body)))
-
-    def flush(self) -> None:
-        """Do nothing, because responses are not buffered."""
 
 
 class Partitions:
@@ -102,17 +61,11 @@ class Partitions:
         on_orphaned: Callable[[str, int, list[Delivered]], None],
         seeds: Seeds | None = None,
     ) -> None:
-        self._seeds = seeds
-        self._restoring: asyncio.Task[None] | None = None
-        self._bootstrap_problem = ""
-        """The reason why this node must not bootstrap its partitions, or an empty string."""
         self._consensus = consensus
-        self._transport = transport
         self._view = view
         self._me = config.node_id
         self._on_ready = on_ready
         self._on_orphaned = on_orphaned
-        self._codec = queue_codec()
         self.machines: dict[int, QueueMachine] = {}
         """The state machines of this node's replicas, by partition."""
         self.non_voting: dict[int, QueueMachine] = {}
@@ -131,16 +84,15 @@ class Partitions:
         """True once this process has been a voter in all of its assigned partitions. From then on,
         joining further partitions does not make the node unready.
         """
-        self._reconcile_timer: asyncio.TimerHandle | None = None
         self.on_lead: Callable[[], None] = lambda: None
         """Called when this node becomes the leader of a partition."""
-        self._transferred_s: dict[int, float] = {}
-        """For each partition, when a transfer to its preferred leader was last attempted."""
+        self._bootstrap = Bootstrap(consensus, view, self, self._me, seeds)
+        self._forwarder = Forwarder(consensus, transport, view, self._me, self.machines)
 
     async def start(self) -> None:
         """Open the partitions found on disk, yielding after each so that peers are still served."""
         self._loop = asyncio.get_running_loop()
-        self._transport.on_call(COMMAND, self._on_command)
+        self._forwarder.start()
         self._consensus.on_role(self._role_changed)
         for group in sorted(self._consensus.recovered_groups()):
             if group >= FIRST_PARTITION_GROUP:
@@ -149,13 +101,9 @@ class Partitions:
         self._opened = True
         self._view.on_change(self._view_changed)
         self._view_changed()
-        self._schedule_reconcile()
 
     def stop(self) -> None:
-        if self._restoring is not None:
-            self._restoring.cancel()
-        if self._reconcile_timer is not None:
-            self._reconcile_timer.cancel()
+        self._bootstrap.stop()
 
     @property
     def count(self) -> int:
@@ -218,8 +166,8 @@ class Partitions:
             return self._view.problem
         if not self._view.table:
             return "waiting for the partition table from the lock nodes"
-        if self._bootstrap_problem:
-            return self._bootstrap_problem
+        if self._bootstrap.problem:
+            return self._bootstrap.problem
         assigned, voting = self._check_caught_up()
         if not self._caught_up and voting < len(assigned):
             return f"catching up: {voting} of {len(assigned)} partitions are here"
@@ -246,7 +194,7 @@ class Partitions:
 
     def is_voter(self, partition: int) -> bool:
         """Return True if this node is a voter of `partition`, as far as it knows."""
-        if partition not in self.machines and partition not in self.non_voting:
+        if not self.has(partition):
             return False
         return any(member.node_id == self._me for member in self.members(partition).voters)
 
@@ -306,7 +254,7 @@ class Partitions:
         ):
             self.piggyback.flush()
             return asyncio.ensure_future(self._consensus.call(partition_group(partition), command))
-        return asyncio.ensure_future(self._forward(partition, command))
+        return asyncio.ensure_future(self._forwarder.forward(partition, command))
 
     def _seems_removed(self, partition: int) -> bool:
         """Return True if this node's replica seems to be left over from a move to other nodes.
@@ -352,76 +300,48 @@ class Partitions:
 
     def reachable_peers(self, partition: int) -> list[str]:
         """Return the other reachable queue nodes, with the partition's assigned replicas first."""
-        assigned = [replica.node_id for replica in self._view.table[partition].replicas]
-        nodes = dict.fromkeys([*assigned, *self._view.queue_nodes])
-        return [n for n in nodes if n != self._me and self._transport.peer(n) is not None]
-
-    async def _forward(self, partition: int, command: msgspec.Struct) -> Result:
-        """Forward `command` to a node that has a replica of `partition`.
-
-        The nodes that the metadata assigns to the partition are tried first. The other nodes are
-        tried next, because a partition that is being moved may still be on its previous nodes.
-        """
-        assigned = self._view.table[partition].replicas
-        body = _encode((partition, self._codec.encode_item(1, command)))
-        refusal: DssError | None = None
-        for node in self.reachable_peers(partition) or [assigned[0].node_id]:
-            try:
-                return _decode_result(
-                    await self._transport.call(node, COMMAND, body, COMMAND_TIMEOUT_MS)
-                )
-            except DssError as error:
-                refusal = refusal or error
-                if error.code != NO_REPLICA:
-                    return error.status, error.body()
-        assert refusal is not None
-        return refusal.status, refusal.body()
-
-    def _on_command(self, peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
-        partition, item = _decode_command(body)
-        if partition not in self.machines:
-            # Do not forward again. The caller tries the next node.
-            error = Unavailable(f"{self._me} has no replica of partition {partition}")
-            error.code = NO_REPLICA
-            raise error
-        [(request_id, op, arguments)] = self._codec.split(join_items(1, [item]))
-        command = self._codec.decode_args(op, arguments)
-        self._consensus.submit(
-            partition_group(partition), (request_id,), item, (command,), _ReplySink(reply)
-        )
+        return self._forwarder.reachable_peers(partition)
 
     # --- groups -------------------------------------------------------------------------
 
+    def has(self, partition: int) -> bool:
+        """Return True if this node has a replica of `partition`, even one that is not a voter."""
+        return partition in self.machines or partition in self.non_voting
+
+    def new_machine(self, partition: int) -> QueueMachine:
+        return QueueMachine(partition, self.prioritized)
+
     def _open(self, partition: int) -> None:
-        machine = QueueMachine(partition, self.prioritized)
+        machine = self.new_machine(partition)
         if self._consensus.open_group(partition_group(partition), machine):
-            self._adopt(partition, machine)
+            self.adopt(partition, machine)
 
     def join(self, partition: int) -> None:
         """Create an empty local replica of `partition`, which the partition's leader then fills."""
-        if partition in self.machines or partition in self.non_voting:
+        if self.has(partition):
             return
-        machine = QueueMachine(partition, self.prioritized)
+        machine = self.new_machine(partition)
         self._consensus.create_group(partition_group(partition), Configuration(()), machine)
-        self._adopt(partition, machine)
+        self.adopt(partition, machine)
 
     def leave(self, partition: int, log_end: tuple[int, int], left_at: int) -> bool:
         """Delete the local replica of a partition that has moved. See `Consensus.leave_group`."""
-        machine = QueueMachine(partition, self.prioritized)
+        machine = self.new_machine(partition)
         group = partition_group(partition)
         if not self._consensus.leave_group(group, machine, log_end, left_at):
             return False
         self.machines.pop(partition, None)
         if partition in self.led:
             self.led.remove(partition)
-        self._adopt(partition, machine)
+        self.adopt(partition, machine)
         return True
 
     def members(self, partition: int) -> Configuration:
         """Return the Raft configuration of a partition, as the local replica knows it."""
         return self._consensus.members(partition_group(partition))
 
-    def _adopt(self, partition: int, machine: QueueMachine) -> None:
+    def adopt(self, partition: int, machine: QueueMachine) -> None:
+        """Start tracking a replica whose Raft group has just been created or opened."""
         self.non_voting[partition] = machine
         self._set_clock(partition)
         self._consensus.on_applied(
@@ -437,80 +357,9 @@ class Partitions:
         if self.is_voter(partition):
             del self.non_voting[partition]
             self.machines[partition] = machine
+            self._check_caught_up()
             if self._consensus.is_leader(partition_group(partition)):
                 self._lead(partition)
-
-    def _bootstrap(self) -> None:
-        """Create a local replica of each partition that is assigned to this node and lacks one.
-
-        In a new cluster, each Raft group is bootstrapped with its assigned nodes as voters. If the
-        groups already exist on other nodes, this node creates empty replicas instead, which the
-        leaders then fill. It does not wait for a leader to ask for such a replica, because a leader
-        never asks a node that is already a member.
-        """
-        if self._restoring is not None and not self._restoring.done():
-            return
-        if self._view.state.founded:
-            for partition in self._missing_groups():
-                self.join(partition)
-        missing, origin = self._missing_groups(), self._view.state.origin
-        cluster_backup, local_backup = (
-            origin.backup if origin else "",
-            self._seeds.backup if self._seeds else "",
-        )
-        self._bootstrap_problem = ""
-        if missing and cluster_backup != local_backup:
-            self._bootstrap_problem = (
-                f"the lock nodes began with backup {cluster_backup or 'none'}, but this node has "
-                f"{local_backup or 'none'}: empty all data directories, and run dss restore in each"
-            )
-        elif local_backup and self._view.table:
-            self._restoring = asyncio.ensure_future(self._restore(missing, origin))
-            self._restoring.add_done_callback(self._restored)
-        else:
-            for partition, voters in missing.items():
-                machine = QueueMachine(partition, self.prioritized)
-                self._consensus.create_group(partition_group(partition), voters, machine)
-                self._adopt(partition, machine)
-
-    def _missing_groups(self) -> dict[int, Configuration]:
-        """Return the initial voters of each assigned partition that has no local Raft group yet."""
-        me = Replica(self._me, self._view.incarnation)
-        found = {}
-        for partition, row in enumerate(self._view.table):
-            if me not in row.replicas or partition in self.machines or partition in self.non_voting:
-                continue
-            voters = sorted(
-                (Member(replica.node_id, replica.incarnation) for replica in row.replicas),
-                key=lambda member: member.node_id,
-            )
-            found[partition] = Configuration(tuple(voters))
-        return found
-
-    async def _restore(self, missing: dict[int, Configuration], origin: Origin | None) -> None:
-        """Bootstrap the `missing` partitions from a backup, then delete this node's copy of it.
-
-        `dss restore` put that copy in the data directory. A node that joined the cluster after the
-        restore has no partitions to bootstrap, and only deletes the copy.
-        """
-        assert self._seeds is not None
-        for partition, voters in missing.items():
-            assert origin is not None
-            machine = QueueMachine(partition, self.prioritized)
-            if not await self._seeds.bootstrap(
-                {partition_group(partition): machine}, voters, origin
-            ):
-                return
-            self._adopt(partition, machine)
-        await self._seeds.discard()
-
-    def _restored(self, task: asyncio.Task[None]) -> None:
-        if task.cancelled():
-            return
-        if (error := task.exception()) is not None:
-            log_unexpected(log, "restoring partitions", error)
-        elif self._view.state.founded:  # The table may have changed in the meantime.
-            self._bootstrap()
 
     # --- metadata and role changes ------------------------------------------------------
 
@@ -518,7 +367,8 @@ class Partitions:
         for queue in [queue for queue in list(self.prioritized) if self._is_deleted(queue)]:
             del self.prioritized[queue]
         if self._view.is_current:
-            self._bootstrap()
+            self._bootstrap.run()
+        self._check_caught_up()
 
     def _is_deleted(self, queue: str) -> bool:
         """Return True if neither the cluster metadata nor any local partition has `queue`.
@@ -553,61 +403,3 @@ class Partitions:
                 self._on_ready(queue, partition)
         for queue, messages in machine.take_orphaned():
             self._on_orphaned(queue, partition, messages)
-
-    # --- reconciliation and leader balancing --------------------------------------------
-
-    def _schedule_reconcile(self) -> None:
-        loop = asyncio.get_running_loop()
-        self._reconcile_timer = loop.call_later(RECONCILE_INTERVAL_S, self._reconcile_all)
-
-    def _reconcile_all(self) -> None:
-        self._check_caught_up()
-        self._rebalance_leaders()
-        self._schedule_reconcile()
-
-    def _rebalance_leaders(self) -> None:
-        """Start transferring leadership of partitions to their preferred leaders, if connected.
-
-        A partition's preferred leader is the first node that the metadata assigns to it.
-        """
-        now_s = asyncio.get_running_loop().time()
-        transfers = 0
-        for partition in self.led:
-            row = self._view.table[partition].replicas if self._view.table else ()
-            if not row or row[0].node_id == self._me or transfers == TRANSFERS_MAX:
-                continue
-            voters = [voter.node_id for voter in self.members(partition).voters]
-            if row[0].node_id not in voters:
-                continue  # The preferred leader is still joining the group.
-            peer = self._transport.peer(row[0].node_id)
-            if peer is None or peer.incarnation != row[0].incarnation:
-                continue
-            if now_s - self._transferred_s.get(partition, -TRANSFER_RETRY_S) >= TRANSFER_RETRY_S:
-                self._transferred_s[partition] = now_s
-                probe = probe_via(self._transport, row[0].node_id, voters, REACH_TIMEOUT_MS)
-                probe.add_done_callback(
-                    partial(self._transfer_if_reachable, partition, row[0].node_id, voters)
-                )
-                transfers += 1
-
-    def _transfer_if_reachable(
-        self, partition: int, node: str, voters: list[str], probe: asyncio.Future[bytes]
-    ) -> None:
-        """Transfer leadership to `node` if the `probe` of its connectivity succeeded.
-
-        A transfer to an unresponsive node would block the partition until the transfer times out.
-        `node` must also be able to reach every voter that this node reaches. Otherwise the clients
-        connected to those voters could not reach the new leader.
-        """
-        if probe.cancelled():
-            return
-        # An older release refuses the probe, which shows that it is alive.
-        refusal = probe.exception()
-        reachable = decode_reachable(probe.result()) if refusal is None else dict.fromkeys(voters)
-        others = [voter for voter in voters if voter not in (self._me, node, *reachable)]
-        if isinstance(refusal, Indeterminate | Unavailable) or any(
-            self._transport.peer(other) is not None for other in others
-        ):
-            self._transferred_s.pop(partition, None)
-        elif partition in self.led:
-            self._consensus.transfer(partition_group(partition), node)

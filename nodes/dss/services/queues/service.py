@@ -17,6 +17,7 @@ from dss.services.metadata.view import MetadataView
 from dss.services.queues.admission import Admission
 from dss.services.queues.base import AnyMessage, Outcome, count_succeeded
 from dss.services.queues.capacity import Capacity
+from dss.services.queues.leadership import LeaderBalancer
 from dss.services.queues.leased import Leased
 from dss.services.queues.management import Management
 from dss.services.queues.moves import Moves
@@ -59,6 +60,7 @@ class QueueService(Settlements, Management):
         consensus.set_admission(admission)
         super().__init__(transport, view, partitions, config, admission)
         self._statistics = Statistics(transport, partitions)
+        self._leaders = LeaderBalancer(consensus, transport, view, partitions, config.node_id)
         self._reconciler = Reconciler(view, partitions)
         self._view = view
         self.polls = Polls(transport, lambda: view.queue_nodes)
@@ -85,6 +87,7 @@ class QueueService(Settlements, Management):
         self.polls.start()
         await self.partitions.start()
         self._reconciler.start()
+        self._leaders.start()
         self.moves.start()
         self._view.on_change(self._forget_counts)
 
@@ -93,6 +96,7 @@ class QueueService(Settlements, Management):
         self.capacity.stop()
         self._maintenance.stop()
         self._reconciler.stop()
+        self._leaders.stop()
         self.polls.stop()
         self._receiver.stop()
         await self.moves.stop()

@@ -17,6 +17,7 @@ from dss.core.queueing.commands import Message, MessageWithOptions, QueueSetting
 from dss.core.queueing.receipts import receipt
 from dss.services.metadata import view
 from dss.services.metadata.calls import REGISTER
+from dss.services.queues import leadership
 from dss.services.queues import partitions as queue_partitions
 from dss.services.queues import polls as queue_polls
 from dss.services.queues import receiver as queue_receiver
@@ -448,9 +449,9 @@ def test_woken_poll_is_cancelled__the_next_one_gets_the_message(
 def test_wrong_leaders__leadership_is_transferred_to_the_preferred_ones(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(queue_partitions, "RECONCILE_INTERVAL_S", 0.02)
+    monkeypatch.setattr(leadership, "INTERVAL_S", 0.02)
     # Some leaderships may have been transferred before the test takes them back.
-    monkeypatch.setattr(queue_partitions, "TRANSFER_RETRY_S", 0.1)
+    monkeypatch.setattr(leadership, "TRANSFER_RETRY_S", 0.1)
 
     async def scenario(world: World, services: list[QueueService]) -> None:
         lead_all(world, "queue-1")
@@ -465,8 +466,8 @@ def test_wrong_leaders__leadership_is_transferred_to_the_preferred_ones(
 def test_preferred_leader_does_not_reach_all_voters__no_transfer_until_it_does(
     monkeypatch: pytest.MonkeyPatch, response: list[str] | None
 ) -> None:
-    monkeypatch.setattr(queue_partitions, "RECONCILE_INTERVAL_S", 0.02)
-    monkeypatch.setattr(queue_partitions, "TRANSFER_RETRY_S", 0.1)
+    monkeypatch.setattr(leadership, "INTERVAL_S", 0.02)
+    monkeypatch.setattr(leadership, "TRANSFER_RETRY_S", 0.1)
 
     async def scenario(world: World, services: list[QueueService]) -> None:
         def led(preferred: str) -> dict[str | None, None]:

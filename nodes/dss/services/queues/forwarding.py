@@ -1,0 +1,105 @@
+"""Forwarding: submitting a command to a partition of which this node has no replica."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container
+from typing import Any, Final
+
+import msgspec
+
+from dss.base.errors import DssError, Unavailable
+from dss.base.ids import partition_group
+from dss.core.machine import Result, join_items
+from dss.core.queueing.commands import (
+    queue_codec,
+)
+from dss.engine.ports import Consensus
+from dss.services.metadata.view import MetadataView
+from dss.transport.ports import Peer, Transport
+
+COMMAND: Final = "queue.command"
+COMMAND_TIMEOUT_MS: Final = 5_000
+NO_REPLICA: Final = "no_replica"
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode_command = msgspec.msgpack.Decoder(tuple[int, bytes]).decode
+_decode_result = msgspec.msgpack.Decoder(tuple[int, Any]).decode
+
+
+class _ReplySink:
+    __slots__ = ("_reply",)
+
+    def __init__(self, reply: Callable[[int, bytes], None]) -> None:
+        self._reply = reply
+
+    def respond(self, request_id: int, status: int, body: Any) -> None:
+        self._reply(200, _encode((status, body)))
+
+    def flush(self) -> None:
+        """Do nothing, because responses are not buffered."""
+
+
+class Forwarder:
+    """Sends and serves the `queue.command` RPC.
+
+    Args:
+        served: the partitions for which this node accepts commands.
+    """
+
+    def __init__(
+        self,
+        consensus: Consensus,
+        transport: Transport,
+        view: MetadataView,
+        node_id: str,
+        served: Container[int],
+    ) -> None:
+        self._consensus = consensus
+        self._transport = transport
+        self._view = view
+        self._me = node_id
+        self._served = served
+        self._codec = queue_codec()
+
+    def start(self) -> None:
+        self._transport.on_call(COMMAND, self._on_command)
+
+    def reachable_peers(self, partition: int) -> list[str]:
+        """Return the other reachable queue nodes, with the partition's assigned replicas first."""
+        assigned = [replica.node_id for replica in self._view.table[partition].replicas]
+        nodes = dict.fromkeys([*assigned, *self._view.queue_nodes])
+        return [n for n in nodes if n != self._me and self._transport.peer(n) is not None]
+
+    async def forward(self, partition: int, command: msgspec.Struct) -> Result:
+        """Forward `command` to a node that has a replica of `partition`.
+
+        The nodes that the metadata assigns to the partition are tried first. The other nodes are
+        tried next, because a partition that is being moved may still be on its previous nodes.
+        """
+        assigned = self._view.table[partition].replicas
+        body = _encode((partition, self._codec.encode_item(1, command)))
+        refusal: DssError | None = None
+        for node in self.reachable_peers(partition) or [assigned[0].node_id]:
+            try:
+                return _decode_result(
+                    await self._transport.call(node, COMMAND, body, COMMAND_TIMEOUT_MS)
+                )
+            except DssError as error:
+                refusal = refusal or error
+                if error.code != NO_REPLICA:
+                    return error.status, error.body()
+        assert refusal is not None
+        return refusal.status, refusal.body()
+
+    def _on_command(self, peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
+        partition, item = _decode_command(body)
+        if partition not in self._served:
+            # Do not forward again. The caller tries the next node.
+            error = Unavailable(f"{self._me} has no replica of partition {partition}")
+            error.code = NO_REPLICA
+            raise error
+        [(request_id, op, arguments)] = self._codec.split(join_items(1, [item]))
+        command = self._codec.decode_args(op, arguments)
+        self._consensus.submit(
+            partition_group(partition), (request_id,), item, (command,), _ReplySink(reply)
+        )
