@@ -1,4 +1,8 @@
-"""The queue service. Each queue is spread over all partitions, and each partition is a Raft group.
+"""The queue service. Messages are stored in partitions, and each partition is a Raft group.
+
+A queue's messages are sent to the partitions of its layout: one by default, or all for a queue that
+was created below feature level 4. Every partition knows every queue, because a dead letter stays in
+its partition when it moves to another queue. Reads and receives therefore cover all partitions.
 
 Requests:
 
@@ -8,6 +12,9 @@ Requests:
 * `management.py`: withdraw, purge, redrive and dropping dead letters.
 * `peek.py`: reading messages and dead letters without leasing them.
 * `registry.py`: creating, changing, deleting and looking up queues.
+* `levels.py`: which queue settings the cluster's feature level allows.
+* `statistics.py`: message counts, summed over all partitions.
+* `scheduler.py`: making sends, receives and acks share log writes.
 
 Sending:
 
@@ -23,14 +30,16 @@ Receiving:
 * `leased.py`: the result of a receive.
 * `polls.py`: long polls, and waking them across nodes.
 * `balancing.py`: which partition or node a receive tries first.
-* `in_flight.py`: tracking uncommitted sends, so that a receive can share their log write.
-* `piggyback.py`: acks that wait to share the next log write.
+* `payloads.py`: reading the payloads of leased messages from files.
 * `receive_budget.py`: backpressure for consumers.
 
 Partitions and background work:
 
-* `partitions.py`: this node's replicas: bootstrap, routing and leader balancing.
-* `reconcile.py`: the commands that bring a partition up to date with the queue registry.
+* `partitions.py`: this node's replicas and their roles, and routing to a partition.
+* `bootstrap.py`: creating the replicas of a new or restored cluster.
+* `forwarding.py`: commands for partitions of which this node has no replica.
+* `leadership.py`: transferring leaderships to the preferred leaders.
+* `reconcile.py`: bringing a partition up to date with the queue registry.
 * `moves.py`: moving replicas to match the partition table.
 * `maintenance.py`: enforcing `max_dead_letters` and `expires_ms`.
 * `metrics.py`: the `dss_queue_*` metrics.
@@ -49,28 +58,10 @@ are batched in seven places, from the client to the disk:
 4. The node's stream handler (api/queue_stream.py) merges the requests of one WebSocket message that
    have the same operation, queue and options into one call of this service.
 5. An ack that arrives together with a long poll is piggybacked: it waits up to 2 ms for another
-   proposal (piggyback.py).
+   proposal (scheduler.py).
 6. On a queue node, the first proposal delays the next engine cycle (one pass of Raft log writing
    and replication) by three event-loop iterations, so that related proposals are included in that
    cycle (consensus/host.py).
 7. The engine cycle makes one log entry of each partition's pending proposals, and syncs all
    partitions together (group commit).
-
-How batching depends on event-loop order
-----------------------------------------
-
-In a steady flow, one log entry holds a send, the receive that leases the new message, and the ack
-of the previous message. No lock or timer arranges this. It relies on asyncio running callbacks in
-the order in which they were scheduled:
-
-* The sender proposes through `Receiver.propose_send`, which counts the messages as in flight and
-  wakes the long polls before it submits the send.
-* `Partitions.submit` wakes the piggybacked acks, and then proposes the send, which schedules the
-  engine cycle.
-* The woken tasks run in the next iteration. They propose their receive and ack after the send, but
-  before the cycle starts.
-
-An extra suspension (a task, `gather` or `sleep(0)`) between a wake-up and its proposal can make
-that proposal miss the cycle. The result is still correct, but it costs another log write and
-replication round. Check changes to these paths with `make bench`.
 """

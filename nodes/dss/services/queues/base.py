@@ -15,7 +15,9 @@ from dss.services.queues.admission import Admission
 from dss.services.queues.levels import Levels
 from dss.services.queues.maintenance import Maintenance
 from dss.services.queues.partitions import Partitions
+from dss.services.queues.polls import Polls
 from dss.services.queues.registry import Registry
+from dss.services.queues.scheduler import Scheduler
 from dss.topology.nodes import NodeConfig
 from dss.transport.ports import Transport
 
@@ -128,6 +130,8 @@ class QueueBase:
         self.admission = admission
         self.partitions = partitions
         self.counts: dict[str, Counts] = {}
+        self.polls = Polls(transport, lambda: view.queue_nodes)
+        self._scheduler = Scheduler(partitions, self.polls)
         levels = Levels(transport, view, partitions, config)
         self._registry = Registry(view, partitions, levels, config.node_id)
         self._maintenance = Maintenance(

@@ -27,7 +27,6 @@ from dss.engine.ports import Consensus, Seeds
 from dss.services.metadata.view import MetadataView
 from dss.services.queues.bootstrap import Bootstrap
 from dss.services.queues.forwarding import Forwarder
-from dss.services.queues.piggyback import Piggyback
 from dss.topology.nodes import NodeConfig
 from dss.transport.ports import Transport
 
@@ -74,7 +73,8 @@ class Partitions:
         """The partitions that this node leads, in ascending order."""
         self.prioritized: dict[str, None] = {}
         """The queues that have, or have had, messages with a priority."""
-        self.piggyback = Piggyback()
+        self.before_propose: Callable[[], None] = lambda: None
+        """Called just before a command is proposed through a local replica."""
         self._clock_offsets_ms: dict[int, int] = {}
         """How far each partition's clock is ahead of this node's. A follower sees that clock only
         in log entries, so the messages of an idle partition would otherwise never seem to age.
@@ -252,7 +252,7 @@ class Partitions:
         if partition in self.led or (
             partition in self.machines and not self._seems_removed(partition)
         ):
-            self.piggyback.flush()
+            self.before_propose()
             return asyncio.ensure_future(self._consensus.call(partition_group(partition), command))
         return asyncio.ensure_future(self._forwarder.forward(partition, command))
 

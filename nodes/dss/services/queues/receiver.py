@@ -22,18 +22,18 @@ from typing import Any, Final, Protocol, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from dss.base.errors import DssError, Indeterminate, NotFound, Unavailable
+from dss.base.errors import DssError, NotFound, Unavailable
 from dss.base.limits import QUEUES_MAX, RECEIVE_BYTES_MAX, RECEIVE_PARTITIONS_MAX
 from dss.core.machine import Result
 from dss.core.meta.commands import QueueEntry
 from dss.core.queueing.commands import Delivered, Receive
 from dss.services.queues.balancing import NO_RANK, Rank, ReceiveBalancer
-from dss.services.queues.in_flight import InFlightSends
 from dss.services.queues.leased import Leased, expand_batches
-from dss.services.queues.partitions import Partitions, ResultFuture
+from dss.services.queues.partitions import Partitions
 from dss.services.queues.payloads import PayloadLoader, is_complete
 from dss.services.queues.polls import Poll, Polls
 from dss.services.queues.receive_budget import ReceiveBudget
+from dss.services.queues.scheduler import Scheduler
 from dss.transport.ports import Peer, Transport
 
 log = logging.getLogger("dss.queues")
@@ -115,6 +115,7 @@ class Receiver:
         transport: Transport,
         partitions: Partitions,
         polls: Polls,
+        scheduler: Scheduler,
         budget: ReceiveBudget,
         payloads: PayloadLoader,
         node_id: str,
@@ -125,12 +126,7 @@ class Receiver:
         self._partitions = partitions
         self._polls = polls
         self._me = node_id
-        self._reserved: dict[tuple[int, str], int] = {}
-        """For each (partition, queue), how many messages the receives in progress have requested. A
-        new receive treats that many messages as already taken.
-        """
-        self._in_flight: dict[tuple[int, str], InFlightSends] = {}
-        """The sends that are proposed but not yet applied, by (partition, queue)."""
+        self._scheduler = scheduler
         self._balancer = ReceiveBalancer(partitions)
         self._rotation = 0
         self._empty_s: dict[str, dict[str, float]] = {}
@@ -195,7 +191,7 @@ class Receiver:
         finally:
             self._polls.end(request.queue, poll)
             # Pass any wake-up that this poll did not use on to the next poll.
-            self._wake_remaining(request.queue)
+            self._scheduler.wake_remaining(request.queue)
 
     def _propose_receives(
         self, request: ReceiveRequest
@@ -206,7 +202,7 @@ class Receiver:
         pending receive requests will take. This avoids log entries that lease nothing.
         """
         wanted, queue = request.max, request.queue
-        available = {p: n for p in self._partitions.led if (n := self._available(p, queue)) > 0}
+        available = self._scheduler.available(queue)
         order = list(available)
         if len(order) > 1:
             order.sort(key=lambda partition: self._balancer.rank(partition, queue), reverse=True)
@@ -218,71 +214,13 @@ class Receiver:
         if not shares:
             return []
         bytes_max = min(request.bytes_max, self._budget.allowance()) // len(shares)
-        return [(p, self._propose_receive(p, share, request, bytes_max)) for p, share in shares]
-
-    def _propose_receive(
-        self, partition: int, share: int, request: ReceiveRequest, bytes_max: int
-    ) -> asyncio.Future[Result]:
-        key = (partition, request.queue)
-        self._reserved[key] = self._reserved.get(key, 0) + share
-        mark = getrandbits(62)
-        mean_size = self._partitions.machines[partition].mean_size(request.queue)
-        self._budget.charge(min(bytes_max, share * mean_size))
-        command = Receive(request.queue, share, request.visibility_ms, bytes_max, mark)
-        future = self._partitions.submit(partition, command)
-
-        def unreserve(completed: asyncio.Future[Result]) -> None:
-            machine = self._partitions.machines.get(partition)  # The partition may have moved away.
-            unknown = not completed.cancelled() and completed.result()[0] == Indeterminate.status
-            if unknown and machine is not None:
-                machine.abandon_receive(mark)
-            left = self._reserved[key] - share
-            if left:
-                self._reserved[key] = left
-            else:
-                del self._reserved[key]
-            if partition in self._partitions.led:
-                self.became_ready(request.queue, partition)
-
-        future.add_done_callback(unreserve)
-        return future
-
-    def _available(self, partition: int, queue: str) -> int:
-        """Return how many messages a new receive request can expect from the partition.
-
-        Count the visible messages and those that are proposed but not yet committed. Then subtract
-        the number that pending receive requests have asked for.
-        """
-        ready = self._partitions.machines[partition].ready(queue)
-        in_flight = self._in_flight.get((partition, queue))
-        if in_flight is not None:
-            ready += in_flight.total(asyncio.get_running_loop().time())
-        return ready - self._reserved.get((partition, queue), 0) if ready else 0
-
-    def propose_send(
-        self, queue: str, partition: int, count: int, send: Callable[[], ResultFuture]
-    ) -> ResultFuture:
-        """Call `send`, which proposes `count` messages to a partition that this node leads.
-
-        Long polls are woken first, so that they propose their receive commands in the next
-        event-loop iteration, before the messages are written to the Raft log. One log write then
-        holds both the messages and their leases. If the messages cannot be stored, the polls find
-        nothing and keep waiting.
-        """
-        key, clock = (partition, queue), asyncio.get_running_loop().time
-        in_flight = self._in_flight.get(key)
-        if in_flight is None:
-            in_flight = self._in_flight[key] = InFlightSends()
-        expected = in_flight.expect(count, clock())
-        self.became_ready(queue, partition)
-        future = expected.future = send()
-
-        def discard_if_idle(_: ResultFuture) -> None:
-            if not in_flight.total(clock()) and self._in_flight.get(key) is in_flight:
-                del self._in_flight[key]
-
-        future.add_done_callback(discard_if_idle)
-        return future
+        pending = []
+        for partition, share in shares:
+            mean_size = self._partitions.machines[partition].mean_size(queue)
+            self._budget.charge(min(bytes_max, share * mean_size))
+            command = Receive(queue, share, request.visibility_ms, bytes_max, getrandbits(62))
+            pending.append((partition, self._scheduler.propose_receive(partition, command)))
+        return pending
 
     async def _receive_local(self, request: ReceiveRequest) -> list[Leased]:
         """Lease messages from the partitions that this node leads."""
@@ -355,26 +293,6 @@ class Receiver:
             status, _ = await self._partitions.release(partition, queue, deliveries)
             if status not in (429, 503, 504):
                 return
-
-    def became_ready(self, queue: str, partition: int) -> None:
-        """Wake long polls of `queue` if `partition` has more messages than are already requested.
-
-        Messages are already requested if a pending receive command will lease them. This node must
-        lead `partition`.
-        """
-        if self._polls.has_waiters(queue) and (count := self._available(partition, queue)) > 0:
-            self._polls.ready(queue, count)
-
-    def _wake_remaining(self, queue: str) -> None:
-        """Wake long polls of `queue` for any messages that pending receive requests will not take.
-
-        Only the partitions that this node leads are checked.
-        """
-        if not self._polls.has_waiters(queue):
-            return
-        count = sum(max(0, self._available(p, queue)) for p in self._partitions.led)
-        if count:
-            self._polls.ready(queue, count)
 
     async def _receive_remote(self, request: ReceiveRequest, hinted: str | None) -> list[Leased]:
         """Try the other partition leaders one at a time, until one returns messages.

@@ -13,9 +13,7 @@ messages may have been stored, and a retry duplicates them unless they have a `d
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterable, Sequence
-from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -37,9 +35,10 @@ from dss.core.queueing.sizes import bodies_memory, messages_memory
 from dss.services.queues.base import AnyMessage, Bodies, Outcome, SentRange, partition_key
 from dss.services.queues.partitions import Partitions, gather_results
 from dss.services.queues.queue_limits import QueueLimits
-from dss.services.queues.receiver import Receiver, as_kind
+from dss.services.queues.receiver import as_kind
 from dss.services.queues.reconcile import configure
 from dss.services.queues.registry import Registry
+from dss.services.queues.scheduler import AnySend, Scheduler
 from dss.services.queues.send_window import SendWindow
 
 STICKY_MESSAGES: Final = 100
@@ -55,7 +54,6 @@ SEND_ATTEMPTS: Final = 3
 """The maximum attempts of a send whose partition is not configured yet, has no leader, or is full.
 """
 
-AnySend = Send | SendBodies | SendWithOptions
 Group = tuple[int, Sequence[int]]
 """A partition, and the positions in the batch of the messages that go to it."""
 
@@ -109,7 +107,7 @@ class Sender:
         self,
         partitions: Partitions,
         registry: Registry,
-        receiver: Receiver,
+        scheduler: Scheduler,
         window: SendWindow,
         limits: QueueLimits,
     ) -> None:
@@ -117,7 +115,7 @@ class Sender:
         self._window = window
         self._partitions = partitions
         self._registry = registry
-        self._receiver = receiver
+        self._scheduler = scheduler
         self._sticky: dict[tuple[int, ...], _Sticky] = {}
 
     async def send(self, entry: QueueEntry, messages: Sequence[AnyMessage]) -> Sequence[Outcome]:
@@ -146,7 +144,10 @@ class Sender:
         for _ in range(SEND_ATTEMPTS):
             commands = [self._command(entry, messages, *group) for group in pending]
             results = await gather_results(
-                [self._submit(entry, p, one) for (p, _), one in zip(pending, commands, strict=True)]
+                [
+                    self._scheduler.propose_send(p, one, entry.settings)
+                    for (p, _), one in zip(pending, commands, strict=True)
+                ]
             )
             if pending and pending[0][1] == everything and type(results[0][1]) is Sent:
                 first = results[0][1].first
@@ -261,20 +262,6 @@ class Sender:
             return status == 503
         # A full node refuses all its partitions, so only those on other nodes are worth a try.
         return "node" not in body or not self._partitions.has_all
-
-    def _submit(
-        self, entry: QueueEntry, partition: int, command: AnySend
-    ) -> asyncio.Future[Result]:
-        submit = partial(self._partitions.submit, partition, command)
-        settings = entry.settings
-        if partition in self._partitions.led and not (settings.ordered or settings.paused):
-            if isinstance(command, SendBodies):
-                visible = len(command.bodies)
-            else:
-                visible = [message.delay_ms for message in command.messages].count(0)
-            if visible:
-                return self._receiver.propose_send(entry.name, partition, visible, submit)
-        return submit()
 
 
 def _with_options(message: AnyMessage) -> MessageWithOptions:

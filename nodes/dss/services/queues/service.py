@@ -24,7 +24,6 @@ from dss.services.queues.moves import Moves
 from dss.services.queues.partitions import Partitions
 from dss.services.queues.payloads import PayloadLoader
 from dss.services.queues.peek import PeekedItem, Peeker
-from dss.services.queues.polls import Polls
 from dss.services.queues.queue_limits import QueueLimits
 from dss.services.queues.receive_budget import ReceiveBudget
 from dss.services.queues.receiver import Receiver, ReceiveRequest
@@ -63,15 +62,20 @@ class QueueService(Settlements, Management):
         self._leaders = LeaderBalancer(consensus, transport, view, partitions, config.node_id)
         self._reconciler = Reconciler(view, partitions)
         self._view = view
-        self.polls = Polls(transport, lambda: view.queue_nodes)
         budget = ReceiveBudget(resources, lambda: self.capacity.largest_copy)
         self.payloads = PayloadLoader(consensus)
         self._receiver = Receiver(
-            transport, self.partitions, self.polls, budget, self.payloads, config.node_id
+            transport,
+            partitions,
+            self.polls,
+            self._scheduler,
+            budget,
+            self.payloads,
+            config.node_id,
         )
         window = SendWindow(self.capacity, lambda: len(view.queue_nodes))
         self._limits = QueueLimits(transport, partitions)
-        self._sender = Sender(partitions, self._registry, self._receiver, window, self._limits)
+        self._sender = Sender(partitions, self._registry, self._scheduler, window, self._limits)
         self._peeker = Peeker(transport, self.partitions, self.payloads)
         self.moves = Moves(
             consensus, transport, view, partitions, config.node_id, admission.check_move
@@ -211,7 +215,7 @@ class QueueService(Settlements, Management):
         self._receiver.release_undelivered(queue, leased)
 
     def _became_ready(self, queue: str, partition: int) -> None:
-        self._receiver.became_ready(queue, partition)
+        self._scheduler.became_ready(queue, partition)
 
     def _release_orphaned(self, queue: str, partition: int, messages: list[Delivered]) -> None:
         self.release_undelivered(queue, [Leased(partition, one) for one in messages])

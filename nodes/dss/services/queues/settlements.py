@@ -137,8 +137,8 @@ class Settlements(QueueBase):
         """
         await self._touch(queue)
         outcomes, shares = self._split_by_partition(receipts, parsed or parse_receipts(receipts))
-        if piggyback and all(partition in self.partitions.led for partition in shares):
-            await self.partitions.piggyback.wait()
+        if piggyback:
+            await self._scheduler.delay_ack(shares)
         results = await gather_results(
             [settle(p, tuple(deliveries)) for p, (deliveries, _) in shares.items()]
         )

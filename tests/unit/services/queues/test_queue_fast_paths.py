@@ -11,7 +11,7 @@ from dss.api.queue_stream import PATH
 from dss.client import NewMessage, connect
 from dss.client.transport.stream import Stream
 from dss.core.queueing.receipts import parse_receipt, parse_receipts
-from dss.services.queues import piggyback
+from dss.services.queues import scheduler
 
 
 def test_parse_receipts__matches_individual_parsing_or_returns_none():
@@ -116,7 +116,7 @@ async def ack_with_receive(setting, **settings):
 
 
 def test_ack_sent_with_a_receive__is_piggybacked_on_the_next_write(monkeypatch):
-    monkeypatch.setattr(piggyback, "LINGER_S", 3_600)
+    monkeypatch.setattr(scheduler, "LINGER_S", 3_600)
 
     async def scenario(setting):
         stream, ack = await ack_with_receive(setting)
@@ -128,11 +128,11 @@ def test_ack_sent_with_a_receive__is_piggybacked_on_the_next_write(monkeypatch):
     run_with_queue_servers(scenario)
 
 
-@pytest.mark.parametrize(("ordered", "wait_s"), [(False, piggyback.LINGER_S), (True, 3_600)])
+@pytest.mark.parametrize(("ordered", "wait_s"), [(False, scheduler.LINGER_S), (True, 3_600)])
 def test_no_next_write__the_ack_is_proposed_alone_and_at_once_if_ordered(
     monkeypatch, ordered, wait_s
 ):
-    monkeypatch.setattr(piggyback, "LINGER_S", wait_s)
+    monkeypatch.setattr(scheduler, "LINGER_S", wait_s)
 
     async def scenario(setting):
         stream, ack = await ack_with_receive(setting, ordered=ordered)

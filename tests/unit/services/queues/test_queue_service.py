@@ -23,9 +23,9 @@ from dss.services.queues import polls as queue_polls
 from dss.services.queues import receiver as queue_receiver
 from dss.services.queues.balancing import AGE_TOLERANCE_MS
 from dss.services.queues.base import Outcome
-from dss.services.queues.in_flight import STALL_TIMEOUT_S, InFlightSends
 from dss.services.queues.leased import Leased
 from dss.services.queues.receiver import RECEIVE
+from dss.services.queues.scheduler import STALL_TIMEOUT_S, InFlightSends
 from dss.services.queues.sender import DRAINED_MESSAGES
 from dss.services.queues.service import QueueService
 from dss.transport.ports import Peer
@@ -735,7 +735,8 @@ def test_start_with_data__yields_between_partitions_and_is_ready_only_after_the_
         monkeypatch.setattr(consensus, "recovered_groups", lambda: recovered)
         monkeypatch.setattr(consensus, "open_group", lambda group, machine: True)
         again = queue_partitions.Partitions(
-            consensus, services[0]._transport, services[0]._view, world.configs["queue-1"],
+            consensus, world.nodes["queue-1"].transport, services[0]._view,
+            world.configs["queue-1"],
             lambda queue, partition: None, lambda queue, partition, messages: None,
         )  # fmt: skip
         starting = asyncio.create_task(again.start())
