@@ -83,8 +83,8 @@ class Nodes:
         return await self.of_role(role)
 
     async def url_of(self, node_id: str) -> str | None:
-        """Return the base URL of a node, refreshing the node list if the node is unknown."""
-        if node_id not in self._url_of:
+        """Return the base URL of a node. If discovery has worked but lacks it, refresh first."""
+        if self._url_of and node_id not in self._url_of:
             await self.refresh()
         return self._url_of.get(node_id)
 

@@ -121,7 +121,12 @@ class Registry:
 
     async def _propose(self, command: PutQueue | ChangeQueue) -> Result:
         """Propose `command`. If the cluster supports it, a new queue defaults to one partition."""
-        supported = await self._levels.supports_layouts()
+        try:
+            supported = await self._levels.supports_layouts()
+        except Unavailable:
+            if command.name not in self._view.queues:
+                raise
+            supported = False  # An existing queue needs no default.
         if command.settings.partitions is not None:
             if not supported:
                 raise Conflict(
