@@ -88,7 +88,8 @@ def test_partitions__every_one_on_three_distinct_nodes(cluster: Cluster) -> None
 
 
 def test_queue_node_killed_under_load__no_acknowledged_message_lost(cluster: Cluster) -> None:
-    paths = make_queue(cluster, "killed")
+    partitions = request("GET", f"{cluster.urls('queue')[0]}/v1/partitions").body["items"]
+    paths = make_queue(cluster, "killed", partitions=len(partitions))
     stop = threading.Event()
     acknowledged: list[tuple[float, int]] = []
     numbers = itertools.count()

@@ -563,7 +563,9 @@ def test_sdk_create__changes_only_what_it_names() -> None:
             await jobs.create(visibility_ms=5, max_length=6)
             await jobs.create()
             await jobs.create(max_deliveries=7)
-        assert (await setting.services[0].get("jobs")).settings == QueueSettings(5, 7, 6)
+        assert (await setting.services[0].get("jobs")).settings == QueueSettings(
+            5, 7, 6, partitions=1
+        )
 
     run_with_queue_servers(scenario)
 

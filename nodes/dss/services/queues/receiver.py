@@ -304,11 +304,14 @@ class Receiver:
         Raises:
             Unavailable: this node leads no partition, and no other node responded.
         """
-        if request.interested and hinted is None and self._all_will_hint(request.queue):
+        ranks = self._balancer.peer_ranks(request.queue)
+        # A node that is known to have messages may have reported them to a poll that has ended.
+        trusts_hints = request.interested and not ranks
+        if trusts_hints and hinted is None and self._all_will_hint(request.queue):
             return []
         responded = bool(self._partitions.led)
-        for node in self._peer_order(request.queue, hinted):
-            if request.interested and node != hinted and self._will_hint(request.queue, node):
+        for node in self._peer_order(request.queue, hinted, ranks):
+            if trusts_hints and node != hinted and self._will_hint(request.queue, node):
                 responded = True
                 continue
             leased = await self._receive_from(node, request)
@@ -356,7 +359,7 @@ class Receiver:
             self._mark_empty(request.queue, node, requested_s)
         return leased
 
-    def _peer_order(self, queue: str, hinted: str | None) -> list[str]:
+    def _peer_order(self, queue: str, hinted: str | None, ranks: dict[str, Rank]) -> list[str]:
         """Return the peers in the order in which to ask them for messages of `queue`.
 
         The peers that are known to have messages go first, by rank. Next is `hinted`, a node that
@@ -372,7 +375,6 @@ class Receiver:
         old_s = asyncio.get_running_loop().time() - EMPTY_PENALTY_S
         times_s = self._empty_s.get(queue, {})
         nodes.sort(key=lambda node: (node != hinted, times_s.get(node, old_s) > old_s))
-        ranks = self._balancer.peer_ranks(queue)
         nodes.sort(key=lambda node: ranks.get(node, NO_RANK), reverse=True)
         return nodes
 
