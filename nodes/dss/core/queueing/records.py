@@ -158,8 +158,11 @@ def dead_headers_of(message: Message) -> DeadHeaders | None:
 
 
 def with_dead_headers(message: Message, dead_headers: DeadHeaders | None) -> Message:
-    """Return `message` with `dead_headers` in place of its own DEAD_HEADERS. None keeps them."""
-    if dead_headers is None:
+    """Return `message` with `dead_headers` in place of its own DEAD_HEADERS.
+
+    None also removes them, because a payload that came from another replica may have stale ones.
+    """
+    if dead_headers is None and dead_headers_of(message) is None:
         return message
     own = {name: text for name, text in (message.headers or {}).items() if name not in DEAD_HEADERS}
-    return msgspec.structs.replace(message, headers=own | dict(dead_headers) or None)
+    return msgspec.structs.replace(message, headers=own | dict(dead_headers or ()) or None)

@@ -223,3 +223,26 @@ def test_few_dead_letters_among_many_messages__a_redrive_reads_only_their_rows(w
     work.update(record=0)
     assert machine.apply(1, 1, [c.Redrive("failed")]) == [(200, c.BulkResult(10, False, 1))]
     assert (work["record"], machine.length("jobs")) == (10, 10)
+
+
+def test_payload_of_a_replica_that_restored_before_a_redrive__has_no_dead_letter_headers() -> None:
+    first = QueueMachine(0)
+    first.set_level(0, 0, 3)
+    first.apply(
+        1,
+        1,
+        [
+            c.Configure("failed", 1, 1, c.QueueSettings()),
+            c.Configure("jobs", 1, 1, c.QueueSettings(dead_letter_queue="failed")),
+            c.Send("jobs", 1, (c.Message(b"x"),)),
+            c.Receive("jobs"),
+            c.Reject("jobs", ((1, 1),)),
+        ],
+    )
+    first = restored(first)  # A snapshot of format 3 puts the headers into the payload.
+    first.apply(2, 2, [c.Redrive("failed")])
+    second = restored(first)
+    second.set_level(3, 3, BACKLOG_LEVEL)
+    second.payloads.evict(1)
+    [(_, [delivered])] = second.apply(4, 4, [c.Receive("jobs")])
+    assert with_payload(delivered, first.payloads.get([1])[0]).headers is None
