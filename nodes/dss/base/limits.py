@@ -588,7 +588,7 @@ QUEUE_EXPIRES_MS_MIN: Final = 60_000
 """The shortest idle time after which a queue may be set to expire. A queue that is in use must not
 expire during a node restart or a long poll.
 """
-RECORD_BATCH_MESSAGES_MIN: Final = 8
+COMPACT_BATCH_ITEMS_MIN: Final = 8
 """The fewest messages without options that are sent as one list of bodies, and the fewest receipts
 that are acknowledged as ranges. Fewer are cheaper to encode individually.
 """

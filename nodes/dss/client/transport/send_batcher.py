@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from dss.base.compact_encoding import sent_ids
 from dss.base.errors import DssError, Invalid
-from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX, RECORD_BATCH_MESSAGES_MIN
+from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX, COMPACT_BATCH_ITEMS_MIN
 from dss.client.clock import clock_s
 from dss.client.transport.base import LateResponseHandler, Response
 from dss.client.transport.stream import Stream
@@ -72,7 +72,7 @@ class SendBatcher:
             return
         sends = [send for send in self._sends if not send[1].done()]
         self._sends, self._bytes = [], 0
-        if len(sends) < RECORD_BATCH_MESSAGES_MIN or clock_s() < self._disabled_until_s:
+        if len(sends) < COMPACT_BATCH_ITEMS_MIN or clock_s() < self._disabled_until_s:
             self._send_singly(sends)
             return
         field = self._field

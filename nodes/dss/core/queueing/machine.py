@@ -72,8 +72,8 @@ _REPLACED: Final = (
 class QueueMachine(Sends, Receives, Settlements):
     """The state machine of one queue partition. Implements `Machine` and `PayloadMachine`."""
 
-    def __init__(self, partition: int, prioritized: dict[str, None] | None = None) -> None:
-        super().__init__(partition, {} if prioritized is None else prioritized)
+    def __init__(self, partition: int) -> None:
+        super().__init__(partition)
         self.codec: CommandCodec = queue_codec()
         self._expire_proposed_ms: int | None = None
         """When the leader last proposed an `Expire` command, so that it can retry a lost one. None
@@ -171,7 +171,7 @@ class QueueMachine(Sends, Receives, Settlements):
 
         This machine is unchanged until that function is called.
         """
-        fresh = QueueMachine(self.partition, self._prioritized)
+        fresh = QueueMachine(self.partition)
         fresh._load(data)
         # Break the reference cycle, so that the replaced state is freed without a collection.
         fresh._handlers = {}
@@ -191,8 +191,6 @@ class QueueMachine(Sends, Receives, Settlements):
                 legacy_snapshots.load_queue(queue, saved, payloads)
             queue.restore_keys()
             self._schedule_ids(queue)
-            if queue.messages.top_priority:
-                self._prioritized[queue.name] = None
         if isinstance(state, snapshots.PartitionState):
             spilled, payloads = state.spilled, snapshots.load_payloads(state)
         else:
@@ -271,11 +269,6 @@ class QueueMachine(Sends, Receives, Settlements):
             return None
         span = found.messages.next_ready(1)
         return None if span is None else (found.messages.top_priority, span.values(SENT)[0])
-
-    def top_priority(self, queue: str) -> int:
-        """Return the highest priority among the visible messages of `queue`, or 0."""
-        found = self._queues.get(queue)
-        return 0 if found is None or found.settings.paused else found.messages.top_priority
 
     @property
     def messages_held(self) -> int:

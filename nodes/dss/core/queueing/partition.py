@@ -35,16 +35,9 @@ def unknown_queue(queue: str) -> Result:
 
 
 class Partition:
-    """The queues, totals and timers of one partition. The base class of the command handlers.
+    """The queues, totals and timers of one partition. The base class of the command handlers."""
 
-    Args:
-        prioritized: collects the names of queues that have had a message with a priority. All
-            partitions of a node share this collection. It only helps a receive to choose which
-            partition to try first, and does not affect replicated state.
-    """
-
-    def __init__(self, partition: int, prioritized: dict[str, None]) -> None:
-        self._prioritized = prioritized
+    def __init__(self, partition: int) -> None:
         self.level = BASE_LEVEL
         self.partition = partition
         self.payloads = PayloadBuffer()
@@ -92,8 +85,6 @@ class Partition:
     def _make_ready(self, queue: Queue, record: Record) -> None:
         """Make `record` visible, and start its TTL timer if it has a TTL."""
         record.state, record.due_ms = READY, record.expires_ms
-        if record.priority:
-            self._prioritized[queue.name] = None
         self._became_ready[queue.name] = None
 
     def _delay(self, record: Record, until_ms: int) -> None:

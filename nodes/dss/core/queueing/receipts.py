@@ -9,7 +9,7 @@ from typing import Annotated
 import msgspec
 
 from dss.base.errors import Invalid
-from dss.base.limits import RECORD_BATCH_MESSAGES_MIN
+from dss.base.limits import COMPACT_BATCH_ITEMS_MIN
 from dss.base.numbering import format_sequence
 
 _Number = Annotated[int, msgspec.Meta(le=2**63 - 1)]
@@ -83,7 +83,7 @@ def receipt_ranges(texts: Sequence[str]) -> tuple[int, tuple[tuple[int, int], ..
     while at < len(texts):
         if (
             len(ranges)
-            >= min(len(texts), 2 * RECORD_BATCH_MESSAGES_MIN + at) // RECORD_BATCH_MESSAGES_MIN
+            >= min(len(texts), 2 * COMPACT_BATCH_ITEMS_MIN + at) // COMPACT_BATCH_ITEMS_MIN
         ):
             return None
         numbers = _numbers(texts[at], 3)

@@ -53,7 +53,7 @@ are batched in seven places, from the client to the disk:
 1. The SDK's consumer sends one ack for all messages finished by its next event-loop iteration. It
    yields once before receiving, so that the ack and the receive share a WebSocket message.
 2. The SDK combines messages without headers or options into one request, if at least
-   RECORD_BATCH_MESSAGES_MIN are sent in one iteration. The partition stores them as one batch.
+   COMPACT_BATCH_ITEMS_MIN are sent in one iteration.
 3. The SDK's stream writes the requests of one iteration as one WebSocket message.
 4. The node's stream handler (api/queue_stream.py) merges the requests of one WebSocket message that
    have the same operation, queue and options into one call of this service.

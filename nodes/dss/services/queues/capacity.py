@@ -229,7 +229,7 @@ class Capacity:
                     for queue in machine.queues_in_use():
                         memory[queue] += machine.memory_of(queue)
                         disk[queue] += machine.disk_of(queue)
-                    await asyncio.sleep(0)
+                await asyncio.sleep(0)
             self._largest = _largest(memory), _largest(disk)
 
     def _on_report(self, peer: Peer, body: bytes) -> None:

@@ -71,8 +71,6 @@ class Partitions:
         """The state machines of partitions that this node is still joining, or has left."""
         self.led: list[int] = []
         """The partitions that this node leads, in ascending order."""
-        self.prioritized: dict[str, None] = {}
-        """The queues that have, or have had, messages with a priority."""
         self.before_propose: Callable[[], None] = lambda: None
         """Called just before a command is proposed through a local replica."""
         self._clock_offsets_ms: dict[int, int] = {}
@@ -309,7 +307,7 @@ class Partitions:
         return partition in self.machines or partition in self.non_voting
 
     def new_machine(self, partition: int) -> QueueMachine:
-        return QueueMachine(partition, self.prioritized)
+        return QueueMachine(partition)
 
     def _open(self, partition: int) -> None:
         machine = self.new_machine(partition)
@@ -364,19 +362,9 @@ class Partitions:
     # --- metadata and role changes ------------------------------------------------------
 
     def _view_changed(self) -> None:
-        for queue in [queue for queue in list(self.prioritized) if self._is_deleted(queue)]:
-            del self.prioritized[queue]
         if self._view.is_current:
             self._bootstrap.run()
         self._check_caught_up()
-
-    def _is_deleted(self, queue: str) -> bool:
-        """Return True if neither the cluster metadata nor any local partition has `queue`.
-
-        The metadata alone is not enough, because this node's copy of it may be empty or stale.
-        """
-        machines = self.machines.values()
-        return queue not in self._view.queues and not any(m.configured(queue) for m in machines)
 
     def _role_changed(self, group: int, role: str, term: int, leader: str | None) -> None:
         partition = group_partition(GroupId(group))

@@ -19,7 +19,7 @@ from typing import Any, Final
 import msgspec
 
 from dss.base.errors import DssError, Invalid
-from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX, QUEUES_MAX, RECORD_BATCH_MESSAGES_MIN
+from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX, COMPACT_BATCH_ITEMS_MIN, QUEUES_MAX
 from dss.core.machine import Result
 from dss.core.meta.commands import QueueEntry
 from dss.core.queueing.commands import (
@@ -201,7 +201,7 @@ class Sender:
             messages = [messages[position] for position in positions]
         if (
             type(messages) is Bodies
-            and len(messages) >= RECORD_BATCH_MESSAGES_MIN
+            and len(messages) >= COMPACT_BATCH_ITEMS_MIN
             and self._partitions.supports_batches(partition)
         ):
             return SendBodies(entry.name, entry.incarnation, messages.bodies, messages.base64)

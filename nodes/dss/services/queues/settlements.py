@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
-from dss.base.limits import RECORD_BATCH_MESSAGES_MIN, VISIBILITY_MS_MAX
+from dss.base.limits import COMPACT_BATCH_ITEMS_MIN, VISIBILITY_MS_MAX
 from dss.core.machine import Result
 from dss.core.queueing.commands import Ack, AckRanges, Extend, Fail, Nack, Reject, Settled
 from dss.core.queueing.receipts import parse_receipt, parse_receipts, receipt_ranges
@@ -51,7 +51,7 @@ class Settlements(QueueBase):
         """
         submit = self.partitions.submit
         piggyback = not immediate and not (await self._registry.get(queue)).settings.ordered
-        parsed = receipt_ranges(receipts) if len(receipts) >= RECORD_BATCH_MESSAGES_MIN else None
+        parsed = receipt_ranges(receipts) if len(receipts) >= COMPACT_BATCH_ITEMS_MIN else None
         if parsed is not None and not self.partitions.supports_batches(parsed[0]):
             parsed = None
         kind = Ack if parsed is None else AckRanges

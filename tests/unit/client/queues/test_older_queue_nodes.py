@@ -77,7 +77,7 @@ def test_release_over_http__is_a_nack_where_there_is_no_such_route() -> None:
     run_with_fake_node(scenario)
 
 
-def test_record_batch__falls_back_to_plain_messages() -> None:
+def test_producer_batch__falls_back_to_plain_messages() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
         unknown = {"code": "invalid", "message": "unknown field", "field": "bodies_json"}
         node.responses = [(422, unknown), (200, {"results": [{"ok": True, "id": "1-1"}]})]
@@ -87,7 +87,7 @@ def test_record_batch__falls_back_to_plain_messages() -> None:
     run_with_fake_node(scenario)
 
 
-def test_record_batch_retried_on_an_older_node__falls_back_to_plain_messages() -> None:
+def test_producer_batch_retried_on_an_older_node__falls_back_to_plain_messages() -> None:
     async def scenario(node: FakeNode, channel: Channel) -> None:
         away = {"ok": False, "status": 503, "code": "unavailable", "message": "an election"}
         unknown = {"code": "invalid", "message": "unknown field", "field": "bodies_json"}

@@ -638,22 +638,6 @@ def test_retry_to_a_full_queue__is_a_duplicate() -> None:
     run_with_services(scenario)
 
 
-def test_copy_of_the_registry_is_still_empty__priorities_still_count() -> None:
-    async def scenario(world: World, services: list[QueueService]) -> None:
-        await services[0].put("jobs", SPREAD)
-        await services[0].send("jobs", [MessageWithOptions(Message(b"1"), priority=5)])
-        partitions, view = services[0].partitions, services[0]._view
-        queues, view.queues = view.queues, {}
-        partitions._view_changed()
-        assert list(partitions.prioritized) == ["jobs"]
-        view.queues = queues
-        await services[0].delete("jobs")
-        partitions._view_changed()
-        assert not partitions.prioritized
-
-    run_with_services(scenario)
-
-
 def test_first_lock_node_knows_no_leader__a_queue_node_registers_through_another() -> None:
     async def scenario() -> None:
         world = World(locks=3, queues=1, replication_factor=1)
