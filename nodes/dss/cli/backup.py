@@ -9,13 +9,13 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Final
 
 from dss.backup import archive
-from dss.backup.locations import file_errors, open_location
+from dss.backup.locations import Location, file_errors, open_location
 from dss.backup.retention import Pruned, prune
 from dss.base.errors import DssError, StorageFailed
 from dss.base.limits import MIB
@@ -100,7 +100,8 @@ def _lock_disks(client: HttpClient) -> frozenset[str]:
 def restore(args: argparse.Namespace) -> int:
     """Restore a backup for one node (--node) or for `dss up` (--data-dir), or just verify it."""
     if args.node:
-        print(_restore_node(args.source, load_node_config(os.environ)))
+        open_source = partial(open_location, args.source, os.environ)
+        print(restore_node(open_source, load_node_config(os.environ)))
         return 0
     source = open_location(args.source, os.environ)
     if args.check:
@@ -121,7 +122,7 @@ def restore(args: argparse.Namespace) -> int:
     return 0
 
 
-def _restore_node(source: str, config: NodeConfig) -> str:
+def restore_node(open_source: Callable[[], Location], config: NodeConfig) -> str:
     """Restore a backup into one node's data directory if it is empty, and return a status line."""
     from dss.backup.restore import discard_partial_seed, write_seed  # also needs POSIX
 
@@ -132,7 +133,7 @@ def _restore_node(source: str, config: NodeConfig) -> str:
         if has_data(path):
             return f"{node_id}: nothing to restore: {path} already has data"
     try:
-        manifest = write_seed(open_location(source, os.environ), config, _progress("copied"))
+        manifest = write_seed(open_source(), config, _progress("copied"))
     except DssError as error:
         # This runs before every start of the node. A node that loses its disk long after the backup
         # was deleted must still start, so that it can rejoin the running cluster.

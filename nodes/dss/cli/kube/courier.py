@@ -3,8 +3,9 @@
     python -m dss.cli.kube.courier serve FOLDER    in the one pod that mounts the PVC
     python -m dss.cli.kube.courier restore URL     in each node's init container
 
-Both sides read CLUSTER_SECRET_FILE, and the server only accepts clients that know the secret. `dss
-restore` verifies the integrity of the copy.
+Both sides read CLUSTER_SECRET_FILE, and the server only accepts clients that know the secret. A
+node downloads one file at a time, verifies it, and writes it directly to its own volume. A restore
+therefore needs no ephemeral storage, and resumes when the init container restarts.
 """
 
 from __future__ import annotations
@@ -13,106 +14,100 @@ import asyncio
 import hmac
 import os
 import sys
-import tempfile
+import time
 from http import HTTPStatus
 from pathlib import Path
-from typing import Final
+from typing import Final, cast
+from urllib.parse import urlencode
 
-import aiohttp
 from aiohttp import web
 
-from dss.cli.http import CliError
-from dss.cli.main import main as dss
-from dss.storage.seed import has_data
+from dss.backup.locations import Location
+from dss.base.errors import EXIT_FAILED, DssError, StorageFailed
+from dss.base.limits import BACKUP_IDLE_MS_MAX
+from dss.cli.backup import restore_node
+from dss.cli.http import HttpClient, Problem
+from dss.storage.manifest import MANIFEST_NAME
+from dss.topology.config import load_node_config
 from dss.topology.model import HTTP_PORT
 
 ATTEMPTS_MAX: Final = 30
-"""How many times to try the download, since the server pod may still be starting.
+"""How many times to try a file's download, since the server pod may still be starting.
 
 After that the init container fails, so that the pod's status shows what it is waiting for.
 """
 RETRY_DELAY_S: Final = 1.0
-_TIMEOUT: Final = aiohttp.ClientTimeout(connect=3, sock_read=60)
 
 
 def application(folder: Path, secret: bytes) -> web.Application:
-    """Build the backup's HTTP server: `GET /files` lists files; `GET /files?name=…` returns one."""
+    """Build the backup's HTTP server. `GET /files?name=…` returns one file."""
 
     async def healthz(request: web.Request) -> web.Response:
         return web.Response()
 
     async def files(request: web.Request) -> web.StreamResponse:
         given = request.headers.get("Authorization", "").encode(errors="replace")
-        if not hmac.compare_digest(given, _authorization(secret).encode()):
-            raise web.HTTPUnauthorized(text="wrong secret: this backup is for another cluster")
-        names = await asyncio.to_thread(_names, folder)
-        if not names:
-            raise web.HTTPNotFound(text=f"no backup in {folder}: check spec.restoreFrom.path")
-        if "name" not in request.query:
-            return web.json_response(names)
-        if request.query["name"] not in names:
-            raise web.HTTPNotFound(text="the backup has no such file")
-        return web.FileResponse(folder / request.query["name"])
+        if not hmac.compare_digest(given, f"Bearer {_token(secret)}".encode()):
+            message = "wrong secret: this backup is for another cluster"
+            return _problem(HTTPStatus.UNAUTHORIZED, message)
+        name = request.query.get("name", "")
+        if Path(name).name == name and await asyncio.to_thread((folder / name).is_file):
+            return web.FileResponse(folder / name)
+        if name == MANIFEST_NAME:
+            message = f"no backup in {folder}: check spec.restoreFrom.path"
+        else:
+            message = f"{folder}/{name} is missing: use another backup"
+        return _problem(HTTPStatus.NOT_FOUND, message)
 
     app = web.Application()
     app.add_routes([web.get("/healthz", healthz), web.get("/files", files)])
     return app
 
 
-def _names(folder: Path) -> list[str]:
-    return sorted(str(file.relative_to(folder)) for file in folder.rglob("*") if file.is_file())
+def _problem(status: HTTPStatus, message: str) -> web.Response:
+    return web.json_response({"detail": message}, status=status)
 
 
-def _authorization(secret: bytes) -> str:
+def _token(secret: bytes) -> str:
     """Derive a bearer token for the backup download from the cluster secret.
 
     The secret itself is not sent, because an eavesdropper could use it to impersonate a node.
     """
-    return f"Bearer {hmac.new(secret, b'dss restore', 'sha256').hexdigest()}"
+    return hmac.new(secret, b"dss restore", "sha256").hexdigest()
 
 
-async def fetch(url: str, secret: bytes, folder: Path) -> None:
-    """Download the backup at `url` into `folder`, with retries. Raises CliError on failure."""
-    headers = {"Authorization": _authorization(secret)}
-    async with aiohttp.ClientSession(
-        url, headers=headers, timeout=_TIMEOUT, raise_for_status=_check
-    ) as session:
+class ServedBackup:
+    """The backup that `application` serves. It has the part of `Location` that a restore uses."""
+
+    def __init__(self, url: str, secret: bytes) -> None:
+        self.address = url
+        self._client = HttpClient([url], _token(secret))
+
+    def read(self, name: str) -> bytes:
+        """Download a file, with retries. Raise StorageFailed if it is missing or unreachable."""
+        path = f"/files?{urlencode({'name': name})}"
         for _ in range(ATTEMPTS_MAX):
             try:
-                return await _copy(session, folder)
-            except (aiohttp.ClientError, TimeoutError):
-                await asyncio.sleep(RETRY_DELAY_S)
-    raise CliError(f"the pod that mounts the backup's PVC is not responding at {url}")
-
-
-async def _check(response: aiohttp.ClientResponse) -> None:
-    if response.status != HTTPStatus.OK:
-        raise CliError(await response.text() or f"{response.url}: {response.reason}")
-
-
-async def _copy(session: aiohttp.ClientSession, folder: Path) -> None:
-    async with session.get("/files") as listing:
-        names = await listing.json()
-    for name in names:
-        file = folder / name
-        if ".." in Path(name).parts or not file.is_relative_to(folder):
-            raise CliError(f"{name!r} is not a valid backup file name")
-        async with session.get("/files", params={"name": name}) as response:
-            await asyncio.to_thread(_write, file, await response.read())
-
-
-def _write(file: Path, content: bytes) -> None:
-    file.parent.mkdir(parents=True, exist_ok=True)
-    file.write_bytes(content)
+                response = self._client.get_from(self.address, path, BACKUP_IDLE_MS_MAX / 1_000)
+            except Problem as problem:
+                raise StorageFailed(str(problem)) from problem
+            if response is not None:
+                return response.body
+            time.sleep(RETRY_DELAY_S)
+        raise StorageFailed(
+            f"the pod that mounts the backup's PVC is not responding at {self.address}"
+        )
 
 
 def restore(url: str, secret: bytes) -> int:
-    """Download the backup at `url`, run `dss restore --node` on it, and return the exit code."""
-    with tempfile.TemporaryDirectory() as folder:
-        # A node that already has data needs no backup, and the PVC may have been deleted.
-        if not has_data(Path(os.environ["DATA_DIR"])):
-            asyncio.run(fetch(url, secret, Path(folder)))
-        return dss(["restore", "--node", "--from", folder])
+    """Restore the backup at `url` like `dss restore --node`, and return the exit code."""
+    source = cast(Location, ServedBackup(url, secret))
+    try:
+        print(restore_node(lambda: source, load_node_config(os.environ)))
+    except DssError as error:
+        print(error.message, file=sys.stderr)
+        return EXIT_FAILED
+    return 0
 
 
 def main(verb: str, target: str) -> int:
@@ -120,11 +115,7 @@ def main(verb: str, target: str) -> int:
     if verb == "serve":
         web.run_app(application(Path(target), secret), port=HTTP_PORT)
         return 0
-    try:
-        return restore(target, secret)
-    except CliError as error:
-        print(error, file=sys.stderr)
-        return error.exit_code
+    return restore(target, secret)
 
 
 if __name__ == "__main__":

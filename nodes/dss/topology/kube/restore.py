@@ -31,6 +31,9 @@ It is also the component label of the other objects that are rendered for `spec.
 RESTORED_ROLES: Final = ("lock", "queue")
 
 _SCRATCH_PATH: Final = "/restore"
+"""Only older node images download the backup to this emptyDir. Removing the volume would also
+restart the pods of every restored cluster.
+"""
 _COURIER: Final = ("python", "-m", "dss.cli.kube.courier")
 _UNLESS_DONE: Final = '[ "$RESTORE_STATE" = done ] || exec "$@"'
 _COPIED_CONTAINER_FIELDS: Final = ("image", "imagePullPolicy", "securityContext", "resources")
