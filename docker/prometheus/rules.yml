@@ -92,6 +92,33 @@ groups:
       summary: sends are refused because a queue node lacks {{ $labels.resource }}
       description: Producers get 429 `queue_full`. No message is lost, and consumers still work.
       runbook: docs/reference/metrics.md#dssqueuesendsrefused
+  - alert: DssPayloadsDamaged
+    expr: increase(dss_raft_payload_damaged_total[1h]) > 0
+    for: 0s
+    labels:
+      severity: warning
+    annotations:
+      summary: '{{ $labels.node }} found a damaged or missing payload file'
+      description: The node's disk has corrupted or lost stored messages. The node repairs the file from another replica, and never delivers a damaged message.
+      runbook: docs/reference/metrics.md#dsspayloadsdamaged
+  - alert: DssPayloadsUnrepaired
+    expr: dss_raft_payload_damaged_total > dss_raft_payload_repaired_total
+    for: 15m
+    labels:
+      severity: critical
+    annotations:
+      summary: '{{ $labels.node }} cannot repair a payload file'
+      description: No reachable replica has an intact copy of some messages, or the node cannot write the repaired file.
+      runbook: docs/reference/metrics.md#dsspayloadsunrepaired
+  - alert: DssPayloadsUnreadable
+    expr: increase(dss_queue_unreadable_total[5m]) > 0
+    for: 0s
+    labels:
+      severity: critical
+    annotations:
+      summary: '{{ $labels.node }} cannot read messages that it should deliver'
+      description: No reachable replica supplied an intact payload. Each failed delivery uses up one of the message's attempts, so the message eventually becomes a dead letter.
+      runbook: docs/reference/metrics.md#dsspayloadsunreadable
   - alert: DssPartitionsShort
     expr: sum(dss_queue_partitions_short) > 0
     for: 15m

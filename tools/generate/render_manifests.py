@@ -52,6 +52,7 @@ def manifest_files() -> dict[str, str]:
             _kustomization(namespace=NAMESPACE, resources=["operator.yaml"], images=_images()),
         ),
         "manifests/samples/minimal.yaml": _file(_MINIMAL_NOTE, _sample("demo", {})),
+        "manifests/samples/backlog.yaml": _file(_BACKLOG_NOTE, _sample("demo", _backlog_spec())),
         "manifests/samples/full.yaml": _file(_FULL_NOTE, _sample("demo", _full_spec())),
         "manifests/samples/backup.yaml": _file(_BACKUP_NOTE, *_backup_sample()),
     }
@@ -81,8 +82,13 @@ _MINIMAL_NOTE: Final = """\
 #   kubectl apply -f manifests/samples/minimal.yaml
 #   kubectl wait --for=condition=Ready dss/demo --timeout=5m
 """
+_BACKLOG_NOTE: Final = """\
+# Queue nodes whose memory and volumes fit a backlog of several gigabytes. For other sizes, see
+# docs/operations/production.md.
+"""
 _BACKUP_NOTE: Final = """\
-# Back up the cluster `demo` to a PVC every night. See docs/operations/backup.md.
+# Back up the cluster `demo` to a PVC every night. The PVC must fit `keep` + 1 copies of the
+# backlog. See docs/operations/backup.md.
 """
 _FULL_NOTE: Final = """\
 # Every field at its default, except for the ingress. See docs/reference/dsscluster.md.
@@ -241,6 +247,17 @@ def _sample(name: str, spec: Object) -> Object:
     }
 
 
+def _backlog_spec() -> Object:
+    """Return a spec whose volume fits as many messages of 1 KB as its memory can index.
+
+    These values are not the defaults. A larger default size would expand the volumes of a cluster
+    that is replaced or recreated from its manifest, which not every StorageClass allows.
+    """
+    memory = "512Mi"
+    resources = {"requests": {"cpu": "500m", "memory": memory}, "limits": {"memory": memory}}
+    return {"queue": {"storage": {"size": "10Gi"}, "resources": resources}}
+
+
 def _full_spec() -> Object:
     spec = default_spec()
     spec["ingress"] |= {"enabled": True, "host": "dss.local", "className": "contour"}
@@ -252,7 +269,7 @@ def _backup_sample() -> list[Object]:
         "apiVersion": "v1",
         "kind": "PersistentVolumeClaim",
         "metadata": {"name": "backups"},
-        "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "10Gi"}}},
+        "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "20Gi"}}},
     }
     spec = {"cluster": "demo", "schedule": "0 3 * * *", "keep": 7, "to": {"claimName": "backups"}}
     return [claim, _sample("nightly", spec) | {"kind": backup_crd.KIND}]

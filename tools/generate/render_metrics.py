@@ -12,6 +12,7 @@ from unittest.mock import Mock
 
 from dss.api.app import latency_histogram
 from dss.consensus import metrics as raft_metrics
+from dss.core.queueing.views import STATES
 from dss.observe.metrics import ProcessMonitor, Registry
 from dss.services.cache import metrics as cache_metrics
 from dss.services.locks.service import register_metrics as register_lock_metrics
@@ -34,7 +35,7 @@ _NOTES: Final = {
     "Raft": "Lock and queue nodes export the Raft metrics. Raft group 0 holds the cluster's "
     "metadata, group 1 the locks, and groups 16 and up the queue partitions.",
     "Queue nodes": "In the queue metrics, the label `state` is one of "
-    f"{', '.join(f'`{each}`' for each in queue_metrics.STATES)}. A message is `behind` if it waits "
+    f"{', '.join(f'`{each}`' for each in STATES)}. A message is `behind` if it waits "
     "for an earlier message with the same ordering key. The label `resource` is `memory` or "
     "`disk`.",
     "Cache nodes": "A *copy* is a value in a node's memory. A key's *home* is the node that "

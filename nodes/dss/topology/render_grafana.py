@@ -199,6 +199,20 @@ ROWS: Final[tuple[tuple[str, tuple[Panel, ...]], ...]] = (
                     ("dss_queue_waiting_receives", "{{node}} long polls"),
                 ),
             ),
+            Panel(
+                title="Payload files", unit="bytes",
+                description="The backlog on disk. It stays near 0 while consumers keep up.",
+                queries=(('dss_raft_payload_file_bytes{job="dss-queue"}', "{{node}}"),),
+            ),
+            Panel(
+                title="Payload damage",
+                description="Should be 0. Counts files and deliveries since each node started.",
+                queries=(
+                    ("sum(dss_raft_payload_damaged_total)", "damaged files"),
+                    ("sum(dss_raft_payload_repaired_total)", "repaired files"),
+                    ("sum(dss_queue_unreadable_total)", "failed deliveries"),
+                ),
+            ),
         ),
     ),
     (

@@ -122,6 +122,7 @@ _GAVE_UP: Final = f"sum by (namespace, cluster) ({_DECISIONS})"
 _GAVE_UP_BEFORE: Final = f"sum by (namespace, cluster) ({_DECISIONS} offset 10m)"
 _LOCKS: Final = "max by (namespace, cluster) (dss_operator_lock_nodes)"
 _LOCKS_UP: Final = 'sum by (namespace, cluster) (up{job="dss-lock"})'
+_PAYLOADS: Final = "[damaged payloads](../operations/troubleshooting.md#damaged-payloads)"
 
 ALERTS: Final = (
     Alert(
@@ -227,7 +228,8 @@ ALERTS: Final = (
         meaning="A backlog is growing, or the node's disk is filling up. At about 90% the node "
         "refuses sends to the largest queue with 429 `queue_full`.",
         action="Find the largest queue with `dss queue list`. Start more consumers for that "
-        "queue, purge it, or give the queue nodes more memory or disk.",
+        "queue, purge it, or give the queue nodes [more memory or disk]"
+        "(../operations/production.md#queue-nodes).",
     ),
     Alert(
         name="DssQueueSendsRefused",
@@ -238,6 +240,39 @@ ALERTS: Final = (
         meaning="Producers get 429 `queue_full`. No message is lost, and consumers still work.",
         action="The `queue_full` error message names the full node and its largest queue. Drain "
         "or purge that queue, or give the queue nodes more memory or disk.",
+    ),
+    Alert(
+        name="DssPayloadsDamaged",
+        expr="increase(dss_raft_payload_damaged_total[1h]) > 0",
+        pending_for="0s",
+        severity="warning",
+        summary="{{ $labels.node }} found a damaged or missing payload file",
+        meaning="The node's disk has corrupted or lost stored messages. The node repairs the file "
+        "from another replica, and never delivers a damaged message.",
+        action=f"Check the node's disk, and replace it if the damage recurs. See {_PAYLOADS}.",
+    ),
+    Alert(
+        name="DssPayloadsUnrepaired",
+        expr="dss_raft_payload_damaged_total > dss_raft_payload_repaired_total",
+        # Long enough not to fire while the replica with the intact copy restarts.
+        pending_for="15m",
+        severity="critical",
+        summary="{{ $labels.node }} cannot repair a payload file",
+        meaning="No reachable replica has an intact copy of some messages, or the node cannot "
+        "write the repaired file.",
+        action="Start any stopped queue node with its data, and check this node's free disk "
+        f"space. See {_PAYLOADS}.",
+    ),
+    Alert(
+        name="DssPayloadsUnreadable",
+        expr="increase(dss_queue_unreadable_total[5m]) > 0",
+        pending_for="0s",
+        severity="critical",
+        summary="{{ $labels.node }} cannot read messages that it should deliver",
+        meaning="No reachable replica supplied an intact payload. Each failed delivery uses up "
+        "one of the message's attempts, so the message eventually becomes a dead letter.",
+        action="Start any stopped queue node with its data. The node's log names the queue. See "
+        f"{_PAYLOADS}.",
     ),
     Alert(
         name="DssPartitionsShort",

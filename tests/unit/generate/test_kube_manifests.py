@@ -129,8 +129,8 @@ def test_cluster_role__binds_the_operators_account() -> None:
 
 
 def test_samples__are_valid_and_the_full_one_has_every_field() -> None:
-    for path in ("manifests/samples/minimal.yaml", "manifests/samples/full.yaml"):
-        (sample,) = documents(path)
+    for name in ("minimal", "backlog", "full"):
+        (sample,) = documents(f"manifests/samples/{name}.yaml")
         assert validate(cluster_of_resource(sample)) == []
     (full,) = documents("manifests/samples/full.yaml")
 
