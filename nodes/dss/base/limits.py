@@ -15,8 +15,8 @@ NAME_BYTES_MAX: Final = 256
 enough for a node to hold millions of names in memory.
 """
 BODY_BYTES_MAX: Final = 1 * MIB
-"""Request bodies and queue messages are held in memory. Put larger data in an object store and send
-a reference to it.
+"""A request body or queue message is held in memory as a whole while it is transferred. Put larger
+data in an object store and send a reference to it.
 """
 VALUE_BYTES_MAX: Final = 1 * MIB
 """A cached value must fit into one frame between nodes and one write to the backing store."""
@@ -548,8 +548,8 @@ WORKER_PROCESSES_MAX: Final = 256
 which there are usually 1,024.
 """
 QUEUE_LENGTH_MAX: Final = 10_000_000
-"""The number of messages in one queue, summed over its partitions. The same limit applies
-separately to its dead letters. Each message has a row in the index, which is held in memory.
+"""The largest `max_length` or `max_dead_letters` of a queue, and their default. With this value,
+only the queue nodes' memory and disk space limit the queue.
 """
 PARTITION_MESSAGES_MAX: Final = 500_000
 """The number of messages in one partition, across all queues, below feature level 4. From that

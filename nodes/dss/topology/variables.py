@@ -287,9 +287,9 @@ VARIABLES: Final[tuple[Variable, ...]] = (
         parse=_integer(QUEUE_MEMORY_MIB_MIN, QUEUE_MEMORY_MIB_MAX), example="2048", unit="MiB",
         expected=f"{QUEUE_MEMORY_MIB_MIN} to {QUEUE_MEMORY_MIB_MAX}",
         description="The memory budget of each queue node, which rejects sends to stay within it "
-        f"(docs/guides/queues.md). If unset, it is {QUEUE_MIB} MiB under dss up and Compose; "
-        "elsewhere "
-        "it is the container's limit, or half of the machine's memory.",
+        "(docs/operations/production.md). It limits the number of waiting messages; their bodies "
+        f"are on disk. If unset, it is {QUEUE_MIB} MiB under dss up and Compose; elsewhere it is "
+        "the container's limit, or half of the machine's memory.",
     ),
     Variable(
         name="CACHE_CAPACITY_MIB", field="cache_capacity_mib", scope="cluster", default="64",
