@@ -11,8 +11,9 @@ import subprocess
 import sys
 import time
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
-from typing import IO
+from typing import IO, Any
 
 import aiohttp
 
@@ -43,10 +44,11 @@ class ChildProcess:
         env: dict[str, str] | None = None,
     ) -> None:
         self.log = log
-        self._out: IO[bytes] = log.open("wb")
-        self.process = subprocess.Popen(
-            list(arguments), stdout=self._out, stderr=subprocess.STDOUT, cwd=cwd, env=env
+        self._start = partial(
+            subprocess.Popen, list(arguments), stderr=subprocess.STDOUT, cwd=cwd, env=env
         )
+        self._out: IO[bytes] = log.open("wb")
+        self.process: subprocess.Popen[Any] = self._start(stdout=self._out)
 
     @property
     def pid(self) -> int:
@@ -64,6 +66,17 @@ class ChildProcess:
         self.process.kill()
         self.process.wait()
         self._out.close()
+
+    def kill_tree(self) -> None:
+        """Send SIGKILL to the process and all its descendants."""
+        for pid in [self.pid, *children(self.pid)]:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+        self.process.wait()
+
+    def start_again(self) -> None:
+        """Run the same command again, after `kill_tree`."""
+        self.process = self._start(stdout=self._out)
 
     def stop(self) -> None:
         if self.process.poll() is None:
@@ -155,3 +168,8 @@ def cpu_s(pid: int) -> float:
 
 def rss_mib(pid: int) -> float:
     return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * PAGE_BYTES / 2**20
+
+
+def peak_rss_mib(pid: int) -> float:
+    """Return the most resident memory that the process has had since it started."""
+    return int(Path(f"/proc/{pid}/status").read_text().partition("VmHWM:")[2].split()[0]) / 1_024

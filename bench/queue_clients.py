@@ -19,24 +19,39 @@ import struct
 import sys
 import time
 import traceback
+import uuid
 from array import array
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
-from typing import Any, Protocol
+from functools import partial
+from itertools import cycle
+from typing import Any, Final, Protocol
 
+import msgspec
 import uvloop
 
 from bench.measure import Round, summary
 
-BODY_BYTES = 100
-_BODY = struct.Struct(f"<Q{BODY_BYTES - 8}x")
+_TIMESTAMP = struct.Struct("<Q")
+_ORDER: Final = {
+    "customer": {"id": 48_211, "email": "customer-48211@example.com", "country": "DE"},
+    "items": [
+        {"sku": f"SKU-{number}", "quantity": 2, "price_cents": 1_999, "title": "Cotton shirt, blue"}
+        for number in range(1_001, 1_004)
+    ],
+    "note": "Leave at the front desk",
+}
+"""The JSON body. With its timestamp, it encodes to about 400 bytes."""
+_HEADERS: Final = {"trace-id": "4bf92f3577b34da6a3ce929d0e0e4736", "tenant": "tenant-17"}
+KEYS = 1_000
 WARM_UP_S = 0.5
 DRAIN_TIMEOUT_S = 60.0
 """How long in-flight messages may take to arrive after the producer stops sending."""
 FILL_BATCH = 100
 FILL_CONCURRENCY = 10
 
+Body = bytes | dict[str, Any]
 OnAck = Callable[[Sequence[bytes]], None]
 """The callback that a consumer calls with the bodies of the messages it is acknowledging."""
 
@@ -48,8 +63,14 @@ class Load:
     queue: str
     in_flight: int
     batch: int = 1
-    keyed: bool = False
-    """If True, each message has an ordering key. Only DSS is measured with keys."""
+    size: int | None = 100
+    """The length of a binary body, or None for a JSON body."""
+    option: str | None = None
+    """The option that each message has: `headers`, `dedup_id` or `key`."""
+    ordered: bool = False
+    """If True, the queue delivers each key's messages in order. Only DSS is measured this way."""
+    connections: int = 1
+    """The number of clients that the producer sends through."""
 
 
 class Client(Protocol):
@@ -57,8 +78,13 @@ class Client(Protocol):
 
     async def open(self) -> None: ...
 
-    async def send(self, queue: str, body: bytes) -> None:
-        """Send one message, and return when the server has confirmed it."""
+    async def close(self) -> None: ...
+
+    async def send(self, queue: str, body: Body, **options: Any) -> None:
+        """Send one message, and return when the server has confirmed it.
+
+        Only the adapters for DSS and NATS accept `options`. See `Load.option`.
+        """
 
     async def send_batch(self, queue: str, bodies: Sequence[bytes]) -> None:
         """Send a batch by the system's fastest method, and return when it is confirmed."""
@@ -87,9 +113,34 @@ class Credit:
         self._available.set()
 
 
-def new_body() -> bytes:
+def new_client(system: str, address: str) -> Client:
+    client: Client = importlib.import_module(f"bench.queue_{system}").Client(address)
+    return client
+
+
+def binary_body(size: int) -> bytes:
     """Return a message body that holds the current time, on a clock that all processes share."""
-    return _BODY.pack(time.monotonic_ns())
+    return _TIMESTAMP.pack(time.monotonic_ns()).ljust(size, b"x")
+
+
+def encode_body(body: Body) -> bytes:
+    return body if isinstance(body, bytes) else msgspec.json.encode(body)
+
+
+def _new_body(size: int | None) -> Body:
+    return {"sent_ns": time.monotonic_ns(), **_ORDER} if size is None else binary_body(size)
+
+
+def _option_factory(option: str | None) -> Callable[[], dict[str, Any]]:
+    """Return a function that returns the options of the next message."""
+    keys = cycle(f"customer-{number}" for number in range(KEYS))
+    factories: dict[str | None, Callable[[], dict[str, Any]]] = {
+        None: dict,
+        "headers": lambda: {"headers": dict(_HEADERS)},
+        "dedup_id": lambda: {"dedup_id": str(uuid.uuid4())},
+        "key": lambda: {"key": next(keys)},
+    }
+    return factories[option]
 
 
 class Consumer:
@@ -101,8 +152,10 @@ class Consumer:
         self._work: asyncio.Task[None] | None = None
         self._loop = asyncio.get_running_loop()
         self._bodies: list[bytes] = []
+        self._is_json = False
 
     async def consume(self, **load: Any) -> None:
+        self._is_json = load["size"] is None
         self._work = asyncio.create_task(self._client.consume(Load(**load), self._on_ack))
         self._work.add_done_callback(_must_be_cancelled)
 
@@ -120,7 +173,11 @@ class Consumer:
     def _report_latencies(self) -> None:
         now_ns = time.monotonic_ns()
         bodies, self._bodies = self._bodies, []
-        latencies_us = array("I", [(now_ns - _BODY.unpack(body)[0]) // 1_000 for body in bodies])
+        if self._is_json:
+            sent_ns = [msgspec.json.decode(body)["sent_ns"] for body in bodies]
+        else:
+            sent_ns = [_TIMESTAMP.unpack_from(body)[0] for body in bodies]
+        latencies_us = array("I", [(now_ns - each) // 1_000 for each in sent_ns])
         os.write(self._pipe, latencies_us.tobytes())
 
 
@@ -135,8 +192,9 @@ def _must_be_cancelled(work: asyncio.Task[None]) -> None:
 class Producer:
     """The queue benchmark's producer process. It reads `fill` and `produce` commands from stdin."""
 
-    def __init__(self, client: Client, pipe: int) -> None:
+    def __init__(self, client: Client, pipe: int, connect: Callable[[], Client]) -> None:
         self._client = client
+        self._connect = connect
         self._pipe = pipe
         self._latencies_us = array("I")
         self._count = 0
@@ -147,14 +205,14 @@ class Producer:
         os.set_blocking(pipe, False)
         asyncio.get_running_loop().add_reader(pipe, self._read)
 
-    async def fill(self, queue: str, count: int) -> None:
+    async def fill(self, queue: str, count: int, size: int) -> None:
         """Top up the queue's backlog to `count` messages. Called before each timed run."""
         self._queue = queue
 
         async def send() -> None:
             while self._unacked[queue] < count:
                 self._unacked[queue] += FILL_BATCH
-                await self._client.send_batch(queue, [new_body() for _ in range(FILL_BATCH)])
+                await self._client.send_batch(queue, [binary_body(size)] * FILL_BATCH)
 
         await asyncio.gather(*(send() for _ in range(FILL_CONCURRENCY)))
 
@@ -165,17 +223,20 @@ class Producer:
         Also return how many messages the consumer acknowledged (`messages`), including before and
         after the timed period.
         """
-        figures = await self._measure(Load(**load), seconds)
+        others = [self._connect() for _ in range(load["connections"] - 1)]
+        await asyncio.gather(*(client.open() for client in others))
+        figures = await self._measure(Load(**load), [self._client, *others], seconds)
+        await asyncio.gather(*(client.close() for client in others))
         backlog = self._unacked[self._queue]
         return {"round": asdict(figures), "messages": self._count, "backlog": backlog}
 
-    async def _measure(self, load: Load, seconds: float) -> Round:
+    async def _measure(self, load: Load, clients: list[Client], seconds: float) -> Round:
         slots = load.in_flight // load.batch
         loop = asyncio.get_running_loop()
         # asyncio.Semaphore is too slow here: each release scans the waiters already woken.
         waiting: deque[asyncio.Future[None]] = deque()
         credit = load.in_flight
-        send_one = getattr(self._client, "send_with_key" if load.keyed else "send")
+        next_options = _option_factory(load.option)
 
         def add_credit(count: int) -> None:
             nonlocal credit
@@ -188,7 +249,7 @@ class Producer:
         self._count = 0
         until = time.perf_counter() + WARM_UP_S + seconds
 
-        async def send() -> None:
+        async def send(client: Client) -> None:
             nonlocal credit
             while True:
                 if credit >= load.batch:
@@ -200,12 +261,13 @@ class Producer:
                     return
                 self._unacked[load.queue] += load.batch
                 if load.batch == 1:
-                    await send_one(load.queue, new_body())
+                    await client.send(load.queue, _new_body(load.size), **next_options())
                 else:
-                    await self._client.send_batch(load.queue, [new_body()] * load.batch)
+                    body = encode_body(_new_body(load.size))
+                    await client.send_batch(load.queue, [body] * load.batch)
 
         async with asyncio.TaskGroup() as group:
-            sending = [group.create_task(send()) for _ in range(slots)]
+            sending = [group.create_task(send(clients[n % len(clients)])) for n in range(slots)]
             await asyncio.sleep(WARM_UP_S)
             del self._latencies_us[:]
             started_at = time.perf_counter()
@@ -236,9 +298,10 @@ class Producer:
 
 async def serve(role: str, peer: str, address: str, pipe: int) -> None:
     loop = asyncio.get_running_loop()
-    client: Client = importlib.import_module(f"bench.queue_{peer}").Client(address)
+    connect = partial(new_client, peer, address)
+    client = connect()
     await client.open()
-    handler: Any = (Producer if role == "producer" else Consumer)(client, pipe)
+    handler: Any = Producer(client, pipe, connect) if role == "producer" else Consumer(client, pipe)
     print(json.dumps(None), flush=True)
     while line := await loop.run_in_executor(None, sys.stdin.readline):
         command = json.loads(line)

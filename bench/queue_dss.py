@@ -6,15 +6,14 @@ import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import cache
-from itertools import cycle
 from pathlib import Path
+from typing import Any
 
 from bench.cluster import Cluster
-from bench.queue_clients import Load, OnAck
+from bench.queue_clients import Body, Load, OnAck
 from dss.client import Indeterminate, Queue, connect
 
 WAIT_S = 10.0
-KEYS = 1_000
 
 
 class Servers:
@@ -31,9 +30,9 @@ class Servers:
     async def ready(self) -> None:
         await self._cluster.ready(["queues"])
 
-    async def create(self, queue: str) -> None:
+    async def create(self, load: Load) -> None:
         async with connect(self.address) as client:
-            await client.queue(queue).create()
+            await client.queue(load.queue).create(ordered=load.ordered)
 
     def stop(self) -> None:
         self._cluster.stop()
@@ -44,18 +43,18 @@ class Client:
 
     def __init__(self, address: str) -> None:
         self._connection = connect(address)
-        self._keys = cycle(f"customer-{number}" for number in range(KEYS))
 
     async def open(self) -> None:
-        self._queue = cache((await self._connection).queue)
+        self._client = await self._connection
+        self._queue = cache(self._client.queue)
 
-    async def send_with_key(self, queue: str, body: bytes) -> None:
-        await self.send(queue, body, next(self._keys))
+    async def close(self) -> None:
+        await self._client.close()
 
-    async def send(self, queue: str, body: bytes, key: str | None = None) -> None:
+    async def send(self, queue: str, body: Body, **options: Any) -> None:
         while True:
             try:
-                await self._queue(queue).send(body, key=key)
+                await self._queue(queue).send(body, **options)
             except Indeterminate:  # a duplicate is harmless here
                 continue
             return

@@ -9,16 +9,19 @@ import asyncio
 import uuid
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 import nats
 from nats.aio.msg import Msg
 from nats.js.api import AckPolicy, ConsumerConfig, RetentionPolicy, StreamConfig
 
 from bench.processes import ChildProcess, free_ports, wait_ready
-from bench.queue_clients import Load, OnAck
+from bench.queue_clients import Body, Load, OnAck, encode_body
 
 WAIT_S = 10.0
 SERVERS = 3
+OPTION_HEADERS = {"dedup_id": "Nats-Msg-Id", "key": "Key"}
+"""The header that stands for each option of a DSS message."""
 
 
 class Servers:
@@ -50,12 +53,12 @@ cluster {{ name: bench, listen: "127.0.0.1:{routes[i]}", routes: [{known}] }}
         for port, node in zip(self._monitoring, self.nodes, strict=True):
             await wait_ready([f"http://127.0.0.1:{port}/healthz"], node)
 
-    async def create(self, queue: str) -> None:
+    async def create(self, load: Load) -> None:
         connection = await nats.connect(self.address.split(","))
         await connection.jetstream().add_stream(
             StreamConfig(
-                name=queue,
-                subjects=[queue],
+                name=load.queue,
+                subjects=[load.queue],
                 retention=RetentionPolicy.WORK_QUEUE,
                 num_replicas=SERVERS,
                 allow_atomic=True,
@@ -78,8 +81,14 @@ class Client:
         self._connection = await nats.connect(self._address.split(","))
         self._stream = self._connection.jetstream()
 
-    async def send(self, queue: str, body: bytes) -> None:
-        await self._stream.publish(queue, body)
+    async def close(self) -> None:
+        await self._connection.close()
+
+    async def send(self, queue: str, body: Body, **options: Any) -> None:
+        headers = options.pop("headers", None)
+        if options:
+            headers = {OPTION_HEADERS[name]: value for name, value in options.items()}
+        await self._stream.publish(queue, encode_body(body), headers=headers)
 
     async def send_batch(self, queue: str, bodies: Sequence[bytes]) -> None:
         name = uuid.uuid4().hex

@@ -16,7 +16,7 @@ import aio_pika
 from aio_pika.abc import AbstractIncomingMessage
 
 from bench.processes import START_TIMEOUT_S, ChildProcess, free_ports
-from bench.queue_clients import Load, OnAck
+from bench.queue_clients import Body, Load, OnAck, encode_body
 
 SCRIPTS = "/usr/lib/rabbitmq/bin"
 """The directory of RabbitMQ's own scripts on Debian. Debian's wrappers on PATH are not used,
@@ -92,11 +92,11 @@ class Servers:
                     return
                 await asyncio.sleep(1)
 
-    async def create(self, queue: str) -> None:
+    async def create(self, load: Load) -> None:
         async with await aio_pika.connect(self.address) as connection:
             channel = await connection.channel()
             arguments: Any = {"x-queue-type": "quorum", "x-quorum-initial-group-size": NODES}
-            await channel.declare_queue(queue, durable=True, arguments=arguments)
+            await channel.declare_queue(load.queue, durable=True, arguments=arguments)
 
     def stop(self) -> None:
         for node in [*self.nodes, self._mapper]:
@@ -113,8 +113,13 @@ class Client:
         self._connection = await aio_pika.connect(self._address)
         self._channel = await self._connection.channel(publisher_confirms=True)
 
-    async def send(self, queue: str, body: bytes) -> None:
-        message = aio_pika.Message(body, delivery_mode=aio_pika.DeliveryMode.PERSISTENT)
+    async def close(self) -> None:
+        await self._connection.close()
+
+    async def send(self, queue: str, body: Body) -> None:
+        message = aio_pika.Message(
+            encode_body(body), delivery_mode=aio_pika.DeliveryMode.PERSISTENT
+        )
         await self._channel.default_exchange.publish(message, queue)
 
     async def send_batch(self, queue: str, bodies: Sequence[bytes]) -> None:

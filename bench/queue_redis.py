@@ -14,7 +14,7 @@ from typing import Any
 import redis.asyncio as redis
 
 from bench.processes import START_TIMEOUT_S, ChildProcess, free_ports
-from bench.queue_clients import Credit, Load, OnAck
+from bench.queue_clients import Body, Credit, Load, OnAck, encode_body
 
 GROUP = "bench"
 WAIT_MS = 1_000
@@ -45,9 +45,9 @@ class Servers:
                 await asyncio.sleep(0.1)
         await client.aclose()
 
-    async def create(self, queue: str) -> None:
+    async def create(self, load: Load) -> None:
         client = redis.from_url(self.address)
-        await client.xgroup_create(queue, GROUP, id="0", mkstream=True)
+        await client.xgroup_create(load.queue, GROUP, id="0", mkstream=True)
         await client.aclose()
 
     def stop(self) -> None:
@@ -64,8 +64,11 @@ class Client:
     async def open(self) -> None:
         await self._redis.ping()
 
-    async def send(self, queue: str, body: bytes) -> None:
-        await self._redis.xadd(queue, {"body": body}, maxlen=LENGTH_MAX)
+    async def close(self) -> None:
+        await self._redis.aclose()
+
+    async def send(self, queue: str, body: Body) -> None:
+        await self._redis.xadd(queue, {"body": encode_body(body)}, maxlen=LENGTH_MAX)
 
     async def send_batch(self, queue: str, bodies: Sequence[bytes]) -> None:
         async with self._redis.pipeline(transaction=False) as pipeline:

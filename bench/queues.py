@@ -38,7 +38,7 @@ PEERS = {
 }
 """The queue systems that DSS is compared with, as (title, server executable, install command)."""
 BATCH = 100
-BACKLOG = 5_000
+BACKLOG = 50_000
 RESULTS = Path(__file__).parent / "results" / "queues.json"
 
 console = Console()
@@ -49,10 +49,15 @@ def loads(backlog: int) -> dict[str, tuple[Load, int]]:
     return {
         "1": (Load("one", 1), 0),
         "64": (Load("many", 64), 0),
-        "keys": (Load("keys", 64, keyed=True), 0),
         "batches": (Load("batches", 10 * BATCH, BATCH), 0),
-        "backlog": (Load("backlog", 64), backlog),
-        "backlog-10": (Load("backlog-10", 64), 10 * backlog),
+        "json": (Load("json", 64, size=None), 0),
+        "headers": (Load("headers", 64, size=None, option="headers"), 0),
+        "dedup": (Load("dedup", 64, size=None, option="dedup_id"), 0),
+        "keys": (Load("keys", 64, size=None, option="key"), 0),
+        "ordered": (Load("ordered", 64, size=None, option="key", ordered=True), 0),
+        "connections": (Load("connections", 64, size=None, connections=32), 0),
+        "1k": (Load("no-backlog", 64, size=1_024), 0),
+        "backlog": (Load("backlog", 64, size=1_024), backlog),
     }
 
 
@@ -68,10 +73,7 @@ def main() -> int:
     parser.add_argument("--seconds", type=float, default=2.0, help="duration of each measurement")
     parser.add_argument("--rounds", type=int, default=5, help="measurements per workload")
     parser.add_argument(
-        "--backlog",
-        type=int,
-        default=BACKLOG,
-        help="messages in the backlog workload; backlog-10 has ten times as many",
+        "--backlog", type=int, default=BACKLOG, help="messages that wait in the backlog workload"
     )
     parser.add_argument("--output", type=Path, default=RESULTS, help="the JSON result file")
     arguments = parser.parse_args()
@@ -98,11 +100,11 @@ async def run(
                     systems.append(system)
             for system in systems:
                 for load, _ in selected.values():
-                    await system.servers.create(load.queue)
+                    await system.servers.create(load)
             for number in range(arguments.rounds):
                 for key, (load, backlog) in selected.items():
                     for system in systems if number % 2 else reversed(systems):
-                        if load.keyed and system.name != "dss":
+                        if not _supports(system.name, load):
                             continue
                         with console.status(f"round {number + 1}: {key}, {system.title}"):
                             await system.measure(key, load, backlog, arguments.seconds)
@@ -129,6 +131,11 @@ async def run(
             arguments.output, workloads, evaluated, {"cpu_us_per_message": cpu_us}, settings
         )
         console.print(f"Results written to {arguments.output}")
+
+
+def _supports(system: str, load: Load) -> bool:
+    """Return False if the system's adapter has no equivalent of the workload's message options."""
+    return system == "dss" or load.option is None or (system == "nats" and not load.ordered)
 
 
 @dataclass(slots=True)
@@ -178,7 +185,7 @@ class System:
                 full_key, f"{self.title}: {key}", "", load.in_flight, _measured_elsewhere
             )
         load_args = asdict(load)
-        await self.producer.request("fill", queue=load.queue, count=backlog)
+        await self.producer.request("fill", queue=load.queue, count=backlog, size=load.size)
         await self.consumer.request("consume", **load_args)
         before_s = self._cpu_s()
         result = await self.producer.request("produce", seconds=seconds, **load_args)
@@ -205,7 +212,10 @@ class System:
         return total_s
 
 
-async def _start(peer: str, folder: Path, stack: contextlib.AsyncExitStack) -> System | None:
+async def start_servers(
+    peer: str, folder: Path, stack: contextlib.AsyncExitStack
+) -> tuple[str, Any] | None:
+    """Start a system's servers. Return its title and them, or None if it is not installed."""
     title, program, install_command = PEERS.get(peer, ("DSS SDK, 3 replicas", sys.executable, ""))
     binary = shutil.which(program, path=f"{Path(sys.executable).parent}:{os.environ['PATH']}")
     if binary is None:
@@ -222,13 +232,21 @@ async def _start(peer: str, folder: Path, stack: contextlib.AsyncExitStack) -> S
     stack.callback(servers.stop)
     with console.status(f"starting {title}"):
         await servers.ready()
-        reads, writes = os.pipe()
-        try:
-            consumer = await _start_client(stack, "consumer", peer, servers.address, writes)
-            producer = await _start_client(stack, "producer", peer, servers.address, reads)
-        finally:
-            os.close(reads)
-            os.close(writes)
+    return title, servers
+
+
+async def _start(peer: str, folder: Path, stack: contextlib.AsyncExitStack) -> System | None:
+    started = await start_servers(peer, folder, stack)
+    if started is None:
+        return None
+    title, servers = started
+    reads, writes = os.pipe()
+    try:
+        consumer = await _start_client(stack, "consumer", peer, servers.address, writes)
+        producer = await _start_client(stack, "producer", peer, servers.address, reads)
+    finally:
+        os.close(reads)
+        os.close(writes)
     return System(peer, title, servers, producer, consumer)
 
 
