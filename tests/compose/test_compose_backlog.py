@@ -1,13 +1,15 @@
-"""Queue nodes in real 512 MiB containers, filled by producers that never stop.
+"""Queue nodes in real 512 MiB containers, with backlogs that exceed their memory.
 
-The kernel enforces the limit, and Docker counts every restart. A full cluster must refuse sends,
-and still serve other queues, restart a node, make a backup, restore it, and be drained.
+The kernel enforces the limit, and Docker counts every restart. Payloads are stored on disk, so only
+millions of messages fill a node's memory. A full cluster must refuse sends, and still serve other
+queues, restart a node, make a backup, restore it, and be drained.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import threading
 from collections import Counter
 from collections.abc import Iterator
@@ -60,8 +62,9 @@ def stack(tmp_path: Path) -> Iterator[Stack]:
 class Producers(threading.Thread):
     """Sends batches through all queue nodes, and ignores the backoff that a refusal asks for."""
 
-    def __init__(self, size: int, options: dict) -> None:
+    def __init__(self, size: int, options: dict, limit: float) -> None:
         super().__init__(daemon=True)
+        self.limit = limit
         body = b"x" * size
         message = NewMessage(body, **options) if options else body
         self.batch = [message] * max(1, min(1_000, 600_000 // size))
@@ -78,7 +81,7 @@ class Producers(threading.Thread):
 
     async def produce(self, url: str) -> None:
         async with connect([url]) as client:
-            while not self.stopping.is_set():
+            while not self.stopping.is_set() and self.accepted < self.limit:
                 try:
                     results = await client.queue("jobs").send_many(self.batch, check=False)
                     errors = [result.error for result in results if result.error is not None]
@@ -93,8 +96,8 @@ class Producers(threading.Thread):
 
 
 @contextlib.contextmanager
-def producing(size: int, options: dict) -> Iterator[Producers]:
-    producers = Producers(size, options)
+def producing(size: int, options: dict, limit: float = math.inf) -> Iterator[Producers]:
+    producers = Producers(size, options, limit)
     producers.start()
     try:
         yield producers
@@ -121,7 +124,7 @@ def peak_mib(stack: Stack, name: str) -> int:
 
 def fill(producers: Producers) -> None:
     refused = producers.errors["queue_full"] + 5 * PRODUCERS * len(producers.batch)
-    wait_until("sends are refused", lambda: producers.errors["queue_full"] > refused, 400)
+    wait_until("sends are refused", lambda: producers.errors["queue_full"] > refused, 900)
 
 
 def post(url: str, body: dict) -> dict:
@@ -155,6 +158,31 @@ def stats() -> dict:
         return client.queue("jobs").stats()
 
 
+def send(count: int, size: int) -> int:
+    """Send at least `count` messages, none of which may be refused. Return their number."""
+    with producing(size, {}, count) as producers:
+        wait_until(
+            "the messages are sent", lambda: producers.refusal or not producers.is_alive(), 900
+        )
+    assert producers.refusal is None, producers.refusal
+    return producers.accepted
+
+
+async def drain(size: int) -> int:
+    """Receive and ack all messages, and return their number."""
+
+    async def consume_all(queue) -> int:
+        count = 0
+        while messages := await queue.receive(1_000, wait=2):
+            assert {message.data for message in messages} == {b"x" * size}
+            await queue.ack(*messages)
+            count += len(messages)
+        return count
+
+    async with connect(URLS) as client:
+        return sum(await asyncio.gather(*(consume_all(client.queue("jobs")) for _ in range(3))))
+
+
 def back_up(folder: Path) -> Path:
     done = dss("backup", "--to", str(folder), timeout=600)
     assert done.returncode == 0, done.stderr
@@ -174,22 +202,48 @@ def restore(stack: Stack, backup: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("size", "options"),
+    ("size", "count"),
     [
-        pytest.param(100, {}, id="100B"),
-        pytest.param(1_000, {"headers": {"trace": "t" * 55, "type": "mail"}}, id="1KB-headers"),
-        pytest.param(1_000, {"key": "one customer"}, id="1KB-one-key"),
-        pytest.param(100_000, {}, id="100KB", marks=pytest.mark.smoke),
+        pytest.param(100_000, 6_000, id="100KB", marks=pytest.mark.smoke),
+        pytest.param(1_024, 3_000_000, id="1KB"),
     ],
 )
-def test_full_cluster__refuses_sends_and_everything_else_works(stack, tmp_path, size, options):
+def test_backlog_larger_than_memory__survives_a_crash_and_a_restore(stack, tmp_path, size, count):
+    with sync.connect(URLS) as client:
+        client.queue("jobs").create()
+    sent = send(count // 2, size)
+    stack.run_checked("kill", "queue-3")  # It falls so far behind that it must fetch payloads.
+    sent += send(count // 2, size)
+    stack.up()
+    backup = back_up(tmp_path / "backups")
+    assert_no_node_died(stack, f"with {sent} messages of {size} bytes, after the backup")
+
+    stack.run_checked("kill", *QUEUES)
+    stack.up()
+    held = stats()["ready"]
+    assert held >= sent
+    assert asyncio.run(drain(size)) == held
+    assert_no_node_died(stack, "after a crash of all queue nodes and the drain")
+
+    restore(stack, backup)
+    assert stats()["ready"] == held
+    assert receive_and_ack(URLS[0]) > 0
+    assert_no_node_died(stack, "after the restore")
+
+
+@pytest.mark.parametrize(
+    "options",
+    [pytest.param({}, id="plain"), pytest.param({"key": "one", "ttl": 86_400}, id="key-and-ttl")],
+)
+def test_full_cluster__refuses_sends_and_everything_else_works(stack, tmp_path, options):
+    size = 100
     with sync.connect(URLS) as client:
         client.queue("jobs").create()
         client.queue("other").create()
     with producing(size, options) as producers:
         fill(producers)
         assert_no_node_died(stack, f"full at {producers.accepted} messages of {size} bytes")
-        assert producers.accepted * (size + 1_000) > 150e6, "far less fits than the docs say"
+        assert producers.accepted > 3_000_000, "far less fits than the docs say"
         assert "'jobs'" in producers.refusal.message
         assert "dss queue purge jobs" in producers.refusal.message
 
@@ -201,7 +255,7 @@ def test_full_cluster__refuses_sends_and_everything_else_works(stack, tmp_path, 
         # full.
         stack.run_checked("kill", "queue-3")
         wait_until("the others serve", lambda: http("GET", f"{URLS[0]}/readyz").status == 200)
-        goal = producers.accepted // 3
+        goal = producers.accepted // 20
         consumed = 0
         while consumed < goal:
             consumed += sum(receive_and_ack(url) for url in URLS[:2])
@@ -223,9 +277,5 @@ def test_full_cluster__refuses_sends_and_everything_else_works(stack, tmp_path, 
     assert receive_and_ack(URLS[0]) > 0
     post(f"{URLS[0]}/v1/queues/jobs/purge", {})
     assert stats()["ready"] == 0
-    with producing(100_000 if size == 100 else 100, {}) as producers:
-        fill(producers)
-        assert producers.accepted * len(producers.batch[0]) > 30e6
-    assert_no_node_died(
-        stack, f"after the restore, a purge and {producers.accepted} other messages"
-    )
+    sent = send(3_000, 100_000)
+    assert_no_node_died(stack, f"after the restore, a purge and {sent} large messages")
