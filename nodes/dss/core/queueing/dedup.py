@@ -1,30 +1,49 @@
 """The deduplication ids that a queue remembers.
 
+The ids are stored only once, in a log of encoded chunks, which a snapshot copies. A compact hash
+table names the chunks that may contain an id. Only a duplicate, or a rare collision, decodes one.
+
 Expired ids are removed in bulk, and not at the same moment on every replica. The replicas still
 agree on what is a duplicate, because a lookup ignores any id that has expired.
 """
 
 from __future__ import annotations
 
+import struct
 from collections import deque
 from collections.abc import Iterable, Iterator
 from typing import Final
 
 import msgspec
 
-from dss.core.queueing.sizes import Totals, dedup_memory, shrunk
+from dss.core.machine import array_header
+from dss.core.queueing.sizes import DEDUP_BUCKET_BYTES, DEDUP_ID_BYTES, Totals, shrunk
 
 DedupEntry = tuple[str, int, int]
 """(`dedup_id`, the sequence number of the message that used it, that message's send time)."""
 
-CHUNK_IDS: Final = 500
-"""The ids are also logged in time order, in encoded chunks of this many. A snapshot copies those
-chunks, so it does not encode the same id again.
-"""
-_SEQUENCE_BITS: Final = 64
+CHUNK_IDS: Final = 100
+BUCKETS: Final = 16_384
+"""The number is fixed, because rehashing millions of ids would block the event loop."""
+_SLOT: Final = struct.Struct("<II")
+"""An id in a bucket: 32 further bits of its hash, and the number of its chunk."""
+_MASK: Final = 2**32 - 1
+_CHUNK_BYTES: Final = 160
+"""The memory of a chunk, apart from its entries."""
 
 _encode = msgspec.msgpack.Encoder().encode
 decode_chunk = msgspec.msgpack.Decoder(list[DedupEntry]).decode
+
+
+class _Chunk(msgspec.Struct, gc=False):
+    first_ms: int
+    """When the first entry's id was used."""
+    count: int
+    data: bytes | bytearray
+    """The encoded entries, one after another."""
+
+    def encoded(self) -> bytes:
+        return array_header(self.count) + self.data
 
 
 class DedupIds:
@@ -38,44 +57,61 @@ class DedupIds:
         self.expired_ms = -1
         self.memory = 0
         self._partition = partition
-        self._used: dict[str, int] = {}
-        """Each id's send time and sequence number, packed into one integer to save memory."""
-        self._chunks: deque[tuple[int, bytes]] = deque()
-        """The encoded chunks of the log, oldest first, each with its first entry's send time."""
-        self._newest: list[DedupEntry] = []
-        """The entries after the last chunk."""
+        self._length = 0
+        self._buckets: dict[int, bytearray] = {}
+        """Each bucket holds the `_SLOT`s of its ids, oldest first. Hashes differ between processes,
+        so the table is not replicated state."""
+        self._chunks: deque[_Chunk] = deque()
+        """The log, oldest first."""
+        self._first_number = 0
+        """The number of the oldest chunk."""
+        self._log_bytes = 0
 
     def __len__(self) -> int:
-        return len(self._used)
+        """Count the log's entries, including expired ones that have not been removed yet."""
+        return self._length
 
     @property
     def oldest_ms(self) -> int | None:
         """When the oldest id was used, or None if there are none."""
-        if self._chunks:
-            return self._chunks[0][0]
-        return self._newest[0][2] if self._newest else None
+        return self._chunks[0].first_ms if self._chunks else None
 
     def find(self, dedup_id: str, since_ms: int) -> int | None:
         """Return the sequence number of the message that used `dedup_id` after `since_ms`."""
-        used = self._used.get(dedup_id)
-        if used is None or used >> _SEQUENCE_BITS <= max(since_ms, self.expired_ms):
+        digest = hash(dedup_id)
+        bucket, tag = self._buckets.get(digest % BUCKETS), digest >> 32 & _MASK
+        if bucket is None or tag.to_bytes(4, "little") not in bucket:
             return None
-        return used % (1 << _SEQUENCE_BITS)
+        since_ms = max(since_ms, self.expired_ms)
+        for each, number in _SLOT.iter_unpack(bucket):
+            if each == tag:
+                chunk = self._chunks[(number - self._first_number) & _MASK]
+                for used_id, sequence, sent_ms in decode_chunk(chunk.encoded()):
+                    if used_id == dedup_id and sent_ms > since_ms:
+                        return sequence
+        return None
 
     def add(self, entries: Iterable[DedupEntry]) -> None:
-        """Remember ids that are at least as new as all others. Each may replace an expired use."""
-        used = self._used
-        new = []
+        """Remember ids that are at least as new as all others. Earlier uses must have expired."""
+        chunks, buckets = self._chunks, self._buckets
+        count = 0
         for entry in entries:
-            dedup_id, sequence, sent_ms = entry
-            if dedup_id not in used:
-                new.append(dedup_id)
-            used[dedup_id] = sent_ms << _SEQUENCE_BITS | sequence
-            self._newest.append(entry)
-            if len(self._newest) == CHUNK_IDS:
-                self._chunks.append((self._newest[0][2], _encode(self._newest)))
-                self._newest = []
-        self._count(new, 1)
+            if not chunks or chunks[-1].count >= CHUNK_IDS:
+                if chunks:
+                    chunks[-1].data = bytes(chunks[-1].data)  # Free the spare capacity.
+                chunks.append(_Chunk(entry[2], 0, bytearray()))
+            chunk, encoded = chunks[-1], _encode(entry)
+            chunk.data += encoded
+            chunk.count += 1
+            digest = hash(entry[0])
+            slot = _SLOT.pack(digest >> 32 & _MASK, (self._first_number + len(chunks) - 1) & _MASK)
+            if (bucket := buckets.get(digest % BUCKETS)) is None:
+                buckets[digest % BUCKETS] = bytearray(slot)
+            else:
+                bucket += slot
+            self._log_bytes += len(encoded)
+            count += 1
+        self._count(count)
 
     def expire(self, since_ms: int, limit: int | None) -> int:
         """Remove the ids that were used up to `since_ms`, and return how many.
@@ -86,31 +122,35 @@ class DedupIds:
         while (oldest_ms := self.oldest_ms) is not None and oldest_ms <= since_ms:
             if limit is not None and removed >= limit:
                 break
-            encoded = bool(self._chunks)
-            entries = decode_chunk(self._chunks.popleft()[1]) if encoded else self._newest
+            chunk = self._chunks.popleft()
+            entries = decode_chunk(chunk.encoded())
             kept = [entry for entry in entries if entry[2] > since_ms]
-            self._forget(entries[: len(entries) - len(kept)])
+            for dedup_id, _, _ in entries[: len(entries) - len(kept)]:
+                self._forget_oldest(hash(dedup_id) % BUCKETS)
             removed += len(entries) - len(kept)
-            if not encoded:
-                self._newest = kept
-            elif kept:
-                self._chunks.appendleft((kept[0][2], _encode(kept)))
+            data = b"".join(map(_encode, kept))
+            self._log_bytes += len(data) - len(chunk.data)
+            if kept:
+                self._chunks.appendleft(_Chunk(kept[0][2], len(kept), data))
+            else:
+                self._first_number += 1
+        if removed:
+            self._count(-removed)
         return removed
 
-    def _forget(self, entries: Iterable[DedupEntry]) -> None:
-        current = [
-            dedup_id
-            for dedup_id, sequence, sent_ms in entries
-            if self._used.get(dedup_id) == sent_ms << _SEQUENCE_BITS | sequence
-        ]
-        for dedup_id in current:
-            del self._used[dedup_id]
-        self._count(current, -1)
+    def _forget_oldest(self, number: int) -> None:
+        bucket = self._buckets[number]
+        del bucket[: _SLOT.size]
+        if not bucket:
+            del self._buckets[number]
 
-    def chunks(self) -> list[bytes]:
-        """Return the log of ids as encoded lists of entries. Some of the ids may have expired."""
-        newest = [_encode(self._newest)] if self._newest else []
-        return [chunk for _, chunk in self._chunks] + newest
+    def chunks(self) -> Iterator[bytes]:
+        """Yield the log of ids as encoded lists of entries. Some of the ids may have expired."""
+        return (chunk.encoded() for chunk in self._chunks)
+
+    @property
+    def chunk_count(self) -> int:
+        return len(self._chunks)
 
     def entries(self, since_ms: int) -> Iterator[DedupEntry]:
         """Yield the ids that were used after `since_ms` and have not expired, oldest first."""
@@ -118,15 +158,16 @@ class DedupIds:
         return (one for chunk in self.chunks() for one in decode_chunk(chunk) if one[2] > since_ms)
 
     def clear(self) -> None:
-        self._partition.dedup_ids -= len(self._used)
-        self._partition.memory -= self.memory
-        self._used, self._chunks, self._newest, self.memory = {}, deque(), [], 0
+        self._buckets, self._chunks, self._log_bytes = {}, deque(), 0
+        self._count(-self._length)
 
     def shrink(self) -> None:
-        self._used = shrunk(self._used)
+        self._buckets = shrunk(self._buckets)
 
-    def _count(self, ids: list[str], sign: int) -> None:
-        memory = sign * dedup_memory(ids)
-        self.memory += memory
-        self._partition.memory += memory
-        self._partition.dedup_ids += sign * len(ids)
+    def _count(self, added: int) -> None:
+        self._length += added
+        self._partition.dedup_ids += added
+        table = self._length * DEDUP_ID_BYTES + len(self._buckets) * DEDUP_BUCKET_BYTES
+        memory = table + self._log_bytes + len(self._chunks) * _CHUNK_BYTES
+        self._partition.memory += memory - self.memory
+        self.memory = memory

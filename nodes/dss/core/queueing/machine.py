@@ -332,6 +332,11 @@ class QueueMachine(Sends, Receives, Settlements):
         found = self._queues.get(queue)
         return len(found.dedup_ids) if found else 0
 
+    def dedup_memory(self, queue: str) -> int:
+        """Return the part of `memory_of` that the queue's dedup ids use."""
+        found = self._queues.get(queue)
+        return found.dedup_ids.memory if found else 0
+
     def shrink(self) -> None:
         """Free memory that is not needed at the moment. Replicated state is unchanged."""
         self.payloads.shrink()

@@ -7,7 +7,7 @@ what CPython allocates.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from itertools import chain
 from sys import getsizeof
 from typing import Final, TypeVar
@@ -43,8 +43,10 @@ BLOCKED_KEY_BYTES: Final = 240
 """The extra memory of a key that has more than one message."""
 BLOCKED_BYTES: Final = 9
 """The extra memory of a message that is blocked behind another with the same key."""
-DEDUP_ID_BYTES: Final = 208
-"""The memory of a remembered `dedup_id`, apart from two copies of its text."""
+DEDUP_ID_BYTES: Final = 12
+"""The memory of a remembered `dedup_id` in the hash table. Its log entry is counted separately."""
+DEDUP_BUCKET_BYTES: Final = 160
+"""The memory of a bucket of that hash table, apart from its ids."""
 FAILURE_BYTES: Final = 320
 """The memory of a distinct `Failure`, apart from its reason and headers."""
 IN_FLIGHT_BYTES: Final = 400
@@ -107,11 +109,6 @@ def metadata_size(message: Message) -> int:
 def failure_memory(failure: Failure) -> int:
     headers = sum(_HEADER_BYTES + text_memory(value) for _, value in failure.headers or ())
     return FAILURE_BYTES + text_memory(failure.reason) + headers
-
-
-def dedup_memory(ids: Sequence[str]) -> int:
-    length = sum(map(len, ids)) if "".join(ids).isascii() else sum(map(text_memory, ids))
-    return len(ids) * DEDUP_ID_BYTES + 2 * length
 
 
 def buffered_memory(size: int, messages: int) -> int:

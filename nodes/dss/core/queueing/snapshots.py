@@ -80,9 +80,7 @@ def state_pieces(
             yield begin_array((*head, queue.dedup_ids.expired_ms), 3)
             yield from _index_pieces(queue.messages)
             yield from _index_pieces(queue.dead)
-            chunks = queue.dedup_ids.chunks()
-            yield array_header(len(chunks))
-            yield from chunks
+            yield from array_pieces(queue.dedup_ids.chunk_count, queue.dedup_ids.chunks(), bytes)
         yield from buffered
 
     return pieces()

@@ -27,7 +27,7 @@ from dss.core.machine import Result
 from dss.core.queueing import views
 from dss.core.queueing.commands import Send, SendBodies, SendWithOptions
 from dss.core.queueing.machine import QueueMachine
-from dss.core.queueing.sizes import DEDUP_ID_BYTES, send_memory
+from dss.core.queueing.sizes import send_memory
 from dss.services.queues.capacity import Capacity, Report, Usage
 from dss.services.queues.partitions import Partitions
 
@@ -156,8 +156,8 @@ class Admission:
         size, raise_limit = self._measure(largest)[resource], _REMEDIES[resource]
         if not size:
             return f"To accept sends again, {raise_limit}"
-        ids = sum(machine.dedup_ids(largest) for machine in machines)
-        if resource == "memory" and 2 * ids * DEDUP_ID_BYTES > size:
+        if resource == "memory" and 2 * sum(one.dedup_memory(largest) for one in machines) > size:
+            ids = sum(machine.dedup_ids(largest) for machine in machines)
             contents = f"{ids} dedup_ids. Wait until they expire, shorten its dedup_window_ms"
         else:
             counts = self._partitions.counts(largest)
