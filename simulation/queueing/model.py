@@ -14,7 +14,7 @@ from typing import Any, Final
 import msgspec
 
 from dss.base.levels import BASE_LEVEL
-from dss.base.limits import DUE_ITEMS_MAX, SWEEP_ITEMS_MAX
+from dss.base.limits import DUE_ITEMS_MAX, DUE_TIMES_MAX, SWEEP_ITEMS_MAX
 from dss.core.machine import Result, Wake
 from dss.core.queueing.commands import (
     Ack,
@@ -140,9 +140,10 @@ class PartitionModel:
 
         Below BACKLOG_LEVEL, the timers of one millisecond fire together, even beyond the limit.
         """
-        left = self._due_items_max
+        left, times = self._due_items_max, 0
         while due := sorted(one for each in self.queues.values() for one in each.due(self.now_ms)):
-            if left <= 0:
+            times += 1
+            if left <= 0 or (times > DUE_TIMES_MAX and self._level >= BACKLOG_LEVEL):
                 self.counts["timers_postponed"] += 1
                 return
             batch = [one for one in due if one[0] == due[0][0]]

@@ -592,6 +592,8 @@ COMPACT_BATCH_ITEMS_MIN: Final = 8
 """The fewest messages without options that are sent as one list of bodies, and the fewest receipts
 that are acknowledged as ranges. Fewer are cheaper to encode individually.
 """
+SWEEP_WAIT_MS: Final = 600_000
+"""How long the CLI, and the SDK over HTTP, wait for a purge, redrive or drop of a whole queue."""
 SWEEP_ITEMS_MAX: Final = 1_000
 """How many messages one log entry purges, redrives or drops, so that it applies within a few
 milliseconds.
@@ -605,6 +607,10 @@ HEADER_CHARS_MAX: Final = 1_024
 DUE_ITEMS_MAX: Final = 1_000
 """How many expired visibility timeouts, delays and TTLs one log entry processes. Below feature
 level 4, those that are due in the same millisecond are processed together, even above this limit.
+"""
+DUE_TIMES_MAX: Final = 100
+"""From feature level 4, how many different deadlines one log entry processes. Each needs a search
+of the index, and so costs more than a further message with the same deadline.
 """
 LONG_POLLS_MAX: Final = 10_000
 """The number of long polls waiting on one node. Each uses memory, so further receives get 429. A

@@ -8,7 +8,7 @@ import time
 from typing import Any, Final
 
 from dss.base.errors import EXIT_FAILED
-from dss.base.limits import LIST_ITEMS_MAX
+from dss.base.limits import LIST_ITEMS_MAX, SWEEP_WAIT_MS
 from dss.cli.http import CliError, query
 from dss.cli.json_bodies import dumps
 from dss.cli.output import GOOD, Output, Styled, duration, truncate
@@ -132,7 +132,7 @@ def redrive(args: argparse.Namespace) -> int:
     if args.to is not None:
         body["to"] = args.to
     client = QueueClient(args)
-    found = client.request("POST", args.queue, "/dead/redrive", body).json()
+    found = client.request("POST", args.queue, "/dead/redrive", body, SWEEP_WAIT_MS).json()
     where = f' to "{args.to}"' if args.to is not None else ""
     Output(args.json).show(found, f"{_count(found, 'dead letter')} requeued{where}")
     hint = _orphan_hint(args, client) if args.to is None else ""
@@ -179,7 +179,9 @@ def drop(args: argparse.Namespace) -> int:
 
 def _drop(args: argparse.Namespace, selection: dict[str, Any]) -> int:
     """Delete the selected dead letters, print the result, and return how many were deleted."""
-    found = QueueClient(args).request("POST", args.queue, "/dead/drop", selection).json()
+    found = (
+        QueueClient(args).request("POST", args.queue, "/dead/drop", selection, SWEEP_WAIT_MS).json()
+    )
     Output(args.json).show(found, f"{_count(found, 'dead letter')} deleted")
     return int(found["count"])
 
@@ -189,7 +191,7 @@ def purge(args: argparse.Namespace) -> int:
     if args.dead:
         _drop(args, {"all": True})
         return 0
-    found = QueueClient(args).request("POST", args.queue, "/purge", {}).json()
+    found = QueueClient(args).request("POST", args.queue, "/purge", {}, SWEEP_WAIT_MS).json()
     line = f"{_count(found, 'message')} deleted; leased messages and dead letters were kept"
     Output(args.json).show(found, line)
     return 0

@@ -74,7 +74,9 @@ class HttpTransport:
             raise Invalid(
                 f"{operation.method} {path}: the request cannot be encoded: {error}"
             ) from error
-        reply = await self._send(operation.method, path, parts, args.get("wait_ms", 0))
+        reply = await self._send(
+            operation.method, path, parts, args.get("wait_ms", operation.wait_ms)
+        )
         return reply.status, operation.codec.decode(reply) if reply.status < 300 else _document(
             reply
         )

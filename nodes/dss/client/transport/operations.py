@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 from urllib.parse import quote
 
+from dss.base.limits import SWEEP_WAIT_MS
 from dss.base.names import has_dot_segment
 from dss.client.transport import http_codecs
 from dss.client.transport.http_codecs import Codec
@@ -39,6 +40,8 @@ class Operation(NamedTuple):
     a path, such as URLs. Requests with `claim` or `tags` use it too, because on the normal route an
     older node would silently ignore those arguments.
     """
+    wait_ms: int = 0
+    """How much longer than an ordinary request the operation may take."""
 
     def is_idempotent(self, args: dict[str, Any]) -> bool:
         """Return True if this request can be retried after an unknown outcome.
@@ -124,13 +127,13 @@ QUEUE: Final[Mapping[str, Operation]] = {
     # Not idempotent: on a retry, a missing message may have been withdrawn or delivered.
     "withdraw": Operation("POST", _QUEUE + "/withdraw"),
     # Not idempotent: a retry would count only the messages that the first attempt left.
-    "purge": Operation("POST", _QUEUE + "/purge"),
+    "purge": Operation("POST", _QUEUE + "/purge", wait_ms=SWEEP_WAIT_MS),
     "peek": Operation("GET", _QUEUE + "/messages", idempotent=True, codec=http_codecs.QUERY),
     "queue.stats": Operation("GET", _QUEUE + "/stats", idempotent=True),
     "queue.delete": Operation("DELETE", _QUEUE, idempotent=True, deletes=True),
     "dead.list": Operation("GET", _QUEUE + "/dead", idempotent=True, codec=http_codecs.QUERY),
-    "dead.redrive": Operation("POST", _QUEUE + "/dead/redrive"),
-    "dead.drop": Operation("POST", _QUEUE + "/dead/drop"),
+    "dead.redrive": Operation("POST", _QUEUE + "/dead/redrive", wait_ms=SWEEP_WAIT_MS),
+    "dead.drop": Operation("POST", _QUEUE + "/dead/drop", wait_ms=SWEEP_WAIT_MS),
 }
 
 

@@ -11,7 +11,8 @@ import sys
 import zlib
 from array import array
 from bisect import bisect_left
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import repeat
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import msgspec
@@ -46,6 +47,7 @@ _TRIM_ROWS: Final = 32
 """An array keeps its capacity when items are deleted a few at a time. A shrinking block therefore
 copies its columns at each multiple of this many rows.
 """
+_STATE_OF_CODE: Final = bytes(READY if code >= READY_CODE else code for code in range(256))
 _ZEROS: Final = [array(typecode, [0]) for typecode in TYPECODES]
 _ABSENT: Final = array("q")
 """Stands for a column in which every value is 0. It is shared, and must stay empty."""
@@ -120,6 +122,11 @@ class Block:
             columns = self._columns = self._packed.unpack()
         return columns
 
+    def has(self, number: int) -> bool:
+        """Return False if column `number` is known to be 0 in all rows. This does not unpack."""
+        packed = self._packed
+        return bool(packed.present >> number & 1 if packed else self.columns[number])
+
     def values(self, number: int, start: int, end: int) -> Column:
         """Return a copy of the values of column `number` from position `start` up to `end`."""
         column = self.columns[number]
@@ -127,9 +134,13 @@ class Block:
 
     def record(self, position: int) -> Record:
         values: list[Any] = [column[position] if column else 0 for column in self.columns]
-        code = self.states[position]
-        values.append(READY if code >= READY_CODE else code)
+        values.append(_STATE_OF_CODE[self.states[position]])
         return Record(*values)
+
+    def records(self, start: int) -> Iterator[Record]:
+        """Iterate over the rows from position `start` on."""
+        columns = (column[start:] if column else repeat(0) for column in self.columns)
+        return map(Record, *columns, self.states[start:].translate(_STATE_OF_CODE))
 
     def position(self, sequence: int) -> int:
         """Return the position of the first row whose sequence number is at least `sequence`."""

@@ -14,10 +14,12 @@ from collections.abc import Iterable, Iterator
 from itertools import islice, takewhile
 from typing import Final
 
+from msgspec.structs import replace
+
 from dss.base.limits import SWEEP_ITEMS_MAX
 from dss.core.machine import Result
 from dss.core.queueing.blocks import DUE, FAILURE
-from dss.core.queueing.commands import BulkResult, DeadHeaders, DropDead, Redrive
+from dss.core.queueing.commands import BulkResult, DropDead, Redrive
 from dss.core.queueing.index import MessageIndex
 from dss.core.queueing.partition import ROW_EFFORT, Partition, problem, unknown_queue
 from dss.core.queueing.queue import Queue
@@ -32,6 +34,7 @@ from dss.core.queueing.records import (
     TTL,
     UNKNOWN_MS,
     Failure,
+    Origin,
     Record,
 )
 from dss.core.queueing.sizes import headers_size
@@ -58,11 +61,12 @@ class DeadLetters(Partition):
         if target is not None and target is not queue and target.keys is None and not failure.moved:
             details = (queue.name, CAUSES[cause] or "", reason, str(record.tries))
             headers = tuple(zip(DEAD_HEADERS, details, strict=True))
-            self._enqueue_letter(target, record, headers, moved=True)
+            moved = Failure(moved=True, headers=headers, incarnation=_ordered_incarnation(queue))
+            self._enqueue_letter(target, record, moved)
             return
         record.state, record.due_ms = DEAD, now_ms or UNKNOWN_MS
         record.not_before_ms = record.expires_ms = 0
-        record.failure = Failure(cause, reason, failure.moved, failure.headers)
+        record.failure = replace(failure, cause=cause, reason=reason)
         queue.dead.add(record)
 
     def _expire_message(self, queue: Queue, record: Record) -> None:
@@ -78,15 +82,10 @@ class DeadLetters(Partition):
             queue.counters.lapsed += 1
             self._delete(queue, queue.messages.row(record.sequence))
 
-    def _enqueue_letter(
-        self, queue: Queue, record: Record, headers: DeadHeaders | None, *, moved: bool
-    ) -> None:
-        """Add a failed message to `queue` as an ordinary one, with its attempt count reset.
-
-        `headers` replaces the message's dead-letter headers.
-        """
-        record.metadata_size += headers_size(headers) - headers_size(record.failure.headers)
-        record.failure = Failure(moved=moved, headers=headers)
+    def _enqueue_letter(self, queue: Queue, record: Record, failure: Failure) -> None:
+        """Add a failed message to `queue` as an ordinary one, with its attempt count reset."""
+        record.metadata_size += headers_size(failure.headers) - headers_size(record.failure.headers)
+        record.failure = failure
         record.tries = record.not_before_ms = record.expires_ms = 0
         if queue.keys is not None:
             record.priority = 0
@@ -114,14 +113,23 @@ class DeadLetters(Partition):
         # In sequence order, to keep each key's messages in FIFO order.
         for letter in sorted(letters, key=lambda one: one.sequence):
             failure = letter.failure
-            origin = self._queues.get(failure.origin) if failure.moved else None
+            origin = self._original_queue(failure.origin) if failure.moved else None
             to = target or origin or queue
-            keeps_headers = to is queue or DEAD_QUEUE not in dict(failure.headers or ())
-            headers = failure.headers if keeps_headers else ()
-            self._enqueue_letter(to, letter, headers, moved=failure.moved and to is queue)
+            if to is queue:
+                failure = replace(failure, cause=0, reason="")
+            else:
+                was_moved = DEAD_QUEUE in dict(failure.headers or ())
+                failure = Failure(headers=() if was_moved else failure.headers)
+            self._enqueue_letter(to, letter, failure)
         queue.counters.redriven += len(letters)
         self.effort += ROW_EFFORT * len(letters)
         return 200, BulkResult(len(letters), more, result.until)
+
+    def _original_queue(self, origin: Origin) -> Queue | None:
+        """Return the queue to which a moved message may return, or None if it has been deleted."""
+        name, incarnation = origin
+        queue = self._queues.get(name)
+        return queue if queue and _ordered_incarnation(queue) in (0, incarnation) else None
 
     def _redrivable_records(
         self, queue: Queue, command: Redrive, target: Queue | None
@@ -134,7 +142,7 @@ class DeadLetters(Partition):
         named = _select(queue.messages, command.sequences)
         # Sort by name, because the dict's insertion order can differ between replicas.
         for origin in sorted(queue.messages.failures.origins):
-            if (target or self._queues.get(origin, queue)) is queue:
+            if (target or self._original_queue(origin) or queue) is queue:
                 continue
             for record in named if command.sequences else _moved_from(queue.messages, origin):
                 if record.state != LEASED and _is_from(record.failure, origin):
@@ -167,16 +175,21 @@ class DeadLetters(Partition):
         return letters, result
 
 
+def _ordered_incarnation(queue: Queue) -> int:
+    """Return the `Failure.incarnation` of the messages that fail in `queue`."""
+    return queue.incarnation if queue.settings.ordered and queue.settings.partitions else 0
+
+
 def _select(index: MessageIndex, sequences: Iterable[int]) -> list[Record]:
     """Return the records of those `sequences` that are in the index, each only once."""
     return [record for record in map(index.get, dict.fromkeys(sequences)) if record is not None]
 
 
-def _is_from(failure: Failure, origin: str) -> bool:
+def _is_from(failure: Failure, origin: Origin) -> bool:
     return failure.moved and failure.origin == origin
 
 
-def _moved_from(index: MessageIndex, origin: str) -> Iterator[Record]:
+def _moved_from(index: MessageIndex, origin: Origin) -> Iterator[Record]:
     """Yield the messages that were moved from queue `origin` to this dead-letter queue."""
     failures = index.failures
     in_sequence = index.arrival is None
@@ -184,7 +197,7 @@ def _moved_from(index: MessageIndex, origin: str) -> Iterator[Record]:
         found = index.matching(
             FAILURE,
             lambda failure_id: failure_id > 0 and _is_from(failures[failure_id], origin),
-            index.blocks_after(failures.moved_from[origin]),
+            (each for each in index.blocks_after(failures.moved_from[origin]) if each.has(FAILURE)),
         )
     else:
         found = (one for one in index.in_order() if _is_from(one.failure, origin))

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import msgspec
 
-from dss.core.queueing.records import NO_FAILURE, Failure
+from dss.core.queueing.records import NO_FAILURE, Failure, Origin
 from dss.core.queueing.sizes import failure_memory, shrunk
 from dss.core.ring.ring import point
 
@@ -25,8 +25,8 @@ class Failures:
     def __init__(self) -> None:
         self._values: dict[int, Failure] = {}
         self._counts: dict[int, int] = {}
-        self.origins: Counter[str] = Counter()
-        self.moved_from: dict[str, int] = {}
+        self.origins: Counter[Origin] = Counter()
+        self.moved_from: dict[Origin, int] = {}
         self.memory = 0
 
     def __len__(self) -> int:

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import re
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from itertools import compress
+from itertools import compress, islice
 from operator import attrgetter
 from typing import Final
 
@@ -42,6 +43,8 @@ BLOCK_ROWS: Final = 512
 """
 _OPTIONAL_COLUMNS: Final = (PRIORITY, NOT_BEFORE, EXPIRES, KEY)
 _NOWHERE: Final = 2**63
+_NOT_LEASED: Final = re.compile(b"([^%c])\\1*" % LEASED)
+"""Matches adjacent rows of `Block.states` that have the same state, unless that is LEASED."""
 _first: Final = attrgetter("first")
 
 
@@ -58,7 +61,7 @@ class Span(msgspec.Struct, frozen=True, gc=False):
 
     def has(self, column: int) -> bool:
         """Return False if `column` is known to be 0 in all rows."""
-        return bool(self.block.columns[column])
+        return self.block.has(column)
 
     def head(self, count: int) -> Span:
         return Span(self.number, self.block, self.start, self.start + count)
@@ -138,7 +141,9 @@ class MessageIndex:
         return self._record(span.block, span.start)
 
     def _record(self, block: Block, position: int) -> Record:
-        record = block.record(position)
+        return self._with_failure(block.record(position))
+
+    def _with_failure(self, record: Record) -> Record:
         if record.failure_id:
             record.failure = self.failures[record.failure_id]
         return record
@@ -150,8 +155,7 @@ class MessageIndex:
     def records(self, after: int = 0, blocks: Iterable[Block] | None = None) -> Iterator[Record]:
         """Yield the rows above sequence number `after`, in order, by default from all blocks."""
         for block in self.blocks_after(after) if blocks is None else blocks:
-            for position in range(block.position(after + 1), len(block)):
-                yield self._record(block, position)
+            yield from map(self._with_failure, block.records(block.position(after + 1)))
 
     def matching(
         self, column: int, wanted: Callable[[int], bool], blocks: Iterable[Block]
@@ -172,6 +176,35 @@ class MessageIndex:
             for block in (reversed(self.blocks) if reverse else self.blocks)
             for position in range(len(block))[:: -1 if reverse else 1]
         )
+
+    def all_in_order(self) -> Iterator[Record]:
+        """Like `in_order`, but faster for a caller that reads all rows."""
+        rows, last = self.records(), 0
+        if self.arrival is None:
+            yield from rows
+        for sequence in self.arrival or ():
+            if sequence < last:
+                yield self[sequence]
+                continue
+            while (record := next(rows)).sequence != sequence:
+                pass
+            last = sequence
+            yield record
+
+    def next_not_leased(self, start: int, through: int, count: int) -> Span | None:
+        """Return the first rows that are not leased, up to sequence number `through`.
+
+        The span has at most `count` rows, all in the same state. The search starts in block number
+        `start`.
+        """
+        for number in range(start, len(self.blocks)):
+            block = self.blocks[number]
+            if block.first > through:
+                break
+            if run := _NOT_LEASED.search(block.states):
+                end = min(run.end(), run.start() + count, block.position(through + 1))
+                return Span(number, block, run.start(), end) if run.start() < end else None
+        return None
 
     def next_ready(self, count: int) -> Span | None:
         """Return the next message to deliver, and adjacent ones of the same priority after it.
@@ -195,8 +228,7 @@ class MessageIndex:
     def append(self, states: bytes, values: Mapping[int, Sequence[int]]) -> None:
         """Add rows whose sequence numbers are higher than all others.
 
-        `values` holds the new rows' columns, except those that are all 0. It must not include
-        failures.
+        `values` holds the new rows' columns, except those that are all 0.
         """
         done = 0
         while done < len(states):
@@ -207,6 +239,27 @@ class MessageIndex:
             some = {column: all_values[part] for column, all_values in values.items()}
             self._insert(block, len(block), states[part], some)
             done = part.stop
+
+    def extend(self, records: Iterable[Record]) -> None:
+        """Add rows in order of arrival. Rows that arrive in sequence order are added in bulk."""
+        run: list[Record] = []
+        last = self.blocks[-1].columns[SEQUENCE][-1] if self.blocks else 0
+        for record in records:
+            if record.sequence < last or len(run) == BLOCK_ROWS:
+                self._append_records(run)
+                run = []
+            if record.sequence < last:
+                self.add(record)
+            else:
+                record.failure_id = self.failures.add(record.failure, record.sequence)
+                run.append(record)
+                last = record.sequence
+        self._append_records(run)
+
+    def _append_records(self, records: Sequence[Record]) -> None:
+        columns = islice(zip(*map(msgspec.structs.astuple, records), strict=True), len(TYPECODES))
+        states = bytes(state_code(record.state, record.priority) for record in records)
+        self.append(states, {number: each for number, each in enumerate(columns) if any(each)})
 
     def add(self, record: Record) -> None:
         """Add one row at its place in the sequence order."""

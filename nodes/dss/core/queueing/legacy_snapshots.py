@@ -146,11 +146,11 @@ def _queue_pieces(
     head = (queue.name, queue.incarnation, queue.version, queue.settings)
     if level >= QUEUES_LEVEL:
         yield begin_array((*head, queue.counters), 3)
-        letters = queue.dead.in_order()
+        letters = queue.dead.all_in_order()
     else:
         yield begin_array((*head, msgspec.structs.astuple(queue.counters)[:_OLD_COUNTERS]), 2)
         letters = queue.dead.records()
-    yield from array_pieces(len(queue.messages), queue.messages.in_order(), encode_row)
+    yield from array_pieces(len(queue.messages), queue.messages.all_in_order(), encode_row)
     yield from array_pieces(len(queue.dead), letters, encode_row)
     if level >= QUEUES_LEVEL:
         ids = list(queue.dedup_ids.entries(log_ms - queue.settings.dedup_window_ms))
@@ -177,10 +177,14 @@ def _row(record: Record, payloads: PayloadBuffer) -> tuple[Any, ...]:
 def load_queue(queue: Queue, saved: QueueState, payloads: Payloads) -> None:
     """Fill an empty queue from a snapshot, and add its messages' payloads to `payloads`."""
     queue.dedup_ids.add(saved.ids)
-    for index, rows in ((queue.messages, saved.records), (queue.dead, saved.dead)):
-        for item in map(_decode_row, rows):
-            index.add(_record(item))
-            payloads[item.sequence] = encode_payload(item.message)
+
+    def load(row: msgspec.Raw) -> Record:
+        item = _decode_row(row)
+        payloads[item.sequence] = encode_payload(item.message)
+        return _record(item)
+
+    queue.messages.extend(map(load, saved.records))
+    queue.dead.extend(map(load, saved.dead))
 
 
 def _record(item: RecordState) -> Record:

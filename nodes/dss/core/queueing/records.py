@@ -18,8 +18,9 @@ BACKLOG_LEVEL: Final = 4
 
 * A partition has no fixed limits. Admission control checks the nodes' memory and disk instead.
 * A message whose TTL expires after a failed attempt becomes a dead letter.
-* A log entry fires at most DUE_ITEMS_MAX timers, even if more are due in the same millisecond.
-  Its receives expire at most as many further messages.
+* A log entry fires at most DUE_ITEMS_MAX timers, even if more are due in the same millisecond,
+  with at most DUE_TIMES_MAX different deadlines. Its receives expire at most DUE_ITEMS_MAX further
+  messages.
 * A purge, redrive or drop proceeds in sequence order, instead of in order of arrival.
 """
 
@@ -55,6 +56,9 @@ DEAD_HEADERS: Final = (DEAD_QUEUE, "dss-dead-cause", "dss-dead-reason", "dss-dea
 limits.DEAD_LETTER_HEADERS_ADDED.
 """
 
+Origin = tuple[str, int]
+"""A queue's name, and `Failure.incarnation`."""
+
 
 class Counters(msgspec.Struct, array_like=True, gc=False):
     """Cumulative event counts of one queue in this partition. They are replicated state."""
@@ -89,11 +93,15 @@ class Failure(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The message's current DEAD_HEADERS, or None if it has never had any. A stored payload never
     changes, so these replace the payload's own headers of those names when the message is read.
     """
+    incarnation: int = 0
+    """The incarnation of a moved message's original queue, if that queue is ordered and has its own
+    partitions. A later queue of that name may keep the message's key in another partition.
+    """
 
     @property
-    def origin(self) -> str:
+    def origin(self) -> Origin:
         """The original queue of a message that was moved to a dead-letter queue."""
-        return dict(self.headers or ()).get(DEAD_QUEUE, "")
+        return dict(self.headers or ()).get(DEAD_QUEUE, ""), self.incarnation
 
 
 NO_FAILURE: Final = Failure()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import islice, repeat, takewhile
+from itertools import islice, repeat
 from typing import Final
 
 from dss.base.limits import (
@@ -272,17 +272,29 @@ class Sends(Partition):
         if queue is None:
             return unknown_queue(command.queue)
         through = self._sequence if command.through is None else command.through
-        records = queue.messages.in_order()
-        if queue.messages.arrival is None:
-            records = takewhile(lambda record: record.sequence <= through, records)
-        waiting = (
-            one.sequence for one in records if one.state != LEASED and one.sequence <= through
-        )
-        found = list(islice(waiting, SWEEP_ITEMS_MAX + 1))
-        more = len(found) > SWEEP_ITEMS_MAX
-        for sequence in found[:SWEEP_ITEMS_MAX]:
-            self._delete(queue, queue.messages.row(sequence))
-        count = len(found) - more
+        sweep = self._purge_by_arrival if self.level < BACKLOG_LEVEL else self._purge_by_sequence
+        count, more = sweep(queue, through)
         queue.counters.withdrawn += count
-        self.effort += ROW_EFFORT * count
         return 200, BulkResult(count, more, through)
+
+    def _purge_by_sequence(self, queue: Queue, through: int) -> tuple[int, bool]:
+        """Delete up to SWEEP_ITEMS_MAX messages. Return their number, and whether more remain."""
+        count = start = 0
+        while span := queue.messages.next_not_leased(start, through, SWEEP_ITEMS_MAX - count or 1):
+            if count == SWEEP_ITEMS_MAX:
+                return count, True
+            self._delete(queue, span)
+            rows = span.end - span.start
+            count += rows
+            self.effort += ROW_EFFORT * (rows if queue.keys else 1) + rows
+            start = max(0, span.number - 1)  # The block may have been merged into the previous one.
+        return count, False
+
+    def _purge_by_arrival(self, queue: Queue, through: int) -> tuple[int, bool]:
+        index = queue.messages
+        older = filter(through.__ge__, index.arrival or ())
+        found = list(islice((at for at in older if index[at].state != LEASED), SWEEP_ITEMS_MAX + 1))
+        for sequence in found[:SWEEP_ITEMS_MAX]:
+            self._delete(queue, index.row(sequence))
+        self.effort += ROW_EFFORT * len(found)
+        return min(len(found), SWEEP_ITEMS_MAX), len(found) > SWEEP_ITEMS_MAX

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from dss.base.limits import DUE_ITEMS_MAX
+from dss.base.limits import DUE_ITEMS_MAX, DUE_TIMES_MAX
 from dss.core.machine import Result
 from dss.core.queueing import blocks
 from dss.core.queueing.commands import (
@@ -133,14 +133,16 @@ class Settlements(DeadLetters):
         """Fire up to DUE_ITEMS_MAX due timers, in order of time and then of sequence number.
 
         Below feature level 4, all timers of one millisecond fire together, even beyond that limit.
+        From that level on, the timers have at most DUE_TIMES_MAX different deadlines.
         """
-        fired = 0
-        while fired < DUE_ITEMS_MAX:
+        fired = times = 0
+        while fired < DUE_ITEMS_MAX and (times < DUE_TIMES_MAX or self.level < BACKLOG_LEVEL):
             limit = DUE_ITEMS_MAX - fired if self.level >= BACKLOG_LEVEL else None
             due_ms, messages = self._timers.first_due(self._log_ms, limit)
             if not messages:
                 break
             fired += len(messages)
+            times += 1
             for sequence, name in messages:
                 record = self._queues[name].messages[sequence]
                 # An earlier timer may have unblocked this message, and so changed its deadline.
