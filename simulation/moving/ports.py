@@ -48,11 +48,10 @@ class SimConsensus(GroupViews):
     def _observed(self, group: int, machine: Machine) -> Machine:
         return self._node.sim.observed(group, self._node.node_id, machine)
 
-    def open_group(self, group: int, machine: Machine) -> bool:
-        opened = self.engine.open_group(group, self._observed(group, machine))
-        if opened:
-            self._node.note_opened(group)
-        return opened
+    async def load_group(self, group: int, machine: Machine) -> None:
+        await asyncio.sleep(0)
+        self.engine.open_group(group, self._observed(group, machine))
+        self._node.note_opened(group)
 
     def create_group(self, group: int, configuration: Configuration, machine: Machine) -> None:
         if configuration.voters:

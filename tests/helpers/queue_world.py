@@ -453,12 +453,12 @@ class FakeConsensus:
     async def durable(self) -> None:
         await asyncio.sleep(0)
 
-    def open_group(self, group: int, machine: Any) -> bool:
+    async def load_group(self, group: int, machine: Any) -> None:
+        await asyncio.sleep(0)
         found = self.world.groups[group]
         known = found.machines if self.node_id in found.machines else found.others
         machine.restore(known[self.node_id].snapshot())
         known[self.node_id] = machine
-        return True
 
     def recovered_groups(self) -> dict[int, Any]:
         return {

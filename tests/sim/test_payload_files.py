@@ -85,3 +85,37 @@ def test_payloads_deleted_right_after_their_spill__are_reclaimed(restart):
         one.node.start()
     one.wait(10_000)
     assert 0 < one.file_bytes() <= FILE_OVERHEAD_BYTES  # A smaller file is not worth rewriting.
+
+
+def test_newest_messages_deleted_before_a_spill__every_spilled_range_is_readable():
+    one = OneNode()
+    payloads = one.node.engine.payloads
+    state, budget = payloads.groups[1], payloads.budget_bytes
+    one.propose(Send("kept", 1, (Message(bytes(1_000)),) * 5))
+    one.propose(Send("purged", 1, (Message(b"x"),) * 3))
+    one.propose(Purge("purged"))
+    payloads.budget_bytes = 1_000  # Other partitions use up the budget.
+    one.wait(1_500)
+    payloads.budget_bytes = budget
+    one.propose(Send("kept", 1, (Message(bytes(1_000)),) * 20))
+    assert state.machine.payloads.spilled == 29
+    assert state.gaps(0, 29) == []
+
+
+def test_backup_starts_while_a_compaction_waits__the_deleted_payloads_are_not_copied():
+    one = OneNode()
+    engine, payloads = one.node.engine, one.node.engine.payloads
+    state, payloads.file_bytes = payloads.groups[1], 50_000
+    for _ in range(20):
+        one.propose(Send("kept", 1, (Message(b"k"),)))
+        one.propose(Send("purged", 1, (Message(bytes(1_000)),) * 40))
+    one.wait(3_000)
+    payloads._rebuilding.acquire(lambda: None)  # Another partition's job is running.
+    for _ in range(2):
+        one.propose(Purge("purged"))
+    one.wait(5_000)
+    assert state.working
+    engine.snapshotter.export(state.group, lambda exported: exported.release())
+    payloads._rebuilding.release()
+    one.wait(10_000)
+    assert max(file.size for file in state.files) < 2 * payloads.file_bytes

@@ -434,6 +434,11 @@ class Host(GroupViews):
         self._arm()
         return opened
 
+    async def load_group(self, group: int, machine: Machine) -> None:
+        await asyncio.to_thread(self.engine.restore_machine, group, machine)
+        self.engine.start_recovered(group, machine)
+        self._arm()
+
     def leave_group(
         self, group: int, machine: Machine, log_end: tuple[int, int], left_at: int
     ) -> bool:

@@ -14,7 +14,7 @@ Apart from storage, the package is pure: it uses no asyncio, clock or randomness
 * `payload_files.py`: the payload files of one group, and which of them need work
 * `payload_builder.py`: builds one payload file from intact pages, local or remote
 * `payload_reader.py`: reads payloads from the files, or from other replicas
-* `copy_slot.py`: allows one in-memory copy of a large state at a time
+* `mutex.py`: a mutex for jobs that run on callbacks
 * `log_budget.py`: one memory limit for the logs of all groups
 * `levels.py`: checks the state machine version (feature level) for data, commands and upgrades
 * `ports.py`: the interfaces through which services use consensus

@@ -152,14 +152,22 @@ class Engine:
 
     def open_group(self, gid: int, machine: Machine) -> bool:
         """Start a Raft group from its log and snapshot on disk. Return False if it has no data."""
-        state = self.recovered.pop(gid, None)
-        if state is None:
+        if gid not in self.recovered:
             return False
-        if state.snapshot_index:
-            machine.restore(self.snapshots.load(gid, state.snapshot_index))
+        self.restore_machine(gid, machine)
+        self.start_recovered(gid, machine)
+        return True
+
+    def restore_machine(self, gid: int, machine: Machine) -> None:
+        """Load the snapshot of a group in `recovered` into `machine`. This may run in a thread."""
+        if index := self.recovered[gid].snapshot_index:
+            machine.restore(self.snapshots.load(gid, index))
+
+    def start_recovered(self, gid: int, machine: Machine) -> None:
+        """Start a group in `recovered`, after `restore_machine`."""
+        state = self.recovered.pop(gid)
         assert machine.level == state.configuration.feature_level, (gid, machine.level, state)
         self._start(state, machine)
-        return True
 
     @property
     def _is_idle(self) -> bool:

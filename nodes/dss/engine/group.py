@@ -37,7 +37,7 @@ class IncomingSnapshot(msgspec.Struct):
     replace: Callable[[], None] | None = None
     """Swaps the decoded state into the state machine. None until the snapshot is decoded."""
     holds_slot: bool = False
-    """True while the decoded state occupies the engine's `CopySlot`."""
+    """True while the decoded state occupies the engine's `Mutex`."""
     ready: bool = False
     """True once the snapshot is decoded and its last chunk is queued for the Raft core."""
 

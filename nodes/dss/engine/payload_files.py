@@ -12,8 +12,8 @@ import msgspec
 
 from dss.base.limits import KIB
 from dss.core.payloads import BUFFER_ENTRY_BYTES, LivePayloads, PayloadMachine
-from dss.engine.copy_slot import CopySlot
 from dss.engine.group import Group
+from dss.engine.mutex import Mutex
 from dss.storage.payloads import PayloadFile
 
 Range = tuple[int, int]
@@ -59,8 +59,8 @@ class GroupFiles:
         self.saved: tuple[int, LivePayloads] | None = None
         self.surveyed: LivePayloads | None = None
         """The value of `live` from which `repairs` and `compactions` were derived."""
-        self.writing = CopySlot()
-        self.reading = CopySlot()
+        self.writing = Mutex()
+        self.reading = Mutex()
         self.repairs: deque[Range] = deque()
         self.compactions: deque[Range] = deque()
         self.held_until_ms = self.kept_until_ms = self.retry_at_ms = 0

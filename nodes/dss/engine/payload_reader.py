@@ -60,7 +60,7 @@ class PayloadReader:
         self.chunk_bytes = limits.SNAPSHOT_CHUNK_BYTES
         self.damaged = 0
         self._cache: dict[_Page, Payloads] = {}
-        """Verified pages, least recently read first."""
+        """Verified pages, in the order in which they were read from disk."""
         self._cache_bytes = 0
         self._requests: dict[PayloadRequest, _Request] = {}
         self._next_ref = 0

@@ -17,6 +17,7 @@ import logging
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import pairwise
 from typing import TYPE_CHECKING, Final, cast
 
 from dss.base import limits
@@ -26,8 +27,8 @@ from dss.core.payloads import (
     PayloadMachine,
     split_payloads,
 )
-from dss.engine.copy_slot import CopySlot
 from dss.engine.group import Group
+from dss.engine.mutex import Mutex
 from dss.engine.payload_builder import FileBuilder
 from dss.engine.payload_files import GroupFiles, Range, Survey, survey
 from dss.engine.payload_reader import PayloadReader
@@ -69,7 +70,7 @@ class PayloadManager:
         self.spill_bytes_min = limits.PAYLOAD_SPILL_BYTES_MIN
         self.file_bytes = limits.PAYLOAD_FILE_BYTES
         self.spilled_bytes = self.repaired = 0
-        self._rebuilding = CopySlot()
+        self._rebuilding = Mutex()
         self._trash: list[PayloadFile] = []
         """Files that are no longer in use, but that a thread may still be reading."""
         self._maintain_at_ms = self._scrub_at_ms = 0
@@ -177,11 +178,12 @@ class PayloadManager:
         def work() -> None:
             for start, end in gaps:
                 inside = (item for item in payloads.items() if start < item[0] <= end)
-                after = start
-                for batch in split_payloads(inside, self.file_bytes):
-                    written.append(state.new_file(after, next(reversed(batch))))
+                batches = list(split_payloads(inside, self.file_bytes)) or [{}]
+                # The files cover the whole gap, so that a reader can tell deleted from lost.
+                bounds = [start, *(next(reversed(batch)) for batch in batches[:-1]), end]
+                for batch, (after, last) in zip(batches, pairwise(bounds), strict=True):
+                    written.append(state.new_file(after, last))
                     self.store.write(written[-1], batch)
-                    after = written[-1].through
             payloads.clear()
 
         def finish() -> None:
@@ -374,5 +376,7 @@ class PayloadManager:
             return None
         is_held = self._engine.hooks.now_ms() < state.held_until_ms
         live = state.live if replaced and through <= state.live.through and not is_held else None
+        if compact and live is None:
+            return None  # A backup has started. Keeping the deleted payloads would exhaust memory.
         size = None if replaced else self.file_bytes
         return FileBuilder(self._engine, state, after, through, live, size)

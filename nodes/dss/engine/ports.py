@@ -172,8 +172,8 @@ class Consensus(Protocol):
         """
         ...
 
-    def open_group(self, group: int, machine: Any) -> bool:
-        """Start a Raft group from its data on disk. Return False if it has no data there."""
+    async def load_group(self, group: int, machine: Any) -> None:
+        """Start one of the `recovered_groups`. A thread loads its snapshot into `machine`."""
         ...
 
     def recovered_groups(self) -> dict[int, Any]:

@@ -23,8 +23,8 @@ from dss.base import limits
 from dss.core.machine import PreparedMachine, SnapshotData
 from dss.core.raft import effects as fx
 from dss.core.raft.messages import SnapshotChunk
-from dss.engine.copy_slot import CopySlot
 from dss.engine.group import Group, IncomingSnapshot
+from dss.engine.mutex import Mutex
 from dss.engine.payload_files import Range
 from dss.storage.snapshots import SnapshotReceiver, SnapshotStore
 
@@ -63,7 +63,7 @@ def _identity(chunk: SnapshotChunk) -> tuple[int, int, int, int]:
 class SnapshotInstaller:
     """Receives and installs snapshots from the leader, for all Raft groups on this node."""
 
-    def __init__(self, engine: Engine, store: SnapshotStore, slot: CopySlot) -> None:
+    def __init__(self, engine: Engine, store: SnapshotStore, slot: Mutex) -> None:
         self._slot = slot
         self._engine = engine
         self._store = store

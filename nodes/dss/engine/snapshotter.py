@@ -15,8 +15,8 @@ from dss.core.raft import effects as fx
 from dss.core.raft.membership import effective_configuration
 from dss.core.raft.messages import Configuration, SnapshotChunk, SnapshotResponse
 from dss.engine import levels
-from dss.engine.copy_slot import CopySlot
 from dss.engine.group import Group
+from dss.engine.mutex import Mutex
 from dss.engine.snapshot_installer import SnapshotInstaller, is_last
 from dss.storage.snapshots import SnapshotStore
 
@@ -97,7 +97,7 @@ class Snapshotter:
         """A high write volume triggers no snapshots until `wal.bytes_written` reaches this
         value.
         """
-        self._slot = CopySlot()
+        self._slot = Mutex()
         self._installer = SnapshotInstaller(engine, store, self._slot)
 
     def take_if_due(self, group: Group) -> None:

@@ -7,7 +7,7 @@ A node divides its memory limit as follows:
     requests in flight    1/8
     buffered payloads     half as much as the logs, from feature level 4 (engine/payloads.py)
     capacity              the rest: the indexes of all partitions, plus a snapshot of the largest
-                          (engine/copy_slot.py). Below feature level 4, it also holds all payloads.
+                          (engine/snapshotter.py). Below feature level 4, it also holds payloads.
 
 Memory usage is estimated from the partitions' contents, because the process's resident size (RSS)
 does not fall reliably when messages are deleted. The RSS corrects that estimate in two ways:

@@ -88,14 +88,16 @@ class Partitions:
         self._forwarder = Forwarder(consensus, transport, view, self._me, self.machines)
 
     async def start(self) -> None:
-        """Open the partitions found on disk, yielding after each so that peers are still served."""
+        """Open the partitions found on disk. Those that are open are served meanwhile."""
         self._loop = asyncio.get_running_loop()
         self._forwarder.start()
         self._consensus.on_role(self._role_changed)
         for group in sorted(self._consensus.recovered_groups()):
             if group >= FIRST_PARTITION_GROUP:
-                self._open(group_partition(GroupId(group)))
-                await asyncio.sleep(0)
+                partition = group_partition(GroupId(group))
+                machine = self.new_machine(partition)
+                await self._consensus.load_group(group, machine)
+                self.adopt(partition, machine)
         self._opened = True
         self._view.on_change(self._view_changed)
         self._view_changed()
@@ -308,11 +310,6 @@ class Partitions:
 
     def new_machine(self, partition: int) -> QueueMachine:
         return QueueMachine(partition)
-
-    def _open(self, partition: int) -> None:
-        machine = self.new_machine(partition)
-        if self._consensus.open_group(partition_group(partition), machine):
-            self.adopt(partition, machine)
 
     def join(self, partition: int) -> None:
         """Create an empty local replica of `partition`, which the partition's leader then fills."""

@@ -717,7 +717,7 @@ def test_start_with_data__yields_between_partitions_and_is_ready_only_after_the_
         consensus = world.nodes["queue-1"].consensus
         recovered = {int(partition_group(partition)): None for partition in before.machines}
         monkeypatch.setattr(consensus, "recovered_groups", lambda: recovered)
-        monkeypatch.setattr(consensus, "open_group", lambda group, machine: True)
+        monkeypatch.setattr(consensus, "load_group", lambda group, machine: asyncio.sleep(0))
         again = queue_partitions.Partitions(
             consensus, world.nodes["queue-1"].transport, services[0]._view,
             world.configs["queue-1"],

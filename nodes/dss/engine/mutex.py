@@ -1,9 +1,4 @@
-"""A mutex for jobs that hold an in-memory copy of a large state machine.
-
-Saving a snapshot, exporting one for a backup and installing one from the leader each need about as
-much memory as the state itself. Because only one such job runs at a time, a node needs spare memory
-for only one copy of its largest Raft group's state.
-"""
+"""A mutex for jobs that run on callbacks instead of coroutines."""
 
 from __future__ import annotations
 
@@ -11,11 +6,8 @@ from collections import deque
 from collections.abc import Callable
 
 
-class CopySlot:
-    """A FIFO mutex for jobs that copy a large state machine in memory.
-
-    Each job calls `release` once it has freed its copy.
-    """
+class Mutex:
+    """A FIFO mutex. Each job calls `release` when it has finished."""
 
     def __init__(self) -> None:
         self.busy = False
@@ -30,7 +22,7 @@ class CopySlot:
             start()
 
     def release(self) -> None:
-        assert self.busy, "the copy slot was released twice"
+        assert self.busy, "the mutex was released twice"
         if self._waiting:
             self._waiting.popleft()()
         else:
