@@ -74,9 +74,8 @@ class HttpTransport:
             raise Invalid(
                 f"{operation.method} {path}: the request cannot be encoded: {error}"
             ) from error
-        reply = await self._send(
-            operation.method, path, parts, args.get("wait_ms", operation.wait_ms)
-        )
+        wait_ms = args.get("wait_ms", operation.wait_ms)
+        reply = await self._send(operation.method, path, parts, wait_ms)
         return reply.status, operation.codec.decode(reply) if reply.status < 300 else _document(
             reply
         )

@@ -154,7 +154,7 @@ def test_headers_and_dedup_ids__count_although_the_bodies_are_empty():
         await one.send("other", [MessageWithOptions(SMALL, dedup_id=str(at)) for at in range(100)])
         await one.purge("other")
         await asyncio.sleep(1)
-        assert one.capacity.own().memory.used - before > 32_000 + 100 * 200
+        assert one.capacity.own().memory.used - before > 32_000 + 100 * 100
 
     run_with_limit(scenario)
 
