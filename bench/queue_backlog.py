@@ -141,7 +141,7 @@ async def _drain(client: Client, count: int, advance: Advance) -> tuple[float, f
     seen = bytearray(count)
     first_at = last_at = 0.0
 
-    def on_ack(bodies: Sequence[bytes]) -> None:
+    def on_ack(bodies: Sequence[Any]) -> None:
         nonlocal first_at, last_at
         for body in filter(None, bodies):
             seen[int.from_bytes(body[:NUMBER_BYTES])] = 1

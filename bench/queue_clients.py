@@ -52,7 +52,7 @@ FILL_BATCH = 100
 FILL_CONCURRENCY = 10
 
 Body = bytes | dict[str, Any]
-OnAck = Callable[[Sequence[bytes]], None]
+OnAck = Callable[[Sequence[Body]], None]
 """The callback that a consumer calls with the bodies of the messages it is acknowledging."""
 
 
@@ -151,7 +151,7 @@ class Consumer:
         self._pipe = pipe
         self._work: asyncio.Task[None] | None = None
         self._loop = asyncio.get_running_loop()
-        self._bodies: list[bytes] = []
+        self._bodies: list[Any] = []
         self._is_json = False
 
     async def consume(self, **load: Any) -> None:
@@ -164,7 +164,7 @@ class Consumer:
         while self._work.cancel():  # a client can swallow a cancellation that races a timeout
             await asyncio.wait([self._work], timeout=1.0)
 
-    def _on_ack(self, bodies: Sequence[bytes]) -> None:
+    def _on_ack(self, bodies: Sequence[Body]) -> None:
         """Buffer acked messages, to report their latencies to the producer in one pipe write."""
         if not self._bodies:
             self._loop.call_soon(self._report_latencies)
@@ -174,7 +174,9 @@ class Consumer:
         now_ns = time.monotonic_ns()
         bodies, self._bodies = self._bodies, []
         if self._is_json:
-            sent_ns = [msgspec.json.decode(body)["sent_ns"] for body in bodies]
+            if isinstance(bodies[0], bytes):  # Only DSS's SDK decodes JSON itself.
+                bodies = list(map(msgspec.json.decode, bodies))
+            sent_ns = [body["sent_ns"] for body in bodies]
         else:
             sent_ns = [_TIMESTAMP.unpack_from(body)[0] for body in bodies]
         latencies_us = array("I", [(now_ns - each) // 1_000 for each in sent_ns])

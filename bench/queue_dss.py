@@ -49,7 +49,7 @@ class Client:
         self._queue = cache(self._client.queue)
 
     async def close(self) -> None:
-        await self._client.close()
+        await self._client.aclose()
 
     async def send(self, queue: str, body: Body, **options: Any) -> None:
         while True:
@@ -71,7 +71,7 @@ class Client:
             receivers = range(load.in_flight // load.batch)  # the same prefetch as the peers
             await asyncio.gather(*(_batches(queue, load.batch, on_ack) for _ in receivers))
         async for message in queue.consume(load.in_flight):
-            on_ack([message.data])
+            on_ack([message.body_bytes or message.body])
 
 
 async def _batches(queue: Queue, batch: int, on_ack: OnAck) -> None:
