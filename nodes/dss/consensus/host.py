@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import random
 import time
 from collections.abc import Awaitable, Callable, Sequence
@@ -58,6 +59,7 @@ SPARE_EVERY_BYTES: Final = limits.WAL_SEGMENT_BYTES // 2
 
 A timer also does this work, but under load a segment can fill up long before the timer fires.
 """
+_YIELD_CPU: Final = getattr(os, "sched_yield", None)
 
 
 class Host(GroupViews):
@@ -231,7 +233,7 @@ class Host(GroupViews):
                     return
                 self.engine.sync()
                 self._record_sync()
-            self.engine.finish()
+            self.engine.finish(_YIELD_CPU)
             self._arm()
         except Exception as error:
             self._on_fatal_error(error)
@@ -246,7 +248,7 @@ class Host(GroupViews):
             return
         self._record_sync()
         try:
-            self.engine.finish()
+            self.engine.finish(_YIELD_CPU)
             self._arm()
         except Exception as failure:
             self._on_fatal_error(failure)

@@ -475,17 +475,24 @@ class Engine:
         """Make all WAL writes durable. If this raises StorageFailed, the node must stop."""
         self.wal.sync()
 
-    def finish(self) -> None:
+    def finish(self, yield_cpu: Callable[[], None] | None = None) -> None:
         """Finish a group commit after the fsync.
 
         Send the Raft messages that waited for the fsync, apply committed entries, and respond to
         clients.
+
+        Args:
+            yield_cpu: called between a follower's response and its applying of entries. Linux runs
+                a woken process on the waker's CPU, so a leader on the same machine would otherwise
+                wait until the follower has applied them.
         """
         after_sync, self.after_sync = self.after_sync, []
         if after_sync:
             for peer, message in after_sync:
                 self.hooks.send(peer, message)
             self.hooks.flush()
+            if self._to_apply and yield_cpu is not None:
+                yield_cpu()
         appended, self._appended = self._appended, []
         for group in appended:
             upto, group.synced_upto = group.synced_upto, None
