@@ -589,8 +589,8 @@ QUEUE_EXPIRES_MS_MIN: Final = 60_000
 expire during a node restart or a long poll.
 """
 COMPACT_BATCH_ITEMS_MIN: Final = 8
-"""The fewest messages without options that are sent as one list of bodies, and the fewest receipts
-that are acknowledged as ranges. Fewer are cheaper to encode individually.
+"""The fewest messages that are sent as one batch, and the fewest receipts that are acknowledged as
+ranges. Fewer are cheaper to encode individually.
 """
 SWEEP_WAIT_MS: Final = 600_000
 """How long the CLI, and the SDK over HTTP, wait for a purge, redrive or drop of a whole queue."""

@@ -46,17 +46,18 @@ def json_text(value: Any, subject: str = "body") -> bytes:
 def _is_plain(value: Any) -> bool:
     """Return True if the value contains only basic JSON types, with no NaN or Infinity."""
     kind = type(value)
-    if kind in _SAFE:
-        return True
-    if kind is float:
-        return math.isfinite(value)
+    # Plain loops are twice as fast as `all` and `map` for the small containers of a typical value.
     if kind is dict:
-        if not _NAMES.issuperset(map(type, value)):
-            return False
-        value = value.values()
-    elif kind is not list and kind is not tuple:
-        return False
-    return _SAFE.issuperset(map(type, value)) or all(map(_is_plain, value))
+        for name, part in value.items():
+            if type(name) is not str or not (type(part) in _SAFE or _is_plain(part)):
+                return False
+        return True
+    if kind is list or kind is tuple:
+        for part in value:  # noqa: SIM110
+            if not (type(part) in _SAFE or _is_plain(part)):
+                return False
+        return True
+    return math.isfinite(value) if kind is float else kind in _SAFE
 
 
 def _check(value: Any) -> None:

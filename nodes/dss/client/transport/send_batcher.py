@@ -1,4 +1,4 @@
-"""Producer batching: concurrent sends without options are combined into one request.
+"""Producer batching: concurrent sends are combined into one request.
 
 Each caller gets the result that its send would have had alone. A batch costs the nodes a fraction
 of what the same messages cost as single sends.
@@ -8,9 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import copy
+import math
 from collections.abc import Awaitable, Sequence
 from functools import partial
 from typing import Any, Final
+
+import msgspec
 
 from dss.base.compact_encoding import sent_ids
 from dss.base.errors import DssError, Invalid
@@ -20,10 +23,12 @@ from dss.client.transport.base import LateResponseHandler, Response
 from dss.client.transport.stream import Stream
 
 BYTES_MAX: Final = BODY_BYTES_MAX // 2
-"""The limit on a batch's total body size. It leaves space in the request for the other fields."""
+"""The limit on a batch's size. It leaves space in the request for the framing."""
 DISABLED_S: Final = 10.0
 """How long batching stays off after a node has rejected a batch, as older releases do."""
 _PLURAL: Final = {"body_json": "bodies_json", "body_bytes": "bodies_bytes"}
+
+_encode: Final = msgspec.msgpack.Encoder().encode
 
 _Send = tuple[dict[str, Any], "asyncio.Future[Response]"]
 
@@ -37,28 +42,29 @@ class SendBatcher:
     def __init__(self, stream: Stream) -> None:
         self.stream = stream
         self._sends: list[_Send] = []
-        """The sends of the current batch. They have the same queue and the same kind of body."""
-        self._queue = self._field = ""
-        self._bytes = 0
+        """The sends of the current batch. They have the same queue."""
+        self._queue = ""
+        self._bytes = 0.0
         self._disabled_until_s = 0.0
 
     def request(
         self, op: str, args: dict[str, Any], on_late_response: LateResponseHandler | None = None
     ) -> Awaitable[Response]:
-        """If the request sends one message without options, batch it. Otherwise send it now."""
-        field = "body_bytes" if "body_bytes" in args else "body_json"
-        loop = self.stream.loop
-        if loop is None or len(args) > 2 or field not in args or len(args[field]) > BYTES_MAX:
+        """If the request sends one message, batch it. Otherwise send it now."""
+        loop, size = self.stream.loop, _message_size(args)
+        if loop is None or size > BYTES_MAX:
             self.flush()  # the request must not overtake earlier sends
             return self.stream.request(op, args, on_late_response)
-        queue, size = args["queue"], len(args[field])
+        if type(args.get("headers")) is dict:  # the caller may change it before the flush
+            args["headers"] = args["headers"].copy()
+        queue = args["queue"]
         if (
-            (queue, field) != (self._queue, self._field)
+            queue != self._queue
             or self._bytes + size > BYTES_MAX
             or len(self._sends) == BATCH_ITEMS_MAX
         ):
             self.flush()
-            self._queue, self._field = queue, field
+            self._queue = queue
         if not self._sends:
             loop.call_soon(self.flush)
         future: asyncio.Future[Response] = loop.create_future()
@@ -75,8 +81,7 @@ class SendBatcher:
         if len(sends) < COMPACT_BATCH_ITEMS_MIN or clock_s() < self._disabled_until_s:
             self._send_singly(sends)
             return
-        field = self._field
-        batch = {"queue": self._queue, _PLURAL[field]: [args[field] for args, _ in sends]}
+        batch = {"queue": self._queue, **_batch_fields([args for args, _ in sends])}
         try:
             self.stream.submit("send", batch).add_done_callback(partial(self._on_response, sends))
         except DssError as error:
@@ -105,6 +110,31 @@ class SendBatcher:
             else:
                 send[1].set_result(response)
         self._send_singly(refused)
+
+
+def _message_size(args: dict[str, Any]) -> float:
+    """Return the size of a request that sends one message, or infinity for any other request."""
+    body = args.get("body_json") or args.get("body_bytes")
+    if body is None:
+        return math.inf
+    if len(args) == 2:
+        return len(body)
+    try:
+        return len(_encode(args))
+    except (TypeError, ValueError, OverflowError):  # the stream reports it to the caller
+        return math.inf
+
+
+def _batch_fields(messages: list[dict[str, Any]]) -> dict[str, Any]:
+    """Return the most compact request field that can hold `messages`."""
+    if max(map(len, messages)) == 2:
+        for field, plural in _PLURAL.items():
+            if None not in (bodies := [args.get(field) for args in messages]):
+                return {plural: bodies}
+    copies = list(map(dict.copy, messages))
+    for args in copies:
+        del args["queue"]
+    return {"messages": copies}
 
 
 def _split_response(status: int, body: Any, count: int) -> Sequence[Response]:

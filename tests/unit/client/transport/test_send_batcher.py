@@ -7,7 +7,7 @@ import asyncio
 import pytest
 from stream_node import FakeNode, run_with_fake_node
 
-from dss.base.errors import Indeterminate, Overloaded
+from dss.base.errors import Indeterminate, Invalid, Overloaded
 from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX
 from dss.client import Closed
 from dss.client.queues.queue import Queue
@@ -51,18 +51,43 @@ def test_ten_tasks__one_request_and_each_has_its_id(response, bodies, field) -> 
 
 def test_other_sends_in_between__order_is_preserved() -> None:
     async def scenario(node: FakeNode, queue: Queue) -> None:
-        node.responses = [BATCH_RESPONSE, *SINGLE_RESPONSES[:4], BATCH_RESPONSE]
+        node.responses = [BATCH_RESPONSE, *SINGLE_RESPONSES[:2], BATCH_RESPONSE]
         other = Queue(queue._channel, "other")
-        last = [queue.send(b"a", key="k"), queue.send(b"b"), queue.send(1), other.send(2)]
-        await asyncio.gather(*map(queue.send, TEN), *last, queue.send_many(TEN))
+        last = [other.send(b"a"), queue.send(b"b"), queue.send_many(TEN)]
+        await asyncio.gather(*map(queue.send, TEN), *last)
         assert [args for _, args in node.requests] == [
             {"queue": "q", "bodies_bytes": TEN},
-            {"queue": "q", "body_bytes": b"a", "key": "k"},
+            {"queue": "other", "body_bytes": b"a"},
             {"queue": "q", "body_bytes": b"b"},
-            {"queue": "q", "body_json": b"1"},
-            {"queue": "other", "body_json": b"2"},
             {"queue": "q", "bodies_bytes": TEN},
         ]
+
+    connected(scenario)
+
+
+def test_sends_with_options__share_a_batch_and_keep_the_headers_that_they_had() -> None:
+    async def scenario(node: FakeNode, queue: Queue) -> None:
+        node.responses = [BATCH_RESPONSE]
+        headers = {}
+
+        async def send(number):
+            headers["n"] = str(number)
+            return await queue.send(number, headers=headers)
+
+        assert await asyncio.gather(*map(send, range(9)), queue.send(b"plain")) == IDS
+        messages = [{"body_json": TEN[n], "headers": {"n": str(n)}} for n in range(9)]
+        batch = {"queue": "q", "messages": [*messages, {"body_bytes": b"plain"}]}
+        assert node.requests == [("send", batch)]
+
+    connected(scenario)
+
+
+def test_option_that_cannot_be_encoded__fails_only_its_own_send() -> None:
+    async def scenario(node: FakeNode, queue: Queue) -> None:
+        node.responses = [BATCH_RESPONSE]
+        sends = [queue.send(b"x", key=object()), *map(queue.send, TEN)]
+        error, *ids = await asyncio.gather(*sends, return_exceptions=True)
+        assert (type(error), ids) == (Invalid, IDS)
 
     connected(scenario)
 
