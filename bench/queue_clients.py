@@ -25,7 +25,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
 from functools import partial
-from itertools import cycle
+from itertools import count, cycle
 from typing import Any, Final, Protocol
 
 import msgspec
@@ -40,7 +40,7 @@ _ORDER: Final = {
         {"sku": f"SKU-{number}", "quantity": 2, "price_cents": 1_999, "title": "Cotton shirt, blue"}
         for number in range(1_001, 1_004)
     ],
-    "note": "Leave at the front desk",
+    "note": "Leave at the front desk if nobody answers",
 }
 """The JSON body. With its timestamp, it encodes to about 400 bytes."""
 _HEADERS: Final = {"trace-id": "4bf92f3577b34da6a3ce929d0e0e4736", "tenant": "tenant-17"}
@@ -134,10 +134,11 @@ def _new_body(size: int | None) -> Body:
 def _option_factory(option: str | None) -> Callable[[], dict[str, Any]]:
     """Return a function that returns the options of the next message."""
     keys = cycle(f"customer-{number}" for number in range(KEYS))
+    prefix, numbers = str(uuid.uuid4())[:-12], count()
     factories: dict[str | None, Callable[[], dict[str, Any]]] = {
         None: dict,
         "headers": lambda: {"headers": dict(_HEADERS)},
-        "dedup_id": lambda: {"dedup_id": str(uuid.uuid4())},
+        "dedup_id": lambda: {"dedup_id": f"{prefix}{next(numbers):012x}"},
         "key": lambda: {"key": next(keys)},
     }
     return factories[option]

@@ -42,7 +42,7 @@ from dss.core.queueing.commands import (
     Withdraw,
     Withdrawn,
     decode_payload,
-    encode_payload,
+    encode_payloads,
 )
 from dss.core.queueing.records import BACKLOG_LEVEL, QUEUES_LEVEL, with_dead_headers
 from simulation.queueing.queue_model import (
@@ -243,7 +243,7 @@ class PartitionModel:
             priority=item.priority,
             headers=sent.headers,
         )
-        self.sent[self._newest] = encode_payload(sent)
+        [self.sent[self._newest]] = encode_payloads([sent])
         queue.add(self._newest, message, now_ms)
         return self._newest
 

@@ -14,8 +14,8 @@ Bodies are msgpack bytes: `body_json` holds JSON text (`body` over HTTP), and `b
 binary data (`body_base64` over HTTP). A received message has the field that it was sent with.
 
 Requests in one WebSocket message that have the same op, queue and options go to the queue service
-as one batch. For example, 64 concurrent sends from one process cost one Raft log entry instead of
-64. Each request still gets the same response as it would without batching.
+as one batch, and sends are even merged across connections (queue_stream_sends.py). Each request
+still gets the same response as it would without batching.
 
 A client that sends the header `DSS-Leader-Hints` also gets pushes of `{queue, leader}`, which
 name the node to which it should send the queue's requests. A client may ignore them.
@@ -34,7 +34,7 @@ import msgspec
 from dss.api import queue_compact, queue_operations
 from dss.api.problem import check_name, field_error
 from dss.api.queue_operations import OPERATIONS, SETTLEMENTS, NoArgs
-from dss.api.queue_schemas import BatchResults, parse_receipts, render_sent, render_settled
+from dss.api.queue_schemas import BatchResults, parse_receipts, render_settled
 from dss.api.queue_stream_schemas import (
     SETTLEMENT_ARGS,
     CancelArgs,
@@ -45,13 +45,14 @@ from dss.api.queue_stream_schemas import (
     render_received,
     render_stream_body,
 )
+from dss.api.queue_stream_sends import SendBatches, SendRequest
 from dss.api.routes import Route
 from dss.api.stream import StreamConnection, session_handler
 from dss.api.stream_dispatch import Op, StreamDispatcher
-from dss.base.errors import Invalid, Overloaded, RemoteError, TooLarge
+from dss.base.errors import Invalid, TooLarge
 from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX, QUEUES_MAX
 from dss.core.machine import Result
-from dss.services.queues.base import AnyMessage, Bodies, Outcome
+from dss.services.queues.base import Outcome
 from dss.services.queues.leased import Leased
 from dss.services.queues.service import QueueService
 
@@ -63,8 +64,8 @@ HINT_INTERVAL_S: Final = 1.0
 class _Request(msgspec.Struct, frozen=True, gc=False):
     """One client request within a batch of requests that go to the queue service together.
 
-    `items` depends on the operation. It holds the messages of a send request, or the receipts of an
-    ack, nack, etc. For a request to receive up to n messages, it is `range(n)`.
+    `items` depends on the operation. It holds the receipts of an ack, nack, etc. For a request to
+    receive up to n messages, it is `range(n)`.
     """
 
     request_id: int
@@ -76,12 +77,11 @@ class _Request(msgspec.Struct, frozen=True, gc=False):
 class _Batch:
     """Requests that arrived in one WebSocket message, and are executed by one QueueService call."""
 
-    __slots__ = ("bytes", "items", "requests")
+    __slots__ = ("items", "requests")
 
     def __init__(self) -> None:
         self.requests: list[_Request] = []
         self.items = 0
-        self.bytes = 0
 
 
 _BatchKey = tuple[str, str, tuple[Any, ...]]
@@ -91,11 +91,13 @@ _BatchKey = tuple[str, str, tuple[Any, ...]]
 class QueueStream(StreamDispatcher):
     """Handles the queue requests of one WebSocket connection."""
 
-    def __init__(self, service: QueueService, connection: StreamConnection) -> None:
+    def __init__(
+        self, service: QueueService, sends: SendBatches, connection: StreamConnection
+    ) -> None:
         super().__init__(connection)
         self._service = service
+        self._sends = sends
         compact = connection.compact
-        self._render_sent = queue_compact.render_sent if compact else render_sent
         self._render_settled = queue_compact.render_settled if compact else render_settled
         self._render_received = queue_compact.render_received if compact else render_received
         self._batches: dict[_BatchKey, _Batch] = {}
@@ -130,8 +132,9 @@ class QueueStream(StreamDispatcher):
             check_name(args.queue)
             self.connection.respond(request_id, 200, BatchResults([]))
             return False
-        request = _Request(request_id, messages, single)
-        return self._add_to_batch(("send", args.queue, ()), request, size)
+        self._sends.add(args.queue, SendRequest(self, request_id, messages, single), size)
+        self._hint_leader(args.queue)
+        return True
 
     def _receive(self, request_id: int, args: ReceiveArgs, size: int) -> bool:
         request = _Request(request_id, range(args.max), wait_ms=args.wait_ms)
@@ -194,11 +197,11 @@ class QueueStream(StreamDispatcher):
 
     # --- batches ------------------------------------------------------------------------------
 
-    def _add_to_batch(self, key: _BatchKey, request: _Request, size: int = 0) -> bool:
+    def _add_to_batch(self, key: _BatchKey, request: _Request) -> bool:
         """Add a request to the pending batch for `key`, which is (operation, queue, options).
 
-        A batch has the same item and byte limits as an HTTP request. If the new request does not
-        fit, start executing the pending batch, and put the request in a new one.
+        A batch has the same item limit as an HTTP request. If the new request does not fit,
+        start executing the pending batch, and put the request in a new one.
 
         Raises:
             Invalid: the queue's name is invalid.
@@ -207,20 +210,18 @@ class QueueStream(StreamDispatcher):
         if batch is None:
             check_name(key[1])
             batch = self._batches[key] = _Batch()
-        elif batch.items + count > BATCH_ITEMS_MAX or batch.bytes + size > BODY_BYTES_MAX:
+        elif batch.items + count > BATCH_ITEMS_MAX:
             self._start_batch(key, batch.requests)
             batch = self._batches[key] = _Batch()
         batch.requests.append(request)
         batch.items += count
-        batch.bytes += size
         return True
 
     def after_message(self) -> None:
         """Start executing the request batches collected from one incoming WebSocket message."""
         batches, self._batches = self._batches, {}
         for key, batch in batches.items():
-            if self.connection.wants_hints:
-                self._hint_leader(key[1])
+            self._hint_leader(key[1])
             if key[0] == "ack" and _is_followed_by_poll(batches):
                 (request,) = batch.requests
                 self.spawn([request.request_id], self._run_piggybacked_ack(key[1], request))
@@ -229,6 +230,8 @@ class QueueStream(StreamDispatcher):
 
     def _hint_leader(self, queue: str) -> None:
         """Tell the client which node leads the queue, unless this node does."""
+        if not self.connection.wants_hints:
+            return
         now_s = self._loop.time()
         if now_s < self._hint_due_s.get(queue, now_s):
             return
@@ -241,9 +244,7 @@ class QueueStream(StreamDispatcher):
     def _start_batch(self, key: _BatchKey, requests: list[_Request]) -> None:
         op, queue, options = key
         request_ids = [request.request_id for request in requests]
-        if op == "send":
-            self.spawn(request_ids, self._run_send(queue, requests))
-        elif op == "receive" and len(requests) == 1:
+        if op == "receive" and len(requests) == 1:
             cancelled = self._batched_receives.pop(request_ids[0])
             self._start_poll(queue, options[0], requests[0], skip=cancelled)
         elif op == "receive":
@@ -251,45 +252,6 @@ class QueueStream(StreamDispatcher):
             self.spawn(request_ids, work, cancel_on_disconnect=True)
         else:
             self.spawn(request_ids, self._run_settle(op, queue, options, requests))
-
-    async def _run_send(self, queue: str, requests: list[_Request]) -> None:
-        """Send the messages of several requests to the queue as one batch.
-
-        If the batch is invalid or the queue is too full for it, retry the requests one by one, so
-        that one request cannot make the others fail.
-        """
-        retry_separately = []
-        try:
-            outcomes = await self._send_batch(queue, _messages(requests))
-        except Invalid:  # nothing was sent
-            if len(requests) == 1:
-                raise
-            retry_separately = requests
-        else:
-            # Each request needs an outcome of its own, so expand a range of outcomes only once.
-            if len(outcomes) == len(requests):
-                outcomes = list(outcomes)
-            for request, own in _split_outcomes(requests, outcomes):
-                if own[0].status >= 400 and len(requests) > 1 and _all_overloaded(own):
-                    retry_separately.append(request)
-                else:
-                    self.finish(request.request_id, *self._render_sent(own, request.single))
-        # Retry in sequence, so that each send sees the queue length after the previous one.
-        for request in retry_separately:
-            try:
-                outcomes = await self._send_batch(queue, request.items)
-            except Invalid as error:
-                self.finish(request.request_id, error.status, error.body())
-            else:
-                self.finish(request.request_id, *self._render_sent(outcomes, request.single))
-
-    async def _send_batch(self, queue: str, messages: Sequence[AnyMessage]) -> Sequence[Outcome]:
-        try:
-            return await self._service.send(queue, messages)
-        except RemoteError as error:
-            if error.status != Overloaded.status:
-                raise
-            return [Outcome(error.status, error.body())] * len(messages)
 
     async def _run_settle(
         self, op: str, queue: str, options: tuple[Any, ...], requests: list[_Request]
@@ -375,7 +337,7 @@ def stream_route(service: QueueService) -> Route:
     return Route(
         method="GET",
         path=PATH,
-        handler=session_handler(partial(QueueStream, service)),
+        handler=session_handler(partial(QueueStream, service, SendBatches(service))),
         status=101,
         errors=(400, 503),
         summary="Open a WebSocket that carries msgpack arrays of [request_id, op, args]",
@@ -404,27 +366,6 @@ def _items(requests: Sequence[_Request]) -> list[Any]:
     for request in requests:
         items += request.items
     return items
-
-
-def _messages(requests: Sequence[_Request]) -> Sequence[AnyMessage]:
-    """Concatenate the messages of several send requests.
-
-    If every request holds a `Bodies` (a compact list of messages without headers or options), the
-    result is a `Bodies` too. Mixing JSON and binary bodies gives an ordinary list instead.
-    """
-    first = requests[0].items
-    if type(first) is not Bodies:
-        return _items(requests)
-    bodies: list[bytes] = []
-    for request in requests:
-        if type(request.items) is not Bodies or request.items.base64 != first.base64:
-            return _items(requests)
-        bodies += request.items.bodies
-    return Bodies(bodies, first.base64)
-
-
-def _all_overloaded(outcomes: Sequence[Outcome]) -> bool:
-    return all(outcome.status == Overloaded.status for outcome in outcomes)
 
 
 def _split_outcomes(

@@ -186,9 +186,12 @@ class StreamDispatcher:
     ) -> None:
         try:
             await work
-            return
         except Exception as exception:
-            error = _to_client_error(exception)
+            self.fail(request_ids, exception)
+
+    def fail(self, request_ids: Sequence[int], exception: Exception) -> None:
+        """Respond with an error to those of `request_ids` that are still pending."""
+        error = _to_client_error(exception)
         body = error.body()
         for request_id in request_ids:
             if request_id in self._sizes:

@@ -14,7 +14,7 @@ from dss.api.backup import routes
 from dss.base.ids import partition_group
 from dss.consensus import export
 from dss.consensus.level_upgrader import LevelUpgrader
-from dss.core.queueing.commands import Configure, Message, QueueSettings, Send, encode_payload
+from dss.core.queueing.commands import Configure, Message, QueueSettings, Send, encode_payloads
 from dss.core.queueing.machine import QueueMachine
 from dss.observe.metrics import Registry
 from dss.storage.payloads import decode_file
@@ -22,7 +22,7 @@ from dss.topology.nodes import NodeConfig
 
 PARTITION = partition_group(0)
 MESSAGES = tuple(Message(bytes([n]) * 1_000) for n in range(1, 21))
-PAYLOADS = dict(enumerate(map(encode_payload, MESSAGES), 1))
+PAYLOADS = dict(enumerate(encode_payloads(MESSAGES), 1))
 
 
 async def spilled_partition(world):

@@ -17,11 +17,13 @@ from dss.api import stream_dispatch
 from dss.api.app import drain
 from dss.api.auth import Guard
 from dss.api.queue_stream import PATH
+from dss.api.queue_stream_sends import SendBatches, SendRequest
 from dss.api.stream import drain_streams
 from dss.base.errors import Conflict, Invalid, NotFound
 from dss.base.limits import BODY_BYTES_MAX, STREAM_IN_FLIGHT_MAX
 from dss.client import Message, connect
 from dss.core.queueing.commands import QueueSettings
+from dss.services.queues.base import SentRange
 from dss.topology.nodes import TokenSpec
 
 
@@ -596,3 +598,41 @@ def test_sdk_body_that_python_cannot_decode__is_returned_as_text() -> None:
         assert (message.body, message.data) == (None, b"[1e400]")
 
     run_with_queue_servers(scenario)
+
+
+def test_sends_of_two_connections__share_a_command_and_an_invalid_one_fails_alone() -> None:
+    class Connection:
+        compact = False
+
+        def __init__(self):
+            self.connection, self.responses = self, []
+
+        def spawn(self, request_ids, work):
+            tasks.append(asyncio.create_task(work))
+
+        def finish(self, request_id, status, body):
+            self.responses.append(body.id)
+
+        def fail(self, request_ids, error):
+            self.responses.append(error)
+
+    class Service:
+        async def send(self, queue, messages):
+            calls.append(list(messages))
+            if "bad" in messages:
+                raise Invalid("bad")
+            return SentRange(0, range(10 * len(calls), 10 * len(calls) + len(messages)))
+
+    async def send_together(*messages):
+        batches, connections = SendBatches(Service()), [Connection() for _ in messages]
+        for connection, message in zip(connections, messages, strict=True):
+            batches.add("q", SendRequest(connection, 1, [message], True), 1)
+        await asyncio.gather(*tasks)
+        return [response for each in connections for response in each.responses]
+
+    tasks, calls = [], []
+    assert asyncio.run(send_together("a", "b")) == ["0-10", "0-11"]
+    assert calls == [["a", "b"]]
+    tasks, calls = [], []
+    error, sent = asyncio.run(send_together("bad", "b"))
+    assert (type(error), sent) == (Invalid, "0-30")

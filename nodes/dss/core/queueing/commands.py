@@ -8,6 +8,7 @@ Commands are written to the Raft log with their field names, so fields must not 
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from itertools import repeat
 from typing import Annotated, ClassVar
 
@@ -130,13 +131,14 @@ class Message(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
 
 
 _encode_message = msgspec.msgpack.Encoder().encode
+_split_array = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 decode_payload = msgspec.msgpack.Decoder(Message).decode
 
 
-def encode_payload(message: Message) -> bytes:
-    """Encode `message` as the payload that a partition stores."""
-    # Copy the result, because msgspec allocates up to 1.5 times its length and keeps the excess.
-    return bytes(memoryview(_encode_message(message)))
+def encode_payloads(messages: Sequence[Message]) -> list[bytes]:
+    """Encode `messages` as the payloads that a partition stores."""
+    # Encoded one by one, each payload would keep up to 1.5 times its length allocated.
+    return list(map(bytes, _split_array(_encode_message(messages))))
 
 
 class MessageWithOptions(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):

@@ -14,7 +14,7 @@ from dss.base.levels import BASE_LEVEL
 from dss.base.limits import SNAPSHOT_PIECE_BYTES, SNAPSHOT_PIECE_ROWS
 from dss.core.machine import array_header
 from dss.core.payloads import PayloadBuffer, Payloads
-from dss.core.queueing.commands import Message, QueueSettings, decode_payload, encode_payload
+from dss.core.queueing.commands import Message, QueueSettings, decode_payload, encode_payloads
 from dss.core.queueing.dedup import DedupEntry
 from dss.core.queueing.queue import Queue
 from dss.core.queueing.records import (
@@ -180,7 +180,7 @@ def load_queue(queue: Queue, saved: QueueState, payloads: Payloads) -> None:
 
     def load(row: msgspec.Raw) -> Record:
         item = _decode_row(row)
-        payloads[item.sequence] = encode_payload(item.message)
+        [payloads[item.sequence]] = encode_payloads([item.message])
         return _record(item)
 
     queue.messages.extend(map(load, saved.records))

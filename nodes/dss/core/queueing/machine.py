@@ -276,6 +276,11 @@ class QueueMachine(Sends, Receives, Settlements):
         return self._totals.messages
 
     @property
+    def is_empty(self) -> bool:
+        """True if no queue has a message, a dead letter or a dedup id."""
+        return not self._totals.memory
+
+    @property
     def bytes_held(self) -> int:
         """The total length of the bodies of all messages and dead letters."""
         return self._totals.bytes

@@ -28,7 +28,7 @@ from dss.core.queueing.commands import (
     SentWithOptions,
     Withdraw,
     Withdrawn,
-    encode_payload,
+    encode_payloads,
 )
 from dss.core.queueing.partition import NEVER_MS, ROW_EFFORT, Partition, problem, unknown_queue
 from dss.core.queueing.queue import Queue
@@ -125,7 +125,7 @@ class Sends(Partition):
         queue.messages.append(self._initial_states(queue, columns), columns)
         if has_headers:
             self._index_dead_headers(queue, sequences, messages)
-        self.payloads.add(sequences, list(map(encode_payload, messages)))
+        self.payloads.add(sequences, encode_payloads(messages))
         self._sequence += count
         queue.counters.sent += count
 

@@ -48,13 +48,14 @@ class ReceiveBalancer:
 
     def local_rank(self, queue: str) -> Rank:
         """Return the highest rank in the partitions that this node leads."""
-        return max([self.rank(p, queue) for p in self._partitions.led], default=NO_RANK)
+        led, occupied = self._partitions.led, self._partitions.occupied
+        return max([self.rank(p, queue) for p in occupied if p in led], default=NO_RANK)
 
     def peer_ranks(self, queue: str) -> dict[str, Rank]:
         """Return the highest rank of each other leader that is known to have visible messages."""
         partitions = self._partitions
         ranks: dict[str, Rank] = {}
-        for partition in partitions.machines:
+        for partition in partitions.occupied:
             rank = self.rank(partition, queue)
             if rank is not NO_RANK and partition not in partitions.led:
                 node = partitions.leader(partition)
@@ -107,7 +108,7 @@ class ReceiveBalancer:
         """
         partitions = self._partitions
         local, others = 0, dict.fromkeys(nodes, 0)
-        for partition, machine in partitions.machines.items():
+        for partition, machine in partitions.occupied.items():
             if partition in partitions.led:
                 local += machine.ready(queue)
             elif (node := partitions.leader(partition)) in others:

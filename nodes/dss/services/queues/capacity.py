@@ -171,29 +171,31 @@ class Capacity:
 
     def _measure(self) -> Report:
         machines = self._partitions.all_machines()
-        self.largest_copy = max((machine.copy_bytes for machine in machines), default=0)
+        # A new payload is written to the log, and then to a file or a snapshot. Reserve the latter.
+        can_spill = [machine.can_spill for machine in machines]
+        copies = 1 if all(can_spill) else 2
+        machines = [machine for machine in machines if not machine.is_empty]
+        copy_bytes = [machine.copy_bytes for machine in machines]
+        self.largest_copy = max(copy_bytes, default=0)
         reserve = min(DISK_RESERVE_BYTES, self.resources.disk_total // 8)
         stored = sum(machine.payload_bytes for machine in machines)
-        unwritten = sum(machine.copy_bytes for machine in machines)
-        # A new payload is written to the log, and then to a file or a snapshot. Reserve the latter.
-        copies = 1 if all(machine.can_spill for machine in machines) else 2
-        disk_free = (self.resources.disk_free - reserve - unwritten) // copies
+        disk_free = (self.resources.disk_free - reserve - sum(copy_bytes)) // copies
         disk = Usage(stored, max(0, stored + disk_free))
         return Report(
             self._me,
-            self._memory(machines),
+            self._memory(machines, any(can_spill)),
             disk,
             self._largest[0],
             self._largest[1],
             self.largest_copy,
         )
 
-    def _memory(self, machines: list[QueueMachine]) -> Usage:
+    def _memory(self, machines: list[QueueMachine], has_buffers: bool) -> Usage:
         limit, resident = self.resources.memory_limit, self.resources.resident
         logs, requests = self._consensus.log_bytes(), request_budget(limit)
         stored = sum(machine.memory_bytes for machine in machines)
         spilling = [machine.payloads.memory for machine in machines if machine.can_spill]
-        buffers = log_budget(limit) // PAYLOAD_BUFFER_DIVISOR if spilling else 0
+        buffers = log_budget(limit) // PAYLOAD_BUFFER_DIVISOR if has_buffers else 0
         budgets = log_budget(limit) + buffers + requests
         capacity = max(CAPACITY_BYTES_MIN, limit - NODE_BASE_BYTES - budgets)
         used = stored - min(buffers, sum(spilling)) + self.largest_copy

@@ -71,6 +71,8 @@ class Partitions:
         """The state machines of partitions that this node is still joining, or has left."""
         self.led: list[int] = []
         """The partitions that this node leads, in ascending order."""
+        self.occupied: dict[int, QueueMachine] = {}
+        """The part of `machines` that holds messages, so that a receive can skip the others."""
         self.before_propose: Callable[[], None] = lambda: None
         """Called just before a command is proposed through a local replica."""
         self._clock_offsets_ms: dict[int, int] = {}
@@ -326,6 +328,7 @@ class Partitions:
         if not self._consensus.leave_group(group, machine, log_end, left_at):
             return False
         self.machines.pop(partition, None)
+        self.occupied.pop(partition, None)
         if partition in self.led:
             self.led.remove(partition)
         self.adopt(partition, machine)
@@ -352,6 +355,7 @@ class Partitions:
         if self.is_voter(partition):
             del self.non_voting[partition]
             self.machines[partition] = machine
+            self._update_occupied(partition, machine)
             self._check_caught_up()
             if self._consensus.is_leader(partition_group(partition)):
                 self._lead(partition)
@@ -379,10 +383,18 @@ class Partitions:
         for queue in self.machines[partition].ready_queues():
             self._on_ready(queue, partition)
 
+    def _update_occupied(self, partition: int, machine: QueueMachine) -> None:
+        if machine.messages_held:
+            self.occupied[partition] = machine
+        else:
+            self.occupied.pop(partition, None)
+
     def _applied(self, partition: int, machine: QueueMachine) -> None:
         self._set_clock(partition)
         if partition in self.non_voting:
             self._promote(partition, machine)
+        else:
+            self._update_occupied(partition, machine)
         if partition in self.led:
             for queue in machine.take_ready():
                 self._on_ready(queue, partition)

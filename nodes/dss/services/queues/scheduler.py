@@ -189,8 +189,13 @@ class Scheduler:
 
     def available(self, queue: str) -> dict[int, int]:
         """Return how many messages a new receive can expect from each partition that has any."""
-        led = self._partitions.led
-        return {each: count for each in led if (count := self._available(each, queue)) > 0}
+        occupied, in_flight = self._partitions.occupied, self._in_flight
+        return {
+            each: count
+            for each in self._partitions.led
+            if (each in occupied or (each, queue) in in_flight)
+            and (count := self._available(each, queue)) > 0
+        }
 
     def _available(self, partition: int, queue: str) -> int:
         """Count the visible messages and those in flight, minus the reserved ones."""

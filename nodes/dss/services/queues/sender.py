@@ -149,8 +149,7 @@ class Sender:
                     for (p, _), one in zip(pending, commands, strict=True)
                 ]
             )
-            if pending and pending[0][1] == everything and type(results[0][1]) is Sent:
-                first = results[0][1].first
+            if pending and pending[0][1] == everything and (first := _first_new(results[0][1])):
                 return SentRange(pending[0][0], range(first, first + len(messages)))
             attempted = zip(pending, commands, results, strict=True)
             pending = await self._record_results(entry, messages, attempted, outcomes)
@@ -269,6 +268,13 @@ def _with_options(message: AnyMessage) -> MessageWithOptions:
         return message
     delay_ms = message.delay_ms
     return MessageWithOptions(msgspec.structs.replace(message, delay_ms=0), delay_ms=delay_ms)
+
+
+def _first_new(body: Any) -> int:
+    """Return the first sequence number if a local result shows that all messages are new, or 0."""
+    if type(body) is SentWithOptions:
+        return 0 if body.duplicates else body.sequences[0]
+    return body.first if type(body) is Sent else 0
 
 
 def _sent(command: AnySend, count: int, body: Any) -> tuple[Sequence[int], Sequence[int]]:
