@@ -227,9 +227,9 @@ def redriven_message_keeps_its_tries() -> Iterator[None]:
     """Planted bug: a redriven message keeps its attempt count, so one failure dead-letters it."""
     original = QueueMachine._enqueue_letter
 
-    def broken(self: QueueMachine, queue: Queue, record: Record, headers: Any, moved: bool) -> None:
+    def broken(self: QueueMachine, queue: Queue, record: Record, failure: Any) -> None:
         tries = record.tries
-        original(self, queue, record, headers, moved=moved)
+        original(self, queue, record, failure)
         queue.messages.update(msgspec.structs.replace(record, tries=tries))
 
     with mock.patch.object(QueueMachine, "_enqueue_letter", broken):
