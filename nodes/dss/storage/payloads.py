@@ -207,10 +207,11 @@ class PayloadStore:
                 opened.datasync()
                 _read_table(opened, file)
             self.files.rename(temporary, file.name)
+            self.files.sync_dir()
         except OSError:
-            remove_if_exists(self.files, temporary)
+            for name in (temporary, file.name):
+                remove_if_exists(self.files, name)
             raise
-        self.files.sync_dir()
 
     def read_pages(self, file: PayloadFile, first: int, end: int) -> list[Payloads | CorruptData]:
         """Read and verify the pages from number `first` up to `end`. A bad page is an error."""

@@ -121,11 +121,12 @@ def test_files_of_an_earlier_cluster__are_deleted_for_the_new_group_only(tmp_pat
     assert sorted(os.listdir(tmp_path)) == [other, "notes.txt"]
 
 
-def test_disk_is_full__the_write_fails_and_leaves_no_file(tmp_path, monkeypatch):
+@pytest.mark.parametrize("step", [(os, "pwrite"), (OsFiles, "sync_dir")])
+def test_disk_is_full__the_write_fails_and_leaves_no_file(tmp_path, monkeypatch, step):
     def fail(*_):
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr(os, "pwrite", fail)
+    monkeypatch.setattr(*step, fail)
     with pytest.raises(OSError, match="No space"):
         write(tmp_path, 0, 10)
     assert os.listdir(tmp_path) == []
