@@ -18,6 +18,7 @@ import msgspec
 
 from dss.core.machine import array_header
 from dss.core.queueing.sizes import DEDUP_BUCKET_BYTES, DEDUP_ID_BYTES, Totals, shrunk
+from dss.core.ring.ring import point
 
 DedupEntry = tuple[str, int, int]
 """(`dedup_id`, the sequence number of the message that used it, that message's send time)."""
@@ -59,8 +60,7 @@ class DedupIds:
         self._partition = partition
         self._length = 0
         self._buckets: dict[int, bytearray] = {}
-        """Each bucket holds the `_SLOT`s of its ids, oldest first. Hashes differ between processes,
-        so the table is not replicated state."""
+        """Each bucket holds the `_SLOT`s of its ids, oldest first."""
         self._chunks: deque[_Chunk] = deque()
         """The log, oldest first."""
         self._first_number = 0
@@ -78,8 +78,8 @@ class DedupIds:
 
     def find(self, dedup_id: str, since_ms: int) -> int | None:
         """Return the sequence number of the message that used `dedup_id` after `since_ms`."""
-        digest = hash(dedup_id)
-        bucket, tag = self._buckets.get(digest % BUCKETS), digest >> 32 & _MASK
+        digest = point(dedup_id.encode())
+        bucket, tag = self._buckets.get(digest % BUCKETS), digest >> 32
         if bucket is None or tag.to_bytes(4, "little") not in bucket:
             return None
         since_ms = max(since_ms, self.expired_ms)
@@ -103,8 +103,8 @@ class DedupIds:
             chunk, encoded = chunks[-1], _encode(entry)
             chunk.data += encoded
             chunk.count += 1
-            digest = hash(entry[0])
-            slot = _SLOT.pack(digest >> 32 & _MASK, (self._first_number + len(chunks) - 1) & _MASK)
+            digest = point(entry[0].encode())
+            slot = _SLOT.pack(digest >> 32, (self._first_number + len(chunks) - 1) & _MASK)
             if (bucket := buckets.get(digest % BUCKETS)) is None:
                 buckets[digest % BUCKETS] = bytearray(slot)
             else:
@@ -126,7 +126,7 @@ class DedupIds:
             entries = decode_chunk(chunk.encoded())
             kept = [entry for entry in entries if entry[2] > since_ms]
             for dedup_id, _, _ in entries[: len(entries) - len(kept)]:
-                self._forget_oldest(hash(dedup_id) % BUCKETS)
+                self._forget_oldest(point(dedup_id.encode()) % BUCKETS)
             removed += len(entries) - len(kept)
             data = b"".join(map(_encode, kept))
             self._log_bytes += len(data) - len(chunk.data)

@@ -216,7 +216,7 @@ def test_key_order__matches_a_sorted_list_per_key(seed):
 @pytest.mark.parametrize("collide", [False, True])
 def test_dedup_ids__match_a_dict_whenever_expired_ids_are_removed(seed, collide, monkeypatch):
     if collide:
-        monkeypatch.setattr(dedup, "hash", len, raising=False)
+        monkeypatch.setattr(dedup, "point", len)
     rng, totals, window_ms = random.Random(seed), Totals(), 20
     ids, model, now_ms = DedupIds(totals), {}, 100
     for sequence in range(1, 600):
