@@ -54,7 +54,9 @@ class QueueWorkload:
         self._client = sync.connect(cluster.url(healthy))
         self.name = f"{directory.name}-{kind}"
         self.queue = self._client.queue(self.name)
-        self.queue.create(ordered=True, visibility=VISIBILITY_S)
+        # The queue uses every partition, so that each node leads some of its keys.
+        partitions = int(cluster.env["PARTITIONS"])
+        self.queue.create(ordered=True, visibility=VISIBILITY_S, partitions=partitions)
         self.start_worker(victim)
         self.start_worker(healthy)
         self._stopped = threading.Event()
@@ -242,7 +244,8 @@ def queue_scenario(
 ) -> Iterator[QueueScenario]:
     """Run three queue workloads around the `with` block, and then check their deliveries.
 
-    One uses the SDK's `Worker`, one uses `consume()`, and one sends and receives in batches.
+    One uses the SDK's `Worker` and one uses `consume()`, each on a queue with several partitions.
+    The third sends and receives in batches, on a queue with the default of one partition.
     """
     healthy = cluster.others(victim)[0]
     with contextlib.ExitStack() as stack:

@@ -38,6 +38,7 @@ from dss.client import sync
 
 pytestmark = pytest.mark.faults
 
+PARTITIONS = 6
 VICTIM = "queue-1"
 """The node that gets the faults. Like the other two, it leads a third of the partitions."""
 
@@ -59,7 +60,7 @@ def nodes(
         3,
         role="queue",
         dirs={VICTIM: small_disk[0] / "node"},
-        env={"PARTITIONS": "6", "SNAPSHOT_EVERY_ENTRIES": "300"},
+        env={"PARTITIONS": str(PARTITIONS), "SNAPSHOT_EVERY_ENTRIES": "300"},
     )
     try:
         made.start()
@@ -261,7 +262,8 @@ def test_rolling_restart__every_request_gets_a_response(cluster: FaultCluster) -
     """The clients do not retry. A 503 counts as a response, because the request had no effect."""
     stopped, counts, failures = threading.Event(), Counter[str](), []
     urls = cluster.urls("queue")
-    assert request("PUT", f"{urls[0]}/v1/queues/restarted", {}).status == 201
+    settings = {"partitions": PARTITIONS}
+    assert request("PUT", f"{urls[0]}/v1/queues/restarted", settings).status == 201
 
     def use(first: int) -> None:
         client = HttpClient(30.0)
@@ -302,7 +304,7 @@ def test_node_partitioned__its_clients_fail_over(cluster: FaultCluster) -> None:
     """Requests succeed during the partition, and a pending long poll fails over too."""
     with sync.connect(cluster.url(VICTIM)) as client, ThreadPoolExecutor() as threads:
         queue, quiet = client.queue("left"), client.queue("left-quiet")
-        queue.create()
+        queue.create(partitions=PARTITIONS)
         quiet.create()
         waiting = threads.submit(quiet.receive, wait=25.0)
         queue.send(0)
