@@ -67,6 +67,8 @@ class SnapshotInstaller:
         self._slot = slot
         self._engine = engine
         self._store = store
+        self._last_chunk_ms: dict[int, int] = {}
+        """When each group last received a snapshot chunk."""
 
     def withhold_chunk(self, group: Group, peer: str, chunk: SnapshotChunk) -> bool:
         """Return True if a snapshot chunk from the leader must be kept from the Raft core for now.
@@ -98,6 +100,7 @@ class SnapshotInstaller:
 
     def receiver(self, group: Group, chunk: SnapshotChunk) -> SnapshotReceiver:
         """Return the file writer for `chunk`'s snapshot, discarding any other partial snapshot."""
+        self._last_chunk_ms[group.gid] = self._engine.hooks.now_ms()
         receiver = group.receiver
         if receiver is not None and receiver.identity == _identity(chunk):
             return receiver
@@ -113,6 +116,17 @@ class SnapshotInstaller:
             chunk.checksum,
         )
         return receiver
+
+    def discard_if_abandoned(self, group: Group) -> None:
+        """Close and delete a partial snapshot if the leader has stopped sending it.
+
+        That happens when a partition move is cancelled, or when a new leader sends its log instead.
+        """
+        if group.receiver is None:
+            return
+        if self._engine.hooks.now_ms() - self._last_chunk_ms[group.gid] > limits.SNAPSHOT_KEEP_MS:
+            group.receiver.abandon()
+            group.receiver = None
 
     def _prepare_in_thread(
         self, group: Group, receiver: SnapshotReceiver, incoming: IncomingSnapshot

@@ -334,6 +334,7 @@ class Snapshotter:
         if not early or wal.bytes_written >= self._early_snapshot_at_bytes:
             self.take_pinned()
         for gid, group in self._engine.groups.items():
+            self._installer.discard_if_abandoned(group)
             # Prune only up to a snapshot whose WAL record is durable, because recovery may still
             # need the older file.
             keep_index = wal.durable_snapshot(gid)

@@ -202,6 +202,21 @@ def test_broken_transfer__is_resumed_where_it_was() -> None:
     assert [response.offset for response in responses] == [500]
 
 
+def test_abandoned_transfer__its_file_is_deleted_and_a_later_one_starts_over() -> None:
+    loop = Loop(TWO)
+    first, second = chunks_of(b"y" * 1_000, 7, 0, 500)
+    loop.engine.receive("b", "inc", [first])
+    loop.run()
+    for elapsed_ms, kept in ((limits.SNAPSHOT_KEEP_MS - 100, True), (200, False)):
+        loop.now += elapsed_ms
+        loop.engine.snapshotter.reclaim(early=False)
+        assert (loop.group.receiver is not None, bool(loop.store.files.list())) == (kept, kept)
+    loop.sent.clear()
+    loop.engine.receive("b", "inc", [second])
+    loop.run()
+    assert [m.offset for m in loop.sent if isinstance(m, msg.SnapshotResponse)] == [0]
+
+
 def followed(loop: Loop, commit: int, *entries: msg.Entry) -> None:
     """Deliver entries and a commit index from `b`, the leader of term 1."""
     before = entries[0].index - 1
