@@ -1,4 +1,4 @@
-"""Helpers that fill a node's disk, corrupt a stopped node's log, and replace a lock node."""
+"""Helpers that fill a node's disk, damage its log or payload files, and replace a lock node."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ SMALL_DISK_MIB = 64
 
 
 @contextlib.contextmanager
-def mounted_small_disk(mount_point: Path) -> Iterator[str]:
+def mounted_small_disk(mount_point: Path, size_mib: int = SMALL_DISK_MIB) -> Iterator[str]:
     """Mount a small tmpfs at `mount_point`, which requires root.
 
     Yield "" on success. On failure, yield the reason and leave `mount_point` as a plain directory.
     """
     mount_point.mkdir()
-    size = f"size={SMALL_DISK_MIB}m"
+    size = f"size={size_mib}m"
     command = ["mount", "-t", "tmpfs", "-o", size, "dss-faults", str(mount_point)]
     done = subprocess.run(command, capture_output=True, text=True)
     if done.returncode:
@@ -114,12 +114,29 @@ def flip_bit(data: Path) -> int:
     """Flip a bit in the middle of the synced part of the last WAL file. Return the byte offset."""
     log = read_log(data)
     at = log.bound.offset // 2
-    with open(log.path, "r+b") as file:
-        file.seek(at)
-        byte = file.read(1)[0]
-        file.seek(at)
-        file.write(bytes([byte ^ 0x10]))
+    flip_bit_at(log.path, at)
     return at
+
+
+def flip_bit_at(path: Path, offset: int) -> None:
+    with open(path, "r+b") as file:
+        file.seek(offset)
+        byte = file.read(1)[0]
+        file.seek(offset)
+        file.write(bytes([byte ^ 0x10]))
+
+
+def payload_files(directory: Path) -> dict[Path, os.stat_result]:
+    """Return the payload files below `directory`, ordered by Raft group and sequence number."""
+    found = {}
+    for path in sorted(directory.rglob("*.pay")):
+        with contextlib.suppress(FileNotFoundError):  # A running node may delete the file.
+            found[path] = path.stat()
+    return found
+
+
+def payload_bytes(directory: Path) -> int:
+    return sum(stat.st_size for stat in payload_files(directory).values())
 
 
 def stop_writes(pid: int) -> None:
