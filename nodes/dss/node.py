@@ -305,6 +305,8 @@ class Node:
             # Queue nodes host one group per partition, and many of those are idle.
             quiesce_after=QUIESCE_AFTER if config.role == "queue" else 0,
             lazy_ms=limits.LAZY_MS,
+            # The log that a leader keeps for a follower's catch-up must fit into a small node too.
+            transfer_log_bytes_max=min(limits.TRANSFER_LOG_BYTES_MAX, self._memory_limit // 4),
         )
         split_vote = None
         if config.test_mode:
