@@ -30,9 +30,8 @@ def _key_of(number: int) -> str:
 
 
 def _message(number: int) -> NewMessage:
-    return NewMessage(
-        body_of(number), key=_key_of(number), dedup_id=str(number), headers={"n": str(number)}
-    )
+    """Return a message without a `dedup_id`, because the nodes would keep every id in memory."""
+    return NewMessage(body_of(number), key=_key_of(number), headers={"n": str(number)})
 
 
 class Backlog:
@@ -50,6 +49,8 @@ class Backlog:
         """For each key, the number of the next new message."""
         self._acked = [True] * KEYS
         """For each key, whether the cluster has confirmed the ack of the last received message."""
+        self._retried: set[int] = set()
+        """The messages that were sent more than once, and may therefore arrive more than once."""
         self._connect(cluster)
         self.queue.create(ordered=True, **settings)
 
@@ -82,15 +83,19 @@ class Backlog:
                 error = next(iter(failed.values()))
                 assert time.monotonic() < deadline_s, f"{error!r}\n{self.cluster.report()}"
                 time.sleep(0.1)
+                self._retried.update(failed)
                 failed = self.send_batch(failed)
             self.sent = batch_end
 
     def fill_until_refused(self) -> DssError:
-        """Send messages until the cluster refuses a batch, and return the error."""
-        while not (failed := self.send_batch(range(self.sent, self.sent + BATCH))):
-            self.sent += BATCH
-        self.sent = min(failed)
-        return failed[self.sent]
+        """Send messages until the cluster refuses one for lack of space, and return the error."""
+        while True:
+            failed = self.send_batch(range(self.sent, self.sent + BATCH))
+            self.sent = min(failed, default=self.sent + BATCH)
+            if failed and failed[self.sent].code == "queue_full":
+                return failed[self.sent]
+            assert self.cluster.running() == self.cluster.all_names(), self.cluster.report()
+            self._retried.update(range(self.sent, self.sent + BATCH) if failed else ())
 
     def consume(self, count: int) -> None:
         """Receive, check and acknowledge `count` new messages."""
@@ -109,8 +114,7 @@ class Backlog:
         expected = {"ready": 0, "leased": 0, "behind": 0, "dead": 0, "delayed": delayed}
 
         def is_drained() -> bool:
-            if not all(self._acked):
-                self._consume_batch(KEYS)
+            self._consume_batch(KEYS)  # Duplicates and redeliveries may remain.
             return expected.items() <= self.queue.stats().items()
 
         self.cluster.until(is_drained, "the queue is empty", STALL_S)
@@ -131,9 +135,11 @@ class Backlog:
         return bool(messages)
 
     def _record_delivery(self, number: int) -> None:
-        """Check that a message is its key's next one, or is redelivered because its ack failed."""
+        """Check that a message is its key's next one, unless its send or its ack has failed."""
         key = number % KEYS
         if number == self._next[key] - KEYS and not self._acked[key]:
+            return
+        if number < self._next[key] and number in self._retried:
             return
         assert number == self._next[key], f"message {number} arrived instead of {self._next[key]}"
         self._next[key] += KEYS

@@ -227,7 +227,6 @@ def test_full_disk__sends_are_refused_until_the_queue_is_drained(tmp_path: Path)
         with empty_backlog(tmp_path, dirs={victim: disk / "node"}) as (cluster, backlog):
             backlog.fill(MESSAGES)
             error = backlog.fill_until_refused()
-            assert error.code == "queue_full", cluster.report()
             assert f"{victim} has too little disk left" in error.message
             cluster.kill(victim)
             cluster.start_node(victim)
