@@ -1,0 +1,107 @@
+"""A rolling upgrade from the last release with a backlog, including a rollback before level 4."""
+
+from __future__ import annotations
+
+import contextlib
+import signal
+import subprocess
+from collections.abc import Mapping
+from pathlib import Path
+
+import pytest
+from fault_backlog import MESSAGES_PER_MIB, Backlog
+from fault_cluster import FaultCluster
+from fault_disk import payload_bytes
+from fault_restarts import levels
+
+from dss.base.levels import FEATURE_LEVEL
+from dss.base.limits import MIB
+
+pytestmark = pytest.mark.faults
+
+ROOT = Path(__file__).parents[2]
+RELEASED = "5f3ce5a"
+RELEASED_LEVEL = 3
+PARTITIONS = 6
+BACKLOG_MIB = 150
+"""The release keeps all payloads in memory, and a default cluster of it holds about 200 MB."""
+STEP = 2 * MESSAGES_PER_MIB
+"""How many messages are sent and consumed while a node is down, and again after its restart."""
+
+
+@pytest.fixture
+def released(tmp_path: Path) -> Path:
+    """Return a directory with the released `dss` package, taken from the repository's history."""
+    packed = subprocess.run(["git", "-C", ROOT, "archive", RELEASED, "nodes"], capture_output=True)
+    if packed.returncode:
+        pytest.skip(f"the repository has no commit {RELEASED}: fetch its whole history")
+    subprocess.run(["tar", "-x", "-C", tmp_path], input=packed.stdout, check=True)
+    return tmp_path / "nodes"
+
+
+def roll_out(cluster: FaultCluster, backlog: Backlog, env: Mapping[str, str]) -> None:
+    """Restart each node with `env`, and use the queue in every mixed state."""
+    for name in cluster.all_names():
+        cluster.send([name], signal.SIGTERM)
+        assert cluster.wait_for_exit(name, 60) == 0, cluster.report()
+        use(backlog)
+        cluster.env_of(name).update(env)
+        cluster.start_node(name)
+        cluster.wait_ready()
+        use(backlog)
+
+
+def use(backlog: Backlog) -> None:
+    backlog.fill(STEP)
+    backlog.consume(STEP)
+
+
+def use_until_new_snapshots(cluster: FaultCluster, backlog: Backlog) -> None:
+    """Use the queue until every replica of every partition has written another snapshot."""
+
+    def snapshots() -> set[Path]:
+        return set(cluster.data_dir.glob("queue-*/*/*.snap"))
+
+    def all_have_one() -> bool:
+        use(backlog)
+        replicas = {(path.parent, path.name.split("-")[0]) for path in snapshots() - before}
+        return len(replicas) == 3 * PARTITIONS
+
+    before = snapshots()
+    cluster.until(all_have_one, "every replica writes a snapshot", 300)
+
+
+def test_upgrade_rollback_and_level_raise__payloads_move_to_files_and_keep_their_order(
+    released: Path, tmp_path: Path
+) -> None:
+    old = {"PYTHONPATH": str(released), "FEATURE_LEVEL_MAX": "newest"}
+    new = {"PYTHONPATH": str(ROOT / "nodes"), "FEATURE_LEVEL_MAX": "newest"}
+    pinned = new | {"FEATURE_LEVEL_MAX": str(RELEASED_LEVEL)}
+    env = old | {"PARTITIONS": str(PARTITIONS)}
+    cluster = FaultCluster(tmp_path / "data", 3, role="queue", env=env)
+
+    def in_files() -> list[int]:
+        return [payload_bytes(cluster.dir_of(name)) for name in cluster.names("queue")]
+
+    with contextlib.ExitStack() as stack:
+        stack.callback(cluster.stop)
+        cluster.start()
+        cluster.until(lambda: levels(cluster) == {RELEASED_LEVEL}, "the feature level rises")
+        backlog = stack.enter_context(contextlib.closing(Backlog(cluster)))
+        backlog.fill(BACKLOG_MIB * MESSAGES_PER_MIB)
+
+        roll_out(cluster, backlog, pinned)
+        use_until_new_snapshots(cluster, backlog)  # The release must be able to load them.
+        roll_out(cluster, backlog, old)
+        assert (levels(cluster), in_files()) == ({RELEASED_LEVEL}, [0, 0, 0])
+
+        roll_out(cluster, backlog, new)
+        cluster.until(lambda: levels(cluster) == {FEATURE_LEVEL}, "the feature level rises", 60)
+        # A node keeps a fixed amount of payloads in memory, which is less than a third of these.
+        moved = BACKLOG_MIB * MIB * 2 // 3
+        cluster.until(lambda: min(in_files()) > moved, "the payloads move to files", 120)
+        for name in cluster.all_names():
+            cluster.kill(name)
+        cluster.start()
+        backlog.drain()
+    assert not any("Traceback" in line for lines in cluster.logs.values() for line in lines)
