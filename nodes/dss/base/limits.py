@@ -138,7 +138,7 @@ TRANSFER_LOG_BYTES_MAX: Final = 128 * MIB
 """How much log a leader retains in memory for a follower that is receiving a snapshot.
 
 The follower can then catch up from the log, without a second snapshot. The limit is four times the
-amount of new log after which a snapshot is taken.
+amount of new log after which a snapshot is taken. A node uses at most a quarter of its memory.
 """
 SNAPSHOT_PIECE_ROWS: Final = 500
 """How many rows of state machine data are encoded in one step of a snapshot: about 0.5 ms of work.
