@@ -50,7 +50,7 @@ from dss.api.routes import Route
 from dss.api.stream import StreamConnection, session_handler
 from dss.api.stream_dispatch import Op, StreamDispatcher
 from dss.base.errors import Invalid, TooLarge
-from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX, QUEUES_MAX
+from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX, QUEUES_MAX, STREAM_OUTBOX_BYTES_MAX
 from dss.core.machine import Result
 from dss.services.queues.base import Outcome
 from dss.services.queues.leased import Leased
@@ -59,6 +59,13 @@ from dss.services.queues.service import QueueService
 PATH: Final = "/v1/queues:stream"
 HINT_INTERVAL_S: Final = 1.0
 """How often a connection gets a leader hint for a queue, while it uses the wrong node for it."""
+UNREAD_BYTES_MAX: Final = STREAM_OUTBOX_BYTES_MAX // 4
+"""Receives wait while a client has more than this to read. With one more response of the largest
+size, the client stays below the limit at which it would be disconnected.
+"""
+UNREAD_POLL_S: Final = 0.002
+
+_encode: Final = msgspec.msgpack.Encoder().encode
 
 
 class _Request(msgspec.Struct, frozen=True, gc=False):
@@ -108,6 +115,9 @@ class QueueStream(StreamDispatcher):
         self._polls: dict[int, asyncio.Task[None]] = {}
         """The task of each receive request that is long polling, by request id."""
         self._hint_due_s: dict[str, float] = {}
+        self._unflushed_bytes = 0
+        """The size of the responses to receives that have not been written to the socket yet."""
+        self._unread_lock = asyncio.Lock()
 
     def ops(self) -> Mapping[str, Op]:
         return {
@@ -276,7 +286,7 @@ class QueueStream(StreamDispatcher):
         try:
             while waiting:
                 max_messages = min(BATCH_ITEMS_MAX, sum(len(request.items) for request in waiting))
-                taken = await self._service.receive(queue, max_messages, 0, visibility_ms)
+                taken = await self._lease(queue, max_messages, 0, visibility_ms)
                 if not taken:
                     break
                 self._distribute(queue, waiting, taken)
@@ -318,9 +328,7 @@ class QueueStream(StreamDispatcher):
     async def _run_poll(self, queue: str, visibility_ms: int | None, request: _Request) -> None:
         taken: Sequence[Leased] = []
         try:
-            taken = await self._service.receive(
-                queue, len(request.items), request.wait_ms, visibility_ms
-            )
+            taken = await self._lease(queue, len(request.items), request.wait_ms, visibility_ms)
         except asyncio.CancelledError:
             self._finish_receive(request, [])
             raise
@@ -328,8 +336,38 @@ class QueueStream(StreamDispatcher):
             del self._polls[request.request_id]
         self._finish_receive(request, taken)
 
+    async def _lease(
+        self, queue: str, max_messages: int, wait_ms: int, visibility_ms: int | None
+    ) -> list[Leased]:
+        """Lease messages, and return them once the connection can take another response."""
+        await self._wait_for_client()
+        taken = await self._service.receive(queue, max_messages, wait_ms, visibility_ms)
+        try:
+            await self._wait_for_client()
+        except asyncio.CancelledError:
+            self._service.release_undelivered(queue, taken)
+            raise
+        return taken
+
+    @property
+    def _is_congested(self) -> bool:
+        return self._unflushed_bytes + self.connection.unread_bytes > UNREAD_BYTES_MAX
+
+    async def _wait_for_client(self) -> None:
+        """Wait while the client has much to read. The heartbeat detects a client that has hung."""
+        if self._is_congested:
+            async with self._unread_lock:  # Only one task polls the socket's buffer.
+                while self._is_congested:  # noqa: ASYNC110
+                    await asyncio.sleep(UNREAD_POLL_S)
+
     def _finish_receive(self, request: _Request, taken: Sequence[Leased]) -> None:
-        self.finish(request.request_id, 200, self._render_received(taken))
+        body = _encode(self._render_received(taken))
+        self._unflushed_bytes += len(body)
+        self.finish(request.request_id, 200, msgspec.Raw(body))
+
+    def _flush(self) -> None:
+        self._unflushed_bytes = 0
+        super()._flush()
 
 
 def stream_route(service: QueueService) -> Route:

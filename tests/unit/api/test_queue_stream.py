@@ -636,3 +636,21 @@ def test_sends_of_two_connections__share_a_command_and_an_invalid_one_fails_alon
     tasks, calls = [], []
     error, sent = asyncio.run(send_together("bad", "b"))
     assert (type(error), sent) == (Invalid, "0-30")
+
+
+@pytest.mark.parametrize("together", [False, True])
+def test_concurrent_receives_of_large_messages__the_client_stays_connected(together) -> None:
+    async def scenario(setting: Setting) -> None:
+        stream = await setting.stream()
+        await stream.one("queue.put", queue="q")
+        for _ in range(48):
+            await stream.one("send", queue="q", body_bytes=bytes(1_000_000))
+        # Requests with different options are executed separately.
+        receives = [
+            ("receive", {"queue": "q", "visibility_ms": LONG_MS + (0 if together else number)})
+            for number in range(48)
+        ]
+        responses = await stream.request_many(*receives)
+        assert [len(body["messages"]) for _, body in responses] == [1] * 48
+
+    run_with_queue_servers(scenario)
