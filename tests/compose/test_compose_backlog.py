@@ -222,7 +222,7 @@ def test_backlog_larger_than_memory__survives_a_crash_and_a_restore(stack, tmp_p
     stack.up()
     held = stats()["ready"]
     assert held >= sent
-    assert asyncio.run(drain(size)) == held
+    assert asyncio.run(drain(size)) == held, f"{stats()}\n{stack.logs()}"
     assert_no_node_died(stack, "after a crash of all queue nodes and the drain")
 
     restore(stack, backup)
