@@ -10,6 +10,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
+import logging
 import os
 import tempfile
 import time
@@ -51,6 +52,7 @@ def main() -> None:
     if arguments.messages <= 0 or arguments.messages % FILL_BATCH:
         parser.error(f"--messages must be a positive multiple of {FILL_BATCH}")
     report.warn_if_busy(console)
+    logging.disable(logging.ERROR)  # The peers' clients log every attempt to reconnect.
     table = Table(*COLUMNS, title=f"A backlog of {arguments.messages:,} messages of 1 KB")
     try:
         for system in systems:
