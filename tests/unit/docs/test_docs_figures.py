@@ -7,22 +7,25 @@ import re
 from manual import ROOT
 
 NUMBER = re.compile(r"\d[\d,]*")
-NATS = ("Queues", "NATS JetStream", "64")
+QUEUES = ("DSS SDK", "NATS JetStream")
 SOURCES = {
     "Lock cycles": [("Locks", "DSS SDK", "64"), ("Locks", "etcd", "64")],
-    "Queue messages without keys": [("Queues", "DSS SDK", "64"), NATS],
-    "Queue messages with keys": [("Queues", "DSS SDK", "64, with keys"), NATS],
+    "Queue messages": [("Queues", "without options", column) for column in QUEUES],
+    "Queue messages with keys": [("Queues", "with 1,000 keys", column) for column in QUEUES],
     "Cache hits": [("Cache", "DSS SDK", "reads, 64"), ("Cache", "redis-py", "reads, 64")],
 }
 """For each README row, the (section, row, column) of its DSS figure and of its peer's figure."""
 
 
 def table(page: str, section: str) -> list[dict[str, str]]:
-    """Return the rows of a section's table, each by column name. "" names the first column."""
+    """Return the rows of a section's tables, each by column name. "" names the first column."""
     text = (ROOT / page).read_text().split(f"\n## {section}\n")[1].split("\n## ")[0]
-    lines = [line.strip("|").split("|") for line in text.splitlines() if line.startswith("|")]
-    columns = ["", *(name.strip() for name in lines[0][1:])]
-    return [dict(zip(columns, map(str.strip, cells), strict=True)) for cells in lines[2:]]
+    rows = []
+    for block in re.findall(r"(?:^\|.*\n)+", text, re.MULTILINE):
+        lines = [line.strip("|").split("|") for line in block.splitlines()]
+        columns = ["", *(name.strip() for name in lines[0][1:])]
+        rows += [dict(zip(columns, map(str.strip, cells), strict=True)) for cells in lines[2:]]
+    return rows
 
 
 def measured(section: str, system: str, column: str) -> str:
