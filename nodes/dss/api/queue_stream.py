@@ -59,6 +59,8 @@ from dss.services.queues.service import QueueService
 PATH: Final = "/v1/queues:stream"
 HINT_INTERVAL_S: Final = 1.0
 """How often a connection gets a leader hint for a queue, while it uses the wrong node for it."""
+HINT_CHECK_S: Final = 0.05
+"""How often a node checks whether a connection needs a hint. A check per request costs too much."""
 UNREAD_BYTES_MAX: Final = STREAM_OUTBOX_BYTES_MAX // 4
 """Receives wait while a client has more than this to read. With one more response of the largest
 size, the client stays below the limit at which it would be disconnected.
@@ -245,10 +247,11 @@ class QueueStream(StreamDispatcher):
         now_s = self._loop.time()
         if now_s < self._hint_due_s.get(queue, now_s):
             return
-        if (leader := self._service.better_node(queue)) is not None:
-            if len(self._hint_due_s) >= QUEUES_MAX:  # The entries of deleted queues pile up.
-                self._hint_due_s.clear()
-            self._hint_due_s[queue] = now_s + HINT_INTERVAL_S
+        if len(self._hint_due_s) >= QUEUES_MAX:  # The entries of deleted queues pile up.
+            self._hint_due_s.clear()
+        leader = self._service.better_node(queue)
+        self._hint_due_s[queue] = now_s + (HINT_CHECK_S if leader is None else HINT_INTERVAL_S)
+        if leader is not None:
             self.connection.push({"queue": queue, "leader": leader})
 
     def _start_batch(self, key: _BatchKey, requests: list[_Request]) -> None:

@@ -105,8 +105,7 @@ def parse_messages(args: SendArgs) -> tuple[Sequence[AnyMessage], bool]:
     if data is not None and args == SendArgs(queue=queue, bodies_bytes=data):
         return Bodies(data, True), False
     if texts is not None and args == SendArgs(queue=queue, bodies_json=texts):
-        checked = [_validated_json(one, "bodies_json[{}]", i) for i, one in enumerate(texts)]
-        return Bodies(checked, False), False
+        return Bodies(_validated_texts(texts), False), False
     if batch is not None and args == SendArgs(queue=queue, messages=batch):
         return [_parse_message(new, f"messages[{i}].") for i, new in enumerate(batch)], False
     if batch is not None:
@@ -128,6 +127,16 @@ def _parse_message(new: StreamMessage, field_prefix: str) -> AnyMessage:
     return with_options(Message(body, False, new.headers, new.key), new, field_prefix)
 
 
+def _validated_texts(texts: list[bytes]) -> list[bytes]:
+    """Validate the texts of `bodies_json`, and return them without surrounding whitespace."""
+    try:
+        for text in texts:
+            _check_json(text)
+    except (msgspec.DecodeError, RecursionError):
+        return [_validated_json(one, "bodies_json[{}]", i) for i, one in enumerate(texts)]
+    return list(map(bytes.strip, texts))
+
+
 def _validated_json(text: bytes, field: str, argument: str | int) -> bytes:
     """Validate JSON text and return it without surrounding whitespace.
 
@@ -135,10 +144,11 @@ def _validated_json(text: bytes, field: str, argument: str | int) -> bytes:
     parts are passed separately, so that valid input costs no string formatting.
     """
     try:
-        return bytes(_check_json(text))
+        _check_json(text)
     except (msgspec.DecodeError, RecursionError) as error:
         field = field.format(argument)
         raise Invalid(f"field {field!r} is not JSON: {error}", field=field) from error
+    return text.strip()
 
 
 def render_stream_body(body: bytes, base64: bool) -> dict[str, Any]:

@@ -3,14 +3,31 @@
 from __future__ import annotations
 
 import math
+import sys
 import warnings
-from typing import Any, Final
+from types import GenericAlias
+from typing import Annotated, Any, Final
 
 import msgspec
 
 _SAFE: Final = frozenset((str, int, bool, type(None), msgspec.Raw))
 _NAMES: Final = frozenset((str,))
 _BYTES: Final = (bytes, bytearray, memoryview)
+_PLAIN_DEPTH: Final = 6
+_Finite = Annotated[float, msgspec.Meta(ge=-sys.float_info.max, le=sys.float_info.max)]
+
+
+def _plain_type(depth: int) -> Any:
+    """Return the type of JSON values up to `depth` levels deep. msgspec has no recursive alias."""
+    scalar: Any = str | int | bool | _Finite | None
+    if not depth:
+        return scalar
+    part = _plain_type(depth - 1)
+    return scalar | GenericAlias(list, part) | GenericAlias(dict, (str, part))
+
+
+_Plain: Final = msgspec.defstruct("_Plain", [("value", _plain_type(_PLAIN_DEPTH))], array_like=True)
+"""A struct around the value, because msgspec compiles a struct's type only once."""
 
 
 class _Unencodable(Exception):
@@ -44,20 +61,15 @@ def json_text(value: Any, subject: str = "body") -> bytes:
 
 
 def _is_plain(value: Any) -> bool:
-    """Return True if the value contains only basic JSON types, with no NaN or Infinity."""
-    kind = type(value)
-    # Plain loops are twice as fast as `all` and `map` for the small containers of a typical value.
-    if kind is dict:
-        for name, part in value.items():
-            if type(name) is not str or not (type(part) in _SAFE or _is_plain(part)):
-                return False
-        return True
-    if kind is list or kind is tuple:
-        for part in value:  # noqa: SIM110
-            if not (type(part) in _SAFE or _is_plain(part)):
-                return False
-        return True
-    return math.isfinite(value) if kind is float else kind in _SAFE
+    """Return True if the value is shallow, and has only basic JSON types without NaN or Infinity.
+
+    msgspec validates that in C, which is faster than `_check`.
+    """
+    try:
+        msgspec.convert((value,), _Plain)
+    except msgspec.ValidationError:
+        return False
+    return True
 
 
 def _check(value: Any) -> None:

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 from dss.base.errors import Invalid
 from dss.base.limits import BATCH_ITEMS_MAX
 from dss.client.checks import check_seconds
-from dss.client.clock import clock_s
+from dss.client.clock import now_s
 from dss.client.queues.leases import Leases, retry_during_outage
 from dss.client.queues.messages import Message
 from dss.client.queues.poison import ALONE_FROM_ATTEMPT
@@ -85,10 +85,7 @@ class Consumer:
         return loop
 
     async def __anext__(self) -> Message:
-        message = await self._state.next()
-        if message is None:
-            raise StopAsyncIteration
-        return message
+        return await self._state.next()
 
     def _loop_left(self) -> None:
         """Clean up after an `async for` has ended, so that the consumer can be iterated again.
@@ -126,7 +123,7 @@ class _Iterator:
         return self
 
     def __anext__(self) -> Coroutine[Any, Any, Message]:
-        return self._consumer.__anext__()
+        return self._consumer._state.next()
 
     def __del__(self) -> None:
         self._consumer._loop_left()
@@ -179,10 +176,14 @@ class _ConsumerState:
         state._previous = self
         return state
 
-    async def next(self) -> Message | None:
-        """Ack the current message and return the next, or None if the `idle` timeout expires."""
+    async def next(self) -> Message:
+        """Ack the current message and return the next.
+
+        Raises:
+            StopAsyncIteration: the consumer has ended, or its `idle` timeout has expired.
+        """
         if self._ending is not None:
-            return None
+            raise StopAsyncIteration
         if self._loop is None:
             self._loop = asyncio.get_running_loop()
             self._leases.start()
@@ -202,7 +203,7 @@ class _ConsumerState:
             # Send the acks before a redelivered message, because it may have crashed its last
             # consumer.
             if self._waiting and (
-                self._waiting[0].deliveries > 1 or clock_s() - self._yielded_s >= ACK_LINGER_S
+                self._waiting[0].deliveries > 1 or now_s() - self._yielded_s >= ACK_LINGER_S
             ):
                 await self._flush_acks()
         if self._unprocessed is not None:
@@ -212,11 +213,10 @@ class _ConsumerState:
                 await self._receive()
             if not self._waiting:
                 await self.end("")
-                return None
+                raise StopAsyncIteration
             message = self._waiting.popleft()
-            if self._leases.is_certainly_leased(message, clock_s()) or await self._leases.is_leased(
-                message
-            ):
+            leases = self._leases
+            if leases.is_certainly_leased(message, now_s()) or await leases.is_leased(message):
                 self._current = message
                 return message
 
@@ -252,7 +252,7 @@ class _ConsumerState:
         """
         for _ in range(2):
             await asyncio.sleep(0)
-        self._yielded_s = clock_s()
+        self._yielded_s = now_s()
 
     async def _receive(self) -> None:
         """Fetch more messages. Pending acks are sent together with the receive request."""
@@ -278,7 +278,7 @@ class _ConsumerState:
         self._waiting.extend(messages[:kept])
         if kept < len(messages):
             await asyncio.shield(self._start_settlement(self._leases.release(*messages[kept:])))
-        self._yielded_s = clock_s()
+        self._yielded_s = now_s()
 
     async def _prepare(self) -> None:
         if self._previous is not None:

@@ -156,9 +156,10 @@ class Leases:
         messages = await (retry_during_outage(self.queue, call) if wait is None else call())
         # If the process stalled, the response may have waited for longer than the lease.
         until_s = clock_s() + self._safe_s if stalls == self._stalls else 0.0
+        held, untils_s = self._held, self._until_s
         for message in messages:
-            self._held[message.receipt] = message
-            self._until_s[message.receipt] = until_s
+            receipt = message.receipt
+            held[receipt], untils_s[receipt] = message, until_s
         return messages
 
     def is_certainly_leased(self, message: Message, now_s: float) -> bool:
@@ -188,11 +189,12 @@ class Leases:
     def drop(self, *messages: Message) -> None:
         """Stop extending the leases of messages that were acked, nacked, rejected or requeued."""
         for message in messages:
-            self._held.pop(message.receipt, None)
-            self._until_s.pop(message.receipt, None)
-            self._settling.pop(message.receipt, None)
-            if self._postponed and message.receipt in self._postponed:
-                self._postponed.pop(message.receipt).cancel()
+            receipt = message.receipt
+            if self._held.pop(receipt, None) is not None:
+                del self._until_s[receipt]
+                self._settling.pop(receipt, None)
+                if receipt in self._postponed:
+                    self._postponed.pop(receipt).cancel()
 
     async def release(self, *messages: Message) -> None:
         """Requeue messages for immediate redelivery, without using up an attempt."""

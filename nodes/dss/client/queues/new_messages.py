@@ -49,30 +49,46 @@ class NewMessage(_Body, frozen=True, kw_only=True):
 
     def arguments(self) -> dict[str, Any]:
         """Return the message as request arguments. Raise what `Queue.send` raises for bad input."""
-        args = body_arguments(self.body)
-        if self.delay:
-            args["delay_ms"] = check_seconds("delay", self.delay)
-        if self.at is not None:
-            at_s = self.at.timestamp() if isinstance(self.at, datetime) else self.at
-            args["at_ms"] = check_seconds("at", at_s)
-        if self.ttl is not None:
-            args["ttl_ms"] = check_seconds("ttl", self.ttl)
-        if self.priority:
-            args["priority"] = self.priority
-        for name in _TEXTS:
-            given = getattr(self, name)
-            if given is not None:
-                args[name] = given
-        return args
+        return message_arguments(*msgspec.structs.astuple(self))
 
 
-def body_arguments(body: Any) -> dict[str, Any]:
-    """Return the request arguments for a message without options."""
-    if isinstance(body, _BYTES):
-        return {"body_bytes": bytes(body)}
-    if isinstance(body, NewMessage):
+_NOT_JSON: Final = (*_BYTES, NewMessage)
+
+
+def message_arguments(
+    body: Any,
+    key: str | None = None,
+    delay: float = 0.0,
+    at: datetime | float | None = None,
+    ttl: float | None = None,
+    priority: int = 0,
+    dedup_id: str | None = None,
+    headers: dict[str, str] | None = None,
+) -> dict[str, Any]:
+    """Return the request arguments for one message. The parameters are `NewMessage`'s fields."""
+    args: dict[str, Any]
+    if type(body) is dict or not isinstance(body, _NOT_JSON):  # The first test is faster.
+        args = {"body_json": json_text(body)}
+    elif isinstance(body, NewMessage):
         raise TypeError("a NewMessage is for send_many([…]); send takes the body, and its options")
-    return {"body_json": json_text(body)}
+    else:
+        args = {"body_bytes": bytes(body)}
+    if delay:
+        args["delay_ms"] = check_seconds("delay", delay)
+    if at is not None:
+        args["at_ms"] = check_seconds("at", at.timestamp() if isinstance(at, datetime) else at)
+    if ttl is not None:
+        args["ttl_ms"] = check_seconds("ttl", ttl)
+    if priority:
+        args["priority"] = priority
+    if key is not None:
+        args["key"] = key
+    if dedup_id is not None:
+        args["dedup_id"] = dedup_id
+    if headers is not None:
+        # The request is encoded later, and the caller may change its dict in the meantime.
+        args["headers"] = headers.copy() if type(headers) is dict else headers
+    return args
 
 
 def listed(messages: Iterable[NewMessage | Any]) -> list[NewMessage | Any]:
@@ -90,7 +106,7 @@ def arguments_of(items: Sequence[NewMessage | Any]) -> list[dict[str, Any]]:
     found = []
     for at, one in enumerate(items):
         try:
-            found.append(one.arguments() if isinstance(one, NewMessage) else body_arguments(one))
+            found.append(one.arguments() if isinstance(one, NewMessage) else message_arguments(one))
         except Invalid as error:
             raise Invalid(f"messages[{at}]: {error.message}") from None
         except (TypeError, ValueError) as error:
@@ -123,7 +139,7 @@ def compact_bodies(items: Sequence[Any]) -> tuple[str, Sequence[bytes]] | None:
     kinds = set(map(type, items))
     if kinds == {bytes}:
         field, bodies = "bodies_bytes", items
-    elif any(issubclass(kind, (NewMessage, *_BYTES)) for kind in kinds):
+    elif any(issubclass(kind, _NOT_JSON) for kind in kinds):
         return None
     else:
         try:

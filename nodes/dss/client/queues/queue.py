@@ -28,10 +28,10 @@ from dss.client.queues.messages import (
 from dss.client.queues.new_messages import (
     NewMessage,
     arguments_of,
-    body_arguments,
     compact_bodies,
     in_batches,
     listed,
+    message_arguments,
 )
 from dss.client.transport import older_nodes
 from dss.client.transport.base import LateResponseHandler
@@ -96,13 +96,7 @@ class Queue:
             ValueError: the body contains NaN or Infinity.
             TypeError: the body contains nested bytes, or an object that has no JSON form.
         """
-        if delay or priority or (key, at, ttl, dedup_id, headers) != (None,) * 5:
-            args = NewMessage(
-                body, key=key, delay=delay, at=at, ttl=ttl, priority=priority, dedup_id=dedup_id,
-                headers=headers,
-            ).arguments()  # fmt: skip
-        else:
-            args = body_arguments(body)
+        args = message_arguments(body, key, delay, at, ttl, priority, dedup_id, headers)
         args["queue"] = self.name
         if more:
             args.update(more)

@@ -55,8 +55,6 @@ class SendBatcher:
         if loop is None or size > BYTES_MAX:
             self.flush()  # the request must not overtake earlier sends
             return self.stream.request(op, args, on_late_response)
-        if type(args.get("headers")) is dict:  # the caller may change it before the flush
-            args["headers"] = args["headers"].copy()
         queue = args["queue"]
         if (
             queue != self._queue

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import islice, repeat
+from itertools import chain, islice, repeat
 from typing import Final
 
 from dss.base.limits import (
@@ -34,6 +34,7 @@ from dss.core.queueing.partition import NEVER_MS, ROW_EFFORT, Partition, problem
 from dss.core.queueing.queue import Queue
 from dss.core.queueing.records import (
     BACKLOG_LEVEL,
+    DEAD_HEADERS,
     LEASED,
     Failure,
     Record,
@@ -117,13 +118,13 @@ class Sends(Partition):
         columns[blocks.SEQUENCE] = sequences
         columns[blocks.SENT] = [now_ms] * count
         columns[blocks.SIZE] = [len(message.body) for message in messages]
-        has_headers = any([message.headers for message in messages])  # noqa: C419 - faster
+        headers = [message.headers for message in messages if message.headers]
         if [message.key for message in messages].count(None) < count:
             columns[blocks.KEY] = [key_hash(message.key) for message in messages]
-        if has_headers or blocks.KEY in columns:
+        if headers or blocks.KEY in columns:
             columns[blocks.METADATA_SIZE] = list(map(metadata_size, messages))
         queue.messages.append(self._initial_states(queue, columns), columns)
-        if has_headers:
+        if not set(DEAD_HEADERS).isdisjoint(chain.from_iterable(headers)):
             self._index_dead_headers(queue, sequences, messages)
         self.payloads.add(sequences, encode_payloads(messages))
         self._sequence += count

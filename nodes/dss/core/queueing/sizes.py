@@ -100,10 +100,10 @@ def headers_size(headers: DeadHeaders | None) -> int:
 
 def metadata_size(message: Message) -> int:
     """Return the UTF-8 length of a message's key and headers."""
-    text = message.key or ""
-    if message.headers:
-        text = "".join((text, *message.headers, *message.headers.values()))
-    return text_bytes(text)
+    text, headers = message.key or "", message.headers
+    if headers:
+        text += "".join(headers) + "".join(headers.values())
+    return len(text) if text.isascii() else text_bytes(text)
 
 
 def failure_memory(failure: Failure) -> int:
@@ -123,13 +123,12 @@ def bodies_memory(bodies: list[bytes]) -> int:
 
 def messages_memory(messages: Iterable[Message | MessageWithOptions]) -> int:
     """Estimate the memory of messages while they are being sent."""
-    memory = 0
-    for item in messages:
-        message = item if isinstance(item, Message) else item.message
-        memory += IN_FLIGHT_BYTES + len(message.body)
-        if message.key is not None or message.headers is not None:
-            memory += metadata_size(message) + len(message.headers or ()) * _HEADER_BYTES
-    return memory
+    plain = [item if isinstance(item, Message) else item.message for item in messages]
+    headers = [message.headers for message in plain if message.headers]
+    texts = [message.key for message in plain if message.key]
+    texts += chain(chain.from_iterable(headers), chain.from_iterable(map(dict.values, headers)))
+    metadata = text_bytes("".join(texts)) + sum(map(len, headers)) * _HEADER_BYTES
+    return bodies_memory([message.body for message in plain]) + metadata
 
 
 def send_memory(command: Send | SendBodies | SendWithOptions) -> int:
