@@ -42,5 +42,6 @@ Commands:
 * `queue_nodes.py`: the HTTP client that the queue commands share
 * `cache_options.py`: the argument parsers of `dss cache`
 * `cache.py`: `dss cache`
+* `demo/`: `dss demo`
 * `kube/`: the `kubectl dss` plugin, and programs that run in pods
 """

@@ -28,12 +28,13 @@ def sdk_client(args: argparse.Namespace) -> Client:
     """
     from dss.client.sync import connect
 
+    return connect(_endpoints(args) or None, name=session_label(), headers=sdk_headers())
+
+
+def sdk_headers() -> dict[str, str]:
+    """Return the HTTP headers that the environment sets for an SDK client."""
     host = os.environ.get("DSS_HOST_HEADER", "")
-    return connect(
-        _endpoints(args) or None,
-        name=session_label(),
-        headers={"Host": host} if host else None,
-    )
+    return {"Host": host} if host else {}
 
 
 def session_label() -> str:

@@ -223,6 +223,7 @@ def build_parser() -> argparse.ArgumentParser:
     commands = parser.add_subparsers(metavar="COMMAND", required=True)
     _add_up(commands)
     _add_status(commands)
+    _add_demo(commands)
     _add_lock(commands)
     add_queue(commands)
     add_cache(commands)
@@ -285,6 +286,21 @@ def _add_status(commands: Commands) -> None:
         "--watch", type=interval, nargs="?", const=2.0, metavar="SECONDS",
         help="refresh every SECONDS until Ctrl-C (default interval: 2); with --json, print one "
         "document per line",
+    )  # fmt: skip
+
+
+def _add_demo(commands: Commands) -> None:
+    demo = add_command(
+        commands, "demo", "dss.cli.demo.command:demo",
+        "generate the traffic of a small web shop, to explore in the web console",
+        "The demo uses only locks, queues and cache keys whose names start with demo-shop, and "
+        "deletes them when it stops. With --json, it prints one document per line.",
+    )  # fmt: skip
+    demo.add_argument("--seconds", type=seconds, metavar="SECONDS",
+                      help="stop after this time (default: run until Ctrl-C)")  # fmt: skip
+    demo.add_argument(
+        "--keep", action="store_true",
+        help="do not delete the demo's queues and cache keys when it stops",
     )  # fmt: skip
 
 
