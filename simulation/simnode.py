@@ -137,6 +137,9 @@ class SimNode:
                 sink.respond(rid, 503, {"code": code, "leader": leader})
             position += count
 
+    def voted(self, group: int, term: int, candidate: str) -> None:
+        """Do nothing: the invariants check votes as they are sent."""
+
     def role_changed(
         self, group: int, role: str, term: int, leader: str | None, reason: str
     ) -> None:

@@ -22,8 +22,9 @@ from aiohttp import web
 
 import dss
 from dss.api import app as web_app
-from dss.api import backup, cluster
+from dss.api import backup, cluster, node_status
 from dss.api.auth import Guard
+from dss.api.node_status import NodeReporter, ServiceStatus
 from dss.api.routes import Route
 from dss.api.stream import ADMISSION_CHECK, close_streams, evict_streams
 from dss.base import limits
@@ -45,6 +46,7 @@ from dss.core.meta.machine import MetaMachine
 from dss.core.raft.settings import RaftSettings
 from dss.observe import logs, resources
 from dss.observe.metrics import ProcessMonitor, Registry
+from dss.observe.traffic import Traffic
 from dss.services.cache.agreement import make_peer_list
 from dss.services.peer_lists import PeerLists
 from dss.services.queues.capacity import log_budget
@@ -71,6 +73,8 @@ QUIESCE_AFTER: Final = 20
 That many heartbeats take 1 s, or 2 s on Kubernetes.
 """
 SWITCH_INTERVAL_S: Final = 0.0005
+
+_ReadStatus = Callable[[], ServiceStatus]
 
 
 class Service(Protocol):
@@ -114,7 +118,8 @@ class Node:
         self._stop = asyncio.Event()
         self._failure = ""
         self._ending = web_app.ShutdownFlag()
-        self._services: list[Service] = []
+        self._traffic = Traffic(self.registry)
+        self._services: list[Service] = [self._traffic]
         self._routes: list[Route] = []
         self._members: RaftMembers | None = None
         self._locks: LockService | None = None
@@ -170,12 +175,12 @@ class Node:
         links = Links(identity, config.me, config.bind_host, config.peers)
         stack.push_async_callback(links.stop)
         host = self._make_host(data_dir, links) if config.role != "cache" else None
-        build: dict[str, Callable[[Host | None, Links, DataDir], None]] = {
+        build: dict[str, Callable[[Host | None, Links, DataDir], _ReadStatus]] = {
             "lock": self._build_lock_role,
             "queue": self._build_queue_role,
             "cache": self._build_cache_role,
         }
-        build[config.role](host, links, data_dir)
+        service_status = build[config.role](host, links, data_dir)
         admin = RaftAdmin(
             node_id=config.node_id,
             role=config.role,
@@ -186,6 +191,21 @@ class Node:
             feature_level=config.feature_level_max,
         )
         self._routes += cluster.routes(admin) + cluster.member_routes(config, self._members)
+        if host is not None:
+            self._routes += cluster.event_routes(admin)
+        reporter = NodeReporter(
+            nodes=lambda: self._peer_lists.applied_to(self._nodes(), links),
+            boot_id=data_dir.boot_id,
+            links=links,
+            host=host,
+            readiness=self.readiness,
+            service=service_status,
+            memory_limit=self._memory_limit
+            if config.role == "queue"
+            else resources.container_memory_limit(),
+            traffic=self._traffic,
+        )
+        self._routes += node_status.routes(reporter)
         monitor = ProcessMonitor(
             self.registry, version=dss.__version__, node_id=config.node_id, role=config.role
         )
@@ -239,6 +259,7 @@ class Node:
             ),
             guard=guard,
             shutdown=self._ending,
+            traffic=self._traffic,
         )
         app.on_shutdown.append(close_streams)
         if self._host is not None:
@@ -359,7 +380,7 @@ class Node:
 
     # --- roles --------------------------------------------------------------------------
 
-    def _build_lock_role(self, host: Host | None, links: Links, data_dir: DataDir) -> None:
+    def _build_lock_role(self, host: Host | None, links: Links, data_dir: DataDir) -> _ReadStatus:
         from dss.api import locks as locks_api
         from dss.api import queue_nodes
         from dss.services.locks.service import LockService, register_metrics
@@ -381,8 +402,9 @@ class Node:
         self._services += [bootstrap, metadata, locks, self._members, LevelUpgrader(host)]
         self._routes += locks_api.routes(locks)
         self._routes += queue_nodes.routes(QueueNodes(host, links, self.config))
+        return lambda: node_status.lock_status(locks)
 
-    def _build_queue_role(self, host: Host | None, links: Links, data_dir: DataDir) -> None:
+    def _build_queue_role(self, host: Host | None, links: Links, data_dir: DataDir) -> _ReadStatus:
         from dss.api import queues as queues_api
         from dss.services.metadata.view import MetadataView
         from dss.services.queues import metrics as queue_metrics
@@ -398,8 +420,9 @@ class Node:
         self._nodes = view.nodes
         self._services += [monitor, view, queues, LevelUpgrader(host)]
         self._routes += queues_api.routes(queues)
+        return lambda: node_status.queue_status(queues)
 
-    def _build_cache_role(self, host: Host | None, links: Links, data_dir: DataDir) -> None:
+    def _build_cache_role(self, host: Host | None, links: Links, data_dir: DataDir) -> _ReadStatus:
         from dss.api import cache as cache_api
         from dss.memory import StoreChanged, open_memory, update_credentials
         from dss.services.cache import metrics
@@ -427,6 +450,7 @@ class Node:
         self._cache = cache
         self._services += [cache]
         self._routes += cache_api.routes(cache)
+        return lambda: node_status.cache_status(cache)
 
 
 def main() -> int:

@@ -14,6 +14,7 @@ from dss.api.app import latency_histogram
 from dss.consensus import metrics as raft_metrics
 from dss.core.queueing.views import STATES
 from dss.observe.metrics import ProcessMonitor, Registry
+from dss.observe.traffic import StreamMetrics
 from dss.services.cache import metrics as cache_metrics
 from dss.services.locks.service import register_metrics as register_lock_metrics
 from dss.services.queues import metrics as queue_metrics
@@ -73,6 +74,7 @@ def node_metrics() -> dict[str, list[Metric]]:
 def _register_common(registry: Registry, _: object) -> None:
     ProcessMonitor(registry, version="", node_id="", role="")
     latency_histogram(registry, "", "", 200)
+    StreamMetrics(registry)
 
 
 def _registered(register: Callable[[Registry, Any], None]) -> list[Metric]:

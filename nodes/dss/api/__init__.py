@@ -11,6 +11,7 @@ Shared by all roles:
 * `openapi.py`, `docs.html`: `/openapi.json` and `/docs`
 * `reference/`: the OpenAPI descriptions and examples
 * `cluster.py`: cluster and Raft status, and their administration
+* `node_status.py`: `/v1/node`, a summary of the node's health
 * `backup.py`: the export of a Raft group's state
 * `stream.py`: the stream protocol over a WebSocket
 * `stream_dispatch.py`: request dispatch for the queue and cache streams

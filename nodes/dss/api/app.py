@@ -11,6 +11,7 @@ import asyncio
 import logging
 import re
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from http import HTTPStatus
 from time import perf_counter
 from typing import Any, Final
@@ -25,14 +26,15 @@ from dss.api.cluster import ClusterView, node_url
 from dss.api.connections import Site
 from dss.api.hosts import HostAllowlist
 from dss.api.problem import problem_response, result_response
-from dss.api.routes import CALLER, IS_ADMIN, Handler, Route
-from dss.api.stream import drain_streams
+from dss.api.routes import CALLER, CALLER_ROLE, IS_ADMIN, Handler, Route
+from dss.api.stream import STREAM_METRICS, drain_streams
 from dss.base.errors import DssError, Invalid, TooLarge, Unavailable, WrongRole
 from dss.base.limits import BODY_BYTES_MAX
 from dss.base.names import has_dot_segment
 from dss.observe.logs import log_unexpected
 from dss.observe.metrics import CONTENT_TYPE as METRICS_TYPE
 from dss.observe.metrics import Histogram, Registry
+from dss.observe.traffic import Traffic
 from dss.topology.nodes import NodeConfig
 
 SHUTDOWN_S: Final = 2.0
@@ -61,6 +63,14 @@ ROLE_OF_PREFIX: Final = {
     "cache": "cache",
 }
 """The node role (lock, queue or cache) that serves each first path segment after /v1/."""
+
+CLIENT_PREFIXES: Final = ("/v1/sessions", "/v1/locks", "/v1/queues", "/v1/cache")
+"""The routes whose requests count as client traffic, unlike probes and cluster administration."""
+
+CONSOLE_HEADER: Final = "DSS-Console"
+"""Marks a request from the console. The metrics list these under the route `console`, so that an
+open console does not look like client traffic.
+"""
 
 DOCS_HEADERS: Final = {
     "Content-Type": "text/html; charset=utf-8",
@@ -132,6 +142,7 @@ def build_app(
     cluster: Callable[[], dict[str, Any]],
     guard: Guard | None = None,
     shutdown: ShutdownFlag | None = None,
+    traffic: Traffic | None = None,
 ) -> web.Application:
     """Build a node's HTTP application.
 
@@ -141,12 +152,15 @@ def build_app(
         cluster: returns the body of `GET /v1/cluster`.
         guard: checks the token of every request under /v1. None disables authentication.
         shutdown: the flag that the node sets when it starts to shut down.
+        traffic: keeps the recent history of the client requests.
     """
     shutdown = shutdown or ShutdownFlag()
+    traffic = traffic or Traffic(registry)
     hosts = HostAllowlist(config.peers, config.allowed_hosts.split(","))
     node_routes = _node_routes(readiness, cluster)
     all_routes = [*routes, *node_routes]
     app = web.Application(client_max_size=BODY_BYTES_MAX)
+    app[STREAM_METRICS] = traffic.streams
     for route in all_routes:
         handler = _instrumented(
             route.handler,
@@ -155,6 +169,9 @@ def build_app(
             registry,
             shutdown,
             _access_check(guard, hosts, route),
+            partial(traffic.include, timed=not route.waits)
+            if route.path.startswith(CLIENT_PREFIXES)
+            else None,
         )
         app.router.add_route(route.method, route.path, handler)
     tokens = guard is not None
@@ -269,6 +286,7 @@ def _access_check(guard: Guard | None, hosts: HostAllowlist, route: Route) -> Ch
     def check_access(request: web.Request) -> None:
         token = check(request.headers.get(AUTHORIZATION), admin=admin)
         request[CALLER] = token.name
+        request[CALLER_ROLE] = token.role
         request[IS_ADMIN] = token.role == ADMIN
 
     return check_access
@@ -310,12 +328,19 @@ def _instrumented(
     registry: Registry,
     shutdown: ShutdownFlag,
     check: Check | None = None,
+    on_histogram: Callable[[Histogram, int], None] | None = None,
 ) -> Handler:
-    """Wrap `handler` to check access, turn errors into problem documents and record its latency."""
+    """Wrap `handler` to check access, turn errors into problem documents and record its latency.
+
+    Args:
+        on_histogram: called with each new histogram of the route, and the status that it counts.
+    """
     histograms: dict[int, Histogram] = {}
 
     def add_histogram(status: int) -> Histogram:
         histogram = histograms[status] = latency_histogram(registry, route, method, status)
+        if on_histogram is not None:
+            on_histogram(histogram, status)
         return histogram
 
     async def handle(request: web.Request) -> web.StreamResponse:
@@ -343,8 +368,13 @@ def _instrumented(
         status = response.status
         if shutdown.is_set:
             response.force_close()
-        if status != 101:  # a stream's lifetime is not a request latency
-            (histograms.get(status) or add_histogram(status)).observe(perf_counter() - started)
+        if status == 101:  # a stream's lifetime is not a request latency
+            return response
+        if CONSOLE_HEADER in request.headers:
+            histogram = latency_histogram(registry, "console", method, status)
+        else:
+            histogram = histograms.get(status) or add_histogram(status)
+        histogram.observe(perf_counter() - started)
         return response
 
     return handle

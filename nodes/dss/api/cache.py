@@ -99,7 +99,7 @@ def routes(service: CacheService) -> list[Route]:
             summary="Set a new TTL without sending the value again",
         ),
         Route(
-            method="POST", path="/v1/cache:claim", handler=handlers.claim,
+            method="POST", path="/v1/cache:claim", handler=handlers.claim, waits=True,
             request=schemas.ClaimValue, response=schemas.Claimed, errors=(409, *_TRANSIENT),
             summary="Read a value; on a miss, one client gets a lease to load it (single-flight)",
         ),

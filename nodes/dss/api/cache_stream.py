@@ -66,6 +66,8 @@ PATH: Final = "/v1/cache:stream"
 class CacheStream(StreamDispatcher):
     """Handles the cache requests of one WebSocket connection."""
 
+    waiting_op = "claim"
+
     def __init__(self, service: CacheService, connection: StreamConnection) -> None:
         self._near = NearCacheOps(service, connection, self._get_key)
         super().__init__(connection)

@@ -8,12 +8,13 @@ from typing import Annotated, Any
 import msgspec
 from aiohttp import web
 
-from dss.api.problem import path_name, read_json, result_response
+from dss.api.problem import path_name, query_number, read_json, result_response
 from dss.api.routes import Route
 from dss.base.errors import WrongRole
 from dss.base.levels import BASE_LEVEL
 from dss.base.limits import BACKOFF_MS_MAX, NAME_BYTES_MAX
 from dss.consensus.admin import RaftAdmin
+from dss.consensus.events import RaftEvent
 from dss.consensus.members import RaftMembers
 from dss.topology.nodes import NodeConfig, NodeSpec
 
@@ -83,6 +84,21 @@ class RaftStatus(msgspec.Struct, kw_only=True):
     """The status of each Raft group on this node: `group_id`, `role`, `leader`, `term`,
     `voted_for`, `last_log_term`, `last_log_index`, `feature_level` and more.
     """
+
+
+class RaftEventList(msgspec.Struct):
+    """The recent events of the responding node's Raft members."""
+
+    node_id: str
+    """The id of the responding node."""
+    boot_id: str
+    """A random id that changes with every start of the process."""
+    now_ms: int
+    """The node's current Unix time, in ms. Pass it as `since_ms` to get only newer events."""
+    started_at_ms: int
+    """The Unix time at which the node's process started, in ms."""
+    items: list[RaftEvent]
+    """The events, oldest first."""
 
 
 GroupId = Annotated[int, msgspec.Meta(ge=0)]
@@ -269,6 +285,25 @@ def member_routes(config: NodeConfig, members: RaftMembers | None) -> list[Route
             method="DELETE", path="/v1/raft/members/{node_id}", handler=remove,
             errors=(404, *errors), admin=True, response=MembersView,
             summary="Remove a lock node; if it is the leader, it transfers leadership first",
+        ),
+    ]  # fmt: skip
+
+
+def event_routes(admin: RaftAdmin) -> list[Route]:
+    """Return the routes for the Raft events of a lock or queue node."""
+
+    async def events(request: web.Request) -> web.Response:
+        group, since_ms = query_number(request, "group_id"), query_number(request, "since_ms")
+        return result_response(200, admin.events(group, since_ms or 0))
+
+    return [
+        Route(
+            method="GET", path="/v1/raft/events", handler=events, response=RaftEventList,
+            query={
+                "group_id": "Only list the events of this Raft group.",
+                "since_ms": "Only list the events after this Unix time, in ms.",
+            },
+            summary="List this node's recent role changes, votes, backoffs and starts",
         ),
     ]  # fmt: skip
 

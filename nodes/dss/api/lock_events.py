@@ -63,7 +63,7 @@ def routes(events: LockEvents) -> list[Route]:
         Route(
             method="GET", path="/v1/locks:events", handler=handle, query=_QUERY, errors=(429, 503),
             headers={LAST_EVENT_ID: "Overrides `since`. Browsers send it when they reconnect."},
-            summary="Stream lock grants, releases and waits as server-sent events",
+            waits=True, summary="Stream lock grants, releases and waits as server-sent events",
         ),
     ]  # fmt: skip
 

@@ -29,6 +29,8 @@ class LockStream:
     def submit(self, payload: bytes) -> None:
         """Pass one message from the client to the lock service."""
         self._service.submit_stream(self, payload)
+        if self._connection.timed_request in self._waits:
+            self._connection.skip_timing()
 
     def end(self) -> None:
         """Handle the client's disconnect.

@@ -262,13 +262,13 @@ def _lock_routes(handlers: _Handlers) -> list[Route]:
         Route(
             method="POST", path="/v1/locks/{name}/acquire", handler=handlers.acquire,
             request=schemas.REQUESTS[Acquire], response=schemas.AcquireAnswer,
-            errors=_SESSION_WRITE_ERRORS, headers=KEY_HEADERS,
+            errors=_SESSION_WRITE_ERRORS, headers=KEY_HEADERS, waits=True,
             summary="Acquire a lock, waiting for up to wait_ms",
         ),
         Route(
             method="POST", path="/v1/locks:acquire", handler=handlers.acquire_many,
             request=schemas.REQUESTS[AcquireMany], response=schemas.AcquireManyAnswer,
-            errors=_SESSION_WRITE_ERRORS, headers=KEY_HEADERS,
+            errors=_SESSION_WRITE_ERRORS, headers=KEY_HEADERS, waits=True,
             summary="Acquire several locks atomically",
         ),
         Route(
@@ -280,7 +280,7 @@ def _lock_routes(handlers: _Handlers) -> list[Route]:
         Route(
             method="POST", path="/v1/locks/{name}/upgrade", handler=handlers.upgrade,
             request=schemas.REQUESTS[Upgrade], response=schemas.AcquireAnswer,
-            errors=_SESSION_WRITE_ERRORS, headers=KEY_HEADERS,
+            errors=_SESSION_WRITE_ERRORS, headers=KEY_HEADERS, waits=True,
             summary="Upgrade a shared lock to exclusive, with a new fencing token",
         ),
         Route(

@@ -180,6 +180,20 @@ def reject_cursor(request: web.Request) -> None:
         raise Invalid(f"cursor {cursor[:40]!r}: this list has one page, so leave the cursor out")
 
 
+def query_number(request: web.Request, name: str) -> int | None:
+    """Return a query parameter as a whole number, or None if it is absent or empty.
+
+    Raises:
+        Invalid: the parameter is not a number from 0 up.
+    """
+    text = request.query.get(name)
+    if not text:
+        return None
+    if not (text.isascii() and text.isdigit() and len(text) <= 16):
+        raise Invalid(f"{name} must be a whole number from 0 up, not {text[:40]!r}", field=name)
+    return int(text)
+
+
 def path_name(request: web.Request, key: str = "name") -> str:
     """Return the percent-decoded path parameter `key`, such as a lock or queue name.
 

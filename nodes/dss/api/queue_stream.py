@@ -100,6 +100,8 @@ _BatchKey = tuple[str, str, tuple[Any, ...]]
 class QueueStream(StreamDispatcher):
     """Handles the queue requests of one WebSocket connection."""
 
+    waiting_op = "receive"
+
     def __init__(
         self, service: QueueService, sends: SendBatches, connection: StreamConnection
     ) -> None:

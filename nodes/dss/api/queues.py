@@ -237,7 +237,7 @@ def routes(service: QueueService) -> list[Route]:
             summary="Delete all messages that no consumer has leased",
         ),
         Route(
-            method="POST", path=f"{queue}/receive", handler=handlers.receive,
+            method="POST", path=f"{queue}/receive", handler=handlers.receive, waits=True,
             request=ReceiveRequest, response=ReceivedMessages, errors=(404, 429, 503, 504),
             summary="Receive messages and lease them for the visibility timeout; waits up to "
             "wait_ms for the first one",

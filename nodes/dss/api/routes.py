@@ -14,6 +14,10 @@ CALLER: Final[Any] = web.RequestKey("caller", str) if hasattr(web, "RequestKey")
 """The key under which an aiohttp request stores the name of the caller's token. The entry is absent
 if authentication is disabled. (aiohttp before 3.14 has no typed keys.)
 """
+CALLER_ROLE: Final[Any] = web.RequestKey("role", str) if hasattr(web, "RequestKey") else "role"
+"""The key under which an aiohttp request stores the role of the caller's token. The entry is absent
+if authentication is disabled.
+"""
 IS_ADMIN: Final[Any] = web.RequestKey("admin", bool) if hasattr(web, "RequestKey") else "admin"
 """The key under which an aiohttp request stores whether the caller has an admin token. The entry is
 absent if authentication is disabled.
@@ -45,6 +49,8 @@ class Route(msgspec.Struct, frozen=True, kw_only=True):
     """
     admin: bool = False
     """True if the route requires an admin token when authentication is enabled."""
+    waits: bool = False
+    """True if a request can wait for other clients, so that its duration is not a latency."""
     query: dict[str, str] = {}
     """The query parameters, each with a one-line description."""
     headers: dict[str, str] = {}

@@ -24,6 +24,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Sequence
+from time import perf_counter
 from typing import Any, Final, Protocol, cast
 from weakref import WeakSet
 
@@ -43,6 +44,8 @@ from dss.base.limits import (
 )
 from dss.base.websocket import GOING_AWAY, INVALID_DATA, WebSocketConnection
 from dss.observe.logs import log_unexpected
+from dss.observe.metrics import Registry
+from dss.observe.traffic import ERROR_STATUS_MIN, StreamMetrics
 
 
 class StreamSession(Protocol):
@@ -72,6 +75,8 @@ ADMISSION_CHECK: Final = web.AppKey[Callable[[], DssError | None]]("refusal")
 """The aiohttp application key for a function that decides whether to accept a new WebSocket. It
 returns the error to reject the connection with, or None to accept it.
 """
+STREAM_METRICS: Final = web.AppKey("stream_metrics", StreamMetrics)
+"""The aiohttp application key for the metrics that all its WebSockets update."""
 
 _log = logging.getLogger("dss.http")
 _encode = msgspec.msgpack.Encoder().encode
@@ -87,6 +92,7 @@ class StreamConnection:
 
     __slots__ = (
         "__weakref__",
+        "_metrics",
         "_pending",
         "_responses",
         "_submit",
@@ -94,6 +100,7 @@ class StreamConnection:
         "app",
         "compact",
         "draining",
+        "timed_request",
         "wants_hints",
     )
 
@@ -108,7 +115,11 @@ class StreamConnection:
             close_s=STREAM_CLOSE_S,
         )
         self._submit: Callable[[bytes], None] | None = None
-        self._pending: dict[int, None] = {}
+        self._metrics = app.get(STREAM_METRICS) or StreamMetrics(Registry())
+        self._pending: dict[int, float | None] = {}
+        """The requests in flight, by id. A request that is being timed maps to its arrival time."""
+        self.timed_request = 0
+        """The first request of the latest message. Timing every request would cost too much."""
         self._responses: list[_Response] = []
         self.compact = False
         """True if the client requested the compact format for responses to batched queue
@@ -155,21 +166,37 @@ class StreamConnection:
             Invalid: an id is 0 or is already in flight.
         """
         pending = self._pending
-        before = len(pending)
-        if not before and len(request_ids) == 1 and request_ids[0]:
-            pending[request_ids[0]] = None
+        before, count = len(pending), len(request_ids)
+        if not count:
+            return 0
+        self._metrics.requests.value += count
+        first = self.timed_request = request_ids[0]
+        if not before and count == 1 and first:
+            pending[first] = perf_counter()
             return 1
         pending.update(dict.fromkeys(request_ids))
-        if len(pending) != before + len(request_ids):
+        pending[first] = perf_counter()
+        if len(pending) != before + count:
             raise Invalid("a request id was used twice while its first request was still in flight")
         if 0 in pending:
             raise Invalid("request id 0 is reserved for pushes")
-        return max(0, min(len(request_ids), STREAM_IN_FLIGHT_MAX - before))
+        return max(0, min(count, STREAM_IN_FLIGHT_MAX - before))
+
+    def skip_timing(self) -> None:
+        """Omit `timed_request` from the latency metric, because it can wait for other clients."""
+        if self.timed_request in self._pending:
+            self._pending[self.timed_request] = None
 
     def respond(self, request_id: int, status: int, body: Any) -> None:
         """Queue a response for the next flush. After the connection has closed, it is discarded."""
-        if self._pending.pop(request_id, False) is None:
-            self._responses.append((request_id, status, body))
+        arrived_s = self._pending.pop(request_id, False)
+        if arrived_s is not None:
+            if arrived_s is False:
+                return
+            self._metrics.latency.observe(perf_counter() - arrived_s)
+        if status >= ERROR_STATUS_MIN:
+            self._metrics.error_counter(status).inc()
+        self._responses.append((request_id, status, body))
 
     def push(self, body: Any) -> None:
         """Queue an unsolicited message, with request id 0, for the next flush."""

@@ -51,6 +51,9 @@ class StreamDispatcher:
     It implements StreamSession. Subclasses list their operations in `ops`.
     """
 
+    waiting_op = ""
+    """The operation whose requests can wait for other clients, and are therefore not timed."""
+
     def __init__(self, connection: StreamConnection) -> None:
         self.connection = connection
         self._ops = {op: (_decoder(schema), handle) for op, (schema, handle) in self.ops().items()}
@@ -77,6 +80,8 @@ class StreamDispatcher:
             raise Invalid(f"a message must be [[request_id, op, args], …]: {error}") from error
         connection = self.connection
         admitted = connection.take([request[0] for request in requests])
+        if requests and requests[0][1] == self.waiting_op:
+            connection.skip_timing()
         for request_id, op, raw in requests[:admitted]:
             try:
                 deferred = self._handle(request_id, op, raw)

@@ -154,6 +154,18 @@ TRACE_LINES_MAX: Final = 64
 failure.
 """
 
+# --- node status ---
+TRAFFIC_STEP_MS: Final = 5_000
+TRAFFIC_SAMPLES_MAX: Final = 180
+"""A node keeps 15 minutes of request statistics. Longer history is left to Prometheus."""
+LEADERLESS_SHOWN_MAX: Final = 32
+"""The leaderless Raft groups that a node's status names: all partitions of a default cluster."""
+RAFT_EVENTS_MAX: Final = 256
+PARTITION_EVENTS_MAX: Final = 32
+"""For each Raft group, a node keeps this many changes of leader, and as many candidacies and votes.
+A queue partition keeps fewer, because a node can host hundreds of partitions.
+"""
+
 # --- storage ---
 WAL_SEGMENT_BYTES: Final = 16 * MIB
 """The size of a WAL segment. Segments are preallocated, so fdatasync has no metadata to write."""

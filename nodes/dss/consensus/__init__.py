@@ -18,6 +18,7 @@
 * `level_upgrader.py`: raises each group to the feature level that all its members support
 * `graceful_shutdown.py`: transfers leadership and drains requests before a node stops
 * `admin.py`: Raft status, backoff and leader transfer for administrators
+* `events.py`: the recent role changes and votes, for a timeline of elections
 * `metrics.py`: the `dss_raft_*` metrics
 * `split_vote.py`: a test mode that forces split votes
 """

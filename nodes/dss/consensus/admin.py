@@ -1,4 +1,4 @@
-"""Administrative operations on this node's Raft groups: status, backoff and leader transfer.
+"""Administrative operations on this node's Raft groups: status, events, backoff and transfer.
 
 These requests are never forwarded, because the caller means this particular process. For example,
 the Kubernetes operator resolves a stuck election by making one specific member back off (stop
@@ -70,6 +70,23 @@ class RaftAdmin:
             "groups": self._host.group_status() if self._host is not None else [],
         }
 
+    def events(self, group: int | None, since_ms: int) -> dict[str, Any]:
+        """Return the body of `GET /v1/raft/events`, for one group or (with None) for all.
+
+        A group that this node does not have has no events, because partitions move between nodes.
+        """
+        host = self._host
+        assert host is not None, "only lock and queue nodes have this route"
+        groups = [gid for gid in sorted(host.engine.groups) if group in (None, gid)]
+        now_ms, items = host.events.read(groups, since_ms)
+        return {
+            "node_id": self._node_id,
+            "boot_id": self._boot_id,
+            "now_ms": now_ms,
+            "started_at_ms": host.events.started_at_ms,
+            "items": items,
+        }
+
     def backoff(self, group: int, wait_ms: int | None, boot_id: str | None) -> dict[str, Any]:
         """Make this node abandon its candidacy in `group` and not campaign for `wait_ms`.
 
@@ -93,15 +110,14 @@ class RaftAdmin:
             wait_ms = min(BACKOFF_ELECTIONS * host.settings.election_max_ms, BACKOFF_MS_MAX)
         raft = host.engine.groups[group].raft
         before = {"group_id": group, "role": raft.role, "term": raft.term, "wait_ms": wait_ms}
-        if self._ignores_backoff:
-            return before
-        if not host.backoff(group, wait_ms):
+        if not self._ignores_backoff and not host.backoff(group, wait_ms):
             raise Conflict(
                 "not_candidate",
                 f"{self._node_id} is not a candidate in group {group}: its role is {raft.role}, "
                 f"and the leader is {raft.leader}",
                 leader=raft.leader,
             )
+        host.events.backoff(group, raft.term, wait_ms)
         return before
 
     async def transfer(self, group: int, to: str | None) -> dict[str, Any]:

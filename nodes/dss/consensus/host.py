@@ -22,6 +22,7 @@ from dss.base import limits
 from dss.base.errors import ConfigProblem, StorageFailed, Unavailable
 from dss.base.levels import FEATURE_LEVEL
 from dss.consensus.call_sink import CallSink
+from dss.consensus.events import RaftEvents
 from dss.consensus.forwarder import Forwarder
 from dss.consensus.graceful_shutdown import GracefulShutdown
 from dss.consensus.group_views import GroupViews
@@ -122,6 +123,7 @@ class Host(GroupViews):
         self._spare_at_bytes = SPARE_EVERY_BYTES
         # A dedicated thread, so that an fsync never queues behind snapshots in the default pool.
         self._sync_thread = ThreadPoolExecutor(1, "wal-sync")
+        self.events = RaftEvents(node_id, {gid: state.term for gid, state in recovered.items()})
         seeds = random.SystemRandom()
         self.engine = Engine(
             node_id=node_id,
@@ -186,9 +188,13 @@ class Host(GroupViews):
         self, group: int, role: str, term: int, leader: str | None, reason: str
     ) -> None:
         event(log, "role_changed", group=group, role=role, term=term, leader=leader, reason=reason)
+        self.events.role_changed(group, role, term, leader, reason)
         self.forwarder.role_changed(group, leader)
         for listener in self._role_listeners:
             listener(group, role, term, leader)
+
+    def voted(self, group: int, term: int, candidate: str) -> None:
+        self.events.voted(group, term, candidate)
 
     def applied(self, group: int) -> None:
         for listener in self._applied_listeners.get(group, ()):

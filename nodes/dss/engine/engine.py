@@ -574,6 +574,8 @@ class Engine:
         if isinstance(effect, fx.SaveState):
             self.wal.save_state(group.gid, effect.term, effect.voted_for)
             self.unsynced = True
+            if effect.voted_for is not None:
+                self.hooks.voted(group.gid, effect.term, effect.voted_for)
         elif isinstance(effect, fx.Refused):
             proposal = group.proposals_by_ref.pop(effect.ref)
             if any(sink is NULL_SINK for _, sink in proposal.sinks):

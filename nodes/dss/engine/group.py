@@ -67,6 +67,9 @@ class EngineHooks(Protocol):
         self, group: int, role: str, term: int, leader: str | None, reason: str
     ) -> None: ...
 
+    def voted(self, group: int, term: int, candidate: str) -> None:
+        """Handle the notification that this node has voted, for itself or for another node."""
+
     def applied(self, group: int) -> None:
         """Handle the notification that `group` has just applied entries to its state machine."""
 

@@ -20,6 +20,7 @@ TRIM_EVERY_SAMPLES: Final = 5
 
 That is at most once per second, because `malloc_trim` walks the whole heap.
 """
+DISK_PROBE_TIMEOUT_S: Final = 0.5
 _M_ARENA_MAX: Final = -8
 
 
@@ -42,11 +43,18 @@ def memory_limit(configured: int, root: Path = Path("/")) -> int:
     This is the smaller of `configured` (0: not set) and the limit of the process's cgroup. With
     neither, it is half of the machine's memory.
     """
-    physical = os.sysconf("SC_PHYS_PAGES") * mmap.PAGESIZE
-    limits = [limit for limit in _cgroup_limits(root) if limit < physical]
-    if configured:
-        limits.append(configured)
-    return min(limits, default=physical // 2)
+    limits = [limit for limit in (configured, container_memory_limit(root)) if limit]
+    return min(limits, default=_physical_bytes() // 2)
+
+
+def container_memory_limit(root: Path = Path("/")) -> int | None:
+    """Return the memory limit of the process's cgroup, or None if it has none."""
+    physical = _physical_bytes()
+    return min((limit for limit in _cgroup_limits(root) if limit < physical), default=None)
+
+
+def _physical_bytes() -> int:
+    return os.sysconf("SC_PHYS_PAGES") * mmap.PAGESIZE
 
 
 def _cgroup_limits(root: Path) -> Iterator[int]:
@@ -96,6 +104,28 @@ def _trim_heap() -> None:
     """Make glibc return free pages to the kernel."""
     if hasattr(libc := ctypes.CDLL(None), "malloc_trim"):
         libc.malloc_trim(0)
+
+
+class DiskProbe:
+    """Measures the file system of a directory on demand. A disk that hangs blocks one thread."""
+
+    def __init__(self, path: str) -> None:
+        self._path = path
+        self._pending: asyncio.Future[tuple[int, int] | None] | None = None
+
+    async def usage(self) -> tuple[int, int] | None:
+        """Return the used and the free bytes, or None if the disk fails or is too slow."""
+        if self._pending is None or self._pending.done():
+            self._pending = asyncio.get_running_loop().run_in_executor(None, self._measure)
+        done, _ = await asyncio.wait([self._pending], timeout=DISK_PROBE_TIMEOUT_S)
+        return done.pop().result() if done else None
+
+    def _measure(self) -> tuple[int, int] | None:
+        try:
+            _, used, free = shutil.disk_usage(self._path)
+        except OSError:
+            return None
+        return used, free
 
 
 class ResourceMonitor:

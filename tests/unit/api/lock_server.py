@@ -23,7 +23,7 @@ unpack = msgspec.msgpack.decode
 
 
 @asynccontextmanager
-async def server(guard=None):
+async def server(guard=None, traffic=None):
     consensus = FakeConsensus()
     service = LockService(consensus, FakeTransport(), read_timeout_ms=100)
     config = NodeConfig(
@@ -39,6 +39,7 @@ async def server(guard=None):
         registry=Registry(),
         cluster=dict,
         guard=guard,
+        traffic=traffic,
     )
     app.on_shutdown.append(close_streams)
     await service.start()

@@ -122,6 +122,8 @@ class Node:
     def role_changed(self, group, role, term, leader, reason):
         self.roles.append(role)
 
+    def voted(self, group, term, candidate): ...
+
     def applied(self, group): ...
 
     def offload(self, work, done):

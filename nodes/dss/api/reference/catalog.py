@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import Any
 
-from dss.api import backup, cache, cluster, locks, queue_nodes, queues
+from dss.api import backup, cache, cluster, locks, node_status, queue_nodes, queues
 from dss.api.routes import Route
 
 
@@ -24,11 +24,11 @@ def routes_by_role(node_routes: Sequence[Route]) -> dict[str, list[Route]]:
     """
     # Building a route only stores its service for the handler, so a placeholder is enough.
     unused: Any = SimpleNamespace(events=None)
-    shared = [*node_routes, *cluster.routes(unused)]
-    export = backup.routes(unused, "")
+    shared = [*node_routes, *node_status.routes(unused), *cluster.routes(unused)]
+    raft = [*cluster.event_routes(unused), *backup.routes(unused, "")]
     membership = [*cluster.member_routes(unused, None), *queue_nodes.routes(unused)]
     return {
-        "lock": [*locks.routes(unused), *shared, *export, *membership],
-        "queue": [*queues.routes(unused), *shared, *export],
+        "lock": [*locks.routes(unused), *shared, *raft, *membership],
+        "queue": [*queues.routes(unused), *shared, *raft],
         "cache": [*cache.routes(unused), *shared],
     }

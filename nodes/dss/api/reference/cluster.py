@@ -7,6 +7,7 @@ from typing import Any, Final
 from dss.api.reference.model import OperationDoc, Reply
 
 _INCARNATION: Final = "522d5d5db27081b99f72a87be8682f0d"
+_BOOT_ID: Final = "4fdb858347437997f8d21e5776b7ee5e"
 _LEADER: Final[dict[str, Any]] = {
     "node_id": "lock-1",
     "incarnation": _INCARNATION,
@@ -86,6 +87,74 @@ OPERATIONS: Final = {
             )
         },
     ),
+    "GET /v1/node": OperationDoc(
+        "The node responds from its own state, so this also works without a quorum. The request is "
+        "cheap enough to send every second.",
+        {
+            200: Reply(
+                "The node's status.",
+                {
+                    "node_id": "queue-1",
+                    "role": "queue",
+                    "version": "0.1.0",
+                    "boot_id": _BOOT_ID,
+                    "feature_level": 4,
+                    "uptime_ms": 86_000,
+                    "ready": True,
+                    "auth": True,
+                    "caller": {"name": "support", "role": "viewer"},
+                    "memory": {"used_bytes": 61_000_000, "limit_bytes": 536_870_912},
+                    "disk": {"used_bytes": 2_100_000_000, "free_bytes": 8_400_000_000},
+                    "capacity": {"memory": 0.04, "disk": 0.01},
+                    "links_down": [],
+                    "groups": {"total": 32, "led": 11, "leaderless": [], "under_replicated": 0},
+                    "leads_locks": False,
+                    "lag": 0,
+                    "peer_lag": {"queue-2": 0, "queue-3": 2},
+                    "counts": {"queues": 12, "waiting_receives": 4},
+                    "traffic": {
+                        "step_ms": 5_000,
+                        "samples": [
+                            {
+                                "at_ms": 1_790_000_000_000,
+                                "requests": 2_140,
+                                "errors": 0,
+                                "p50_ms": 1.8,
+                                "p99_ms": 7.4,
+                            }
+                        ],
+                    },
+                },
+            )
+        },
+    ),
+    "GET /v1/raft/events": OperationDoc(
+        "Each node reports only its own members, so merge the responses of all nodes. In a split "
+        "vote, several nodes are candidates in the same term, and none becomes the leader.",
+        {
+            200: Reply(
+                "The events that the node still keeps.",
+                {
+                    "node_id": "lock-1",
+                    "boot_id": _BOOT_ID,
+                    "now_ms": 1_790_000_086_000,
+                    "started_at_ms": 1_790_000_000_000,
+                    "items": [
+                        {"at_ms": 1_790_000_000_000, "group_id": 1, "kind": "started", "term": 2},
+                        {
+                            "at_ms": 1_790_000_000_410,
+                            "group_id": 1,
+                            "kind": "role",
+                            "term": 3,
+                            "role": "candidate",
+                            "reason": "pre-vote won",
+                            "voted_for": "lock-1",
+                        },
+                    ],
+                },
+            )
+        },
+    ),
     "GET /v1/raft/status": OperationDoc(
         "The node responds from its own state, so this also works without a quorum.",
         {
@@ -93,7 +162,7 @@ OPERATIONS: Final = {
                 "The node's status. The example shows only the main fields of a group.",
                 {
                     "node_id": "lock-1",
-                    "boot_id": "4fdb858347437997f8d21e5776b7ee5e",
+                    "boot_id": _BOOT_ID,
                     "role": "lock",
                     "version": "0.1.0",
                     "feature_level": 4,

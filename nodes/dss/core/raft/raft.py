@@ -115,6 +115,11 @@ class Raft(Follower):
         useful = (match for match in matches if match >= self.log.base_index)
         return min(useful, default=self.log.last_index)
 
+    def follower_lags(self) -> dict[str, int]:
+        """Return how many committed entries each follower lacks. Only a leader knows this."""
+        peers = self._leading.peers if self._leading is not None else {}
+        return {peer: max(0, self.commit_index - each.match) for peer, each in peers.items()}
+
     def status(self) -> dict[str, Any]:
         """Return this group's entry in the `groups` list of GET /v1/raft/status."""
         is_member = self.membership.is_member

@@ -1,0 +1,69 @@
+"""`GET /v1/node` and `GET /v1/raft/events` on real nodes."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+from cluster_process import Cluster, request
+from lock_requests import session
+from waiting import wait_until
+
+from dss.api.cluster import RaftEventList
+from dss.api.node_status import NodeStatus
+
+pytestmark = pytest.mark.processes
+
+
+def status(cluster: Cluster, name: str, query: str = "") -> NodeStatus:
+    reply = request("GET", f"{cluster.url(name)}/v1/node{query}")
+    assert reply.status == 200, reply
+    return msgspec.convert(reply.body, NodeStatus)
+
+
+def test_healthy_cluster__every_group_has_one_leader_and_nothing_is_wrong(cluster: Cluster) -> None:
+    def settled() -> dict[str, NodeStatus] | None:
+        nodes = {name: status(cluster, name) for name in cluster.all_names()}
+        problems = [
+            node.links_down or node.groups.leaderless or node.groups.under_replicated
+            for node in nodes.values()
+        ]
+        led = sum(node.groups.led for node in nodes.values())
+        return nodes if not any(problems) and led == 2 + nodes["queue-1"].groups.total else None
+
+    nodes = wait_until("a healthy cluster", settled, 60)
+    for name, node in nodes.items():
+        assert (node.node_id, node.ready, node.auth, node.traffic) == (name, True, False, None)
+        assert (node.disk is None) == (node.role == "cache")
+        assert (node.capacity is None) == (node.role == "lock")
+    [leader] = [node for node in nodes.values() if node.leads_locks]
+    assert leader.peer_lag.keys() == set(cluster.names("lock")) - {leader.node_id}
+    assert nodes["queue-1"].memory.limit_bytes > nodes["queue-1"].memory.used_bytes
+
+
+def test_client_requests__show_in_the_counts_and_the_next_traffic_sample(cluster: Cluster) -> None:
+    url = cluster.url("lock-1")
+    since_ms = request("GET", f"{url}/v1/raft/events").body["now_ms"]
+    owner = session(url)
+    assert request("POST", f"{url}/v1/locks/counted/acquire", {"session": owner}).status == 200
+    wait_until("the lock is counted", lambda: status(cluster, "lock-1").counts["locks_held"], 30)
+    request("DELETE", f"{url}/v1/sessions/{owner}")
+
+    def busy_samples() -> list:
+        samples = status(cluster, "lock-1", f"?since_ms={since_ms}").traffic.samples
+        return samples if sum(sample.requests for sample in samples) >= 3 else []
+
+    assert all(sample.at_ms % 5_000 == 0 for sample in wait_until("a sample", busy_samples, 30))
+
+
+def test_raft_events__are_filtered_by_group_and_time(cluster: Cluster) -> None:
+    url = f"{cluster.url(cluster.lock_leader())}/v1/raft/events"
+    found = msgspec.convert(request("GET", f"{url}?group_id=1").body, RaftEventList)
+    assert {event.group_id for event in found.items} == {1}
+    assert found.items[0].kind == "started"
+    assert "leader" in [event.role for event in found.items]
+    newer = request("GET", f"{url}?since_ms={found.started_at_ms}").body["items"]
+    assert {event["group_id"] for event in newer} == {0, 1}
+    assert "started" not in [event["kind"] for event in newer]
+    assert request("GET", f"{url}?group_id=999").body["items"] == []
+    refused = request("GET", f"{url}?since_ms=-1")
+    assert (refused.status, refused.body["field"]) == (422, "since_ms")
