@@ -17,8 +17,6 @@ from dss.api.queue_schemas import (
     AckRequest,
     ExtendRequest,
     NackRequest,
-    QueueItem,
-    QueuePage,
     QueueStats,
     ReceivedMessage,
     RejectRequest,
@@ -33,6 +31,7 @@ from dss.core.machine import Result
 from dss.core.queueing.commands import Name
 from dss.core.queueing.receipts import message_id, parse_id
 from dss.services.queues.base import Outcome
+from dss.services.queues.consumers import Consumer
 from dss.services.queues.peek import PeekedItem
 from dss.services.queues.registry import PRESERVED_SETTINGS
 from dss.services.queues.service import QueueService
@@ -204,14 +203,9 @@ async def _stats(service: QueueService, queue: str, args: NoArgs, _: BodyRendere
     return 200, QueueStats(queue, **(await service.stats([queue]))[queue])
 
 
-async def list_queues(service: QueueService) -> QueuePage:
-    stats = await service.stats([entry.name for entry in await service.list_queues()])
-    return QueuePage(
-        [
-            QueueItem(name, part["ready"], part["leased"], part["delayed"], part["dead"])
-            for name, part in stats.items()
-        ]
-    )
+async def _consumers(service: QueueService, queue: str, args: NoArgs, _: BodyRenderer) -> Result:
+    await service.get(queue)
+    return 200, await service.consumers.collect(queue)
 
 
 async def _withdraw(
@@ -289,6 +283,7 @@ OPERATIONS: Final[dict[str, Operation]] = {
     "queue.get": Operation(NoArgs, _get),
     "queue.delete": Operation(NoArgs, _delete),
     "queue.stats": Operation(NoArgs, _stats),
+    "queue.consumers": Operation(NoArgs, _consumers),
     "withdraw": Operation(WithdrawRequest, _withdraw),
     "purge": Operation(NoArgs, _purge),
     "peek": Operation(PeekRequest, _peek),
@@ -322,3 +317,11 @@ SETTLEMENTS: Final[dict[str, Settlement]] = {
 """The operations on received messages (ack, nack, reject, release and extend), by name. The name is
 both the WebSocket stream's op and the last segment of the HTTP path.
 """
+
+
+def note_settlement(consumer: Consumer, op: str, count: int, options: tuple[Any, ...]) -> None:
+    """Record in the list of consumers that a client has settled or extended `count` messages."""
+    if op == "extend":
+        consumer.extend(count, *options)
+    else:
+        consumer.settle(count)

@@ -305,27 +305,10 @@ class QueueStats(msgspec.Struct, omit_defaults=True):
     """The total number of sends that added no message because their `dedup_id` was known."""
     oldest_age_ms: int | None = None
     """The age of the oldest stored message, in ms. Absent if there is none."""
-
-
-class QueueItem(msgspec.Struct):
-    """A queue's name and current message counts."""
-
-    described_by: ClassVar[type] = QueueStats
-
-    name: str
-    ready: int
-    leased: int
-    delayed: int
-    dead: int
-
-
-class QueuePage(msgspec.Struct):
-    """All queues of the cluster."""
-
-    items: list[QueueItem]
-    """One entry per queue."""
-    next: str | None = None
-    """Always null, because this list has a single page."""
+    oldest_ready_age_ms: int | None = None
+    """How long the oldest ready message has waited for a consumer, in ms. A delay or an earlier
+    delivery does not count as waiting. Absent if no message is ready.
+    """
 
 
 # --- parsing and rendering ----------------------------------------------------------------

@@ -7,8 +7,8 @@
 | cancel | `request`: the id of a receive; no `queue` | 200, and the receive returns no messages |
 | ack, nack, reject, release, extend | `receipts` or `receipt`, and the options as over HTTP | 200 |
 | queue.put, queue.change | `settings` | 201 or 200, the queue |
-| queue.list | no `queue` | 200 `{items}` |
-| queue.get, queue.delete, queue.stats, peek, purge, withdraw, dead.… | queue_operations.py | 200 |
+| queue.list | `prefix`, `limit`, `cursor`, `sort`; no `queue` | 200 `{items, next, total}` |
+| the other queue.… ops, peek, purge, withdraw, dead.… | queue_operations.py | 200 |
 
 Bodies are msgpack bytes: `body_json` holds JSON text (`body` over HTTP), and `body_bytes` holds
 binary data (`body_base64` over HTTP). A received message has the field that it was sent with.
@@ -33,7 +33,8 @@ import msgspec
 
 from dss.api import queue_compact, queue_operations
 from dss.api.problem import check_name, field_error
-from dss.api.queue_operations import OPERATIONS, SETTLEMENTS, NoArgs
+from dss.api.queue_list import ListRequest, list_queues
+from dss.api.queue_operations import OPERATIONS, SETTLEMENTS, note_settlement
 from dss.api.queue_schemas import BatchResults, parse_receipts, render_settled
 from dss.api.queue_stream_schemas import (
     SETTLEMENT_ARGS,
@@ -53,6 +54,7 @@ from dss.base.errors import Invalid, TooLarge
 from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX, QUEUES_MAX, STREAM_OUTBOX_BYTES_MAX
 from dss.core.machine import Result
 from dss.services.queues.base import Outcome
+from dss.services.queues.consumers import Client
 from dss.services.queues.leased import Leased
 from dss.services.queues.service import QueueService
 
@@ -108,6 +110,7 @@ class QueueStream(StreamDispatcher):
         super().__init__(connection)
         self._service = service
         self._sends = sends
+        self._client = Client.of(connection.transport, "stream", *connection.identity)
         compact = connection.compact
         self._render_settled = queue_compact.render_settled if compact else render_settled
         self._render_received = queue_compact.render_received if compact else render_received
@@ -130,7 +133,7 @@ class QueueStream(StreamDispatcher):
             "cancel": (CancelArgs, self._cancel),
             "queue.put": (SettingsArgs, self._put),
             "queue.change": (SettingsArgs, self._change),
-            "queue.list": (NoArgs, self._list),
+            "queue.list": (ListRequest, self._list),
             **{op: (SETTLEMENT_ARGS[op], partial(self._settle, op)) for op in SETTLEMENTS},
             **{op: (dict[str, Any], partial(self._operation, op)) for op in OPERATIONS},
         }
@@ -183,11 +186,11 @@ class QueueStream(StreamDispatcher):
         work = queue_operations.change(self._service, args.queue, args.settings, nested=True)
         return self._respond_later(request_id, work)
 
-    def _list(self, request_id: int, args: NoArgs, size: int) -> bool:
-        async def list_queues() -> Result:
-            return 200, await queue_operations.list_queues(self._service)
+    def _list(self, request_id: int, args: ListRequest, size: int) -> bool:
+        async def page() -> Result:
+            return 200, await list_queues(self._service, args)
 
-        return self._respond_later(request_id, list_queues())
+        return self._respond_later(request_id, page())
 
     def _operation(self, op: str, request_id: int, args: dict[str, Any], size: int) -> bool:
         queue = args.pop("queue", None)
@@ -272,12 +275,14 @@ class QueueStream(StreamDispatcher):
         self, op: str, queue: str, options: tuple[Any, ...], requests: list[_Request]
     ) -> None:
         outcomes = await SETTLEMENTS[op].method(self._service, queue, _items(requests), *options)
+        note_settlement(self._service.consumers.of(queue, self._client), op, len(outcomes), options)
         for request, own in _split_outcomes(requests, outcomes):
             self.finish(request.request_id, *self._render_settled(own, request.single))
 
     async def _run_piggybacked_ack(self, queue: str, request: _Request) -> None:
         """Execute an ack, which may wait briefly to be written to the Raft log with other work."""
         outcomes = await self._service.ack(queue, request.items, immediate=False)
+        self._service.consumers.of(queue, self._client).settle(len(outcomes))
         self.finish(request.request_id, *self._render_settled(outcomes, request.single))
 
     async def _run_receive(
@@ -346,7 +351,9 @@ class QueueStream(StreamDispatcher):
     ) -> list[Leased]:
         """Lease messages, and return them once the connection can take another response."""
         await self._wait_for_client()
-        taken = await self._service.receive(queue, max_messages, wait_ms, visibility_ms)
+        taken = await self._service.receive(
+            queue, max_messages, wait_ms, visibility_ms, client=self._client
+        )
         try:
             await self._wait_for_client()
         except asyncio.CancelledError:

@@ -25,6 +25,7 @@ from dss.api.problem import (
     reject_cursor,
     result_response,
 )
+from dss.api.queue_list import ListRequest, QueuePage, list_queues
 from dss.api.queue_operations import (
     OPERATIONS,
     SETTLEMENTS,
@@ -35,11 +36,11 @@ from dss.api.queue_operations import (
     PeekedMessages,
     RedriveRequest,
     WithdrawRequest,
+    note_settlement,
 )
 from dss.api.queue_schemas import (
     BatchResults,
     QueueDetail,
-    QueuePage,
     QueueStats,
     ReceivedMessages,
     ReceiveRequest,
@@ -54,10 +55,19 @@ from dss.api.queue_schemas import (
 )
 from dss.api.queue_stream import stream_route
 from dss.api.routes import Handler, Route
+from dss.base.client_identity import parse_identity
 from dss.core.queueing.commands import QueueSettings
 from dss.core.ring.ring import LOAD_PERCENT_MAX, VIRTUAL_NODES
+from dss.services.queues.consumers import Client, ConsumerList
 from dss.services.queues.service import QueueService
 
+_LIST_QUERY: Final = {
+    "prefix": "List only the queues whose names start with this text",
+    "sort": "`name` (default), or the highest first of `ready`, `dead` or `age`, which is "
+    "`oldest_ready_age_ms`",
+    "limit": "The page size, 1 to 1,000; by default all queues",
+    "cursor": "The `next` cursor of the previous page",
+}
 _PEEK_QUERY: Final = {
     "limit": "The number of messages, 1 to 1,000; default 10",
     "newest": "`true` for the newest messages instead of the oldest; default `false`",
@@ -97,10 +107,7 @@ class _Handlers:
             if operation.schema is NoArgs:
                 args = NoArgs()
             elif request.method == "GET":
-                try:
-                    args = msgspec.convert(dict(request.query), operation.schema, strict=False)
-                except msgspec.ValidationError as error:
-                    raise field_error(str(error), "the query") from error
+                args = _read_query(request, operation.schema)
             else:
                 args = await read_json(request, operation.schema)
             return result_response(
@@ -110,8 +117,8 @@ class _Handlers:
         return handle
 
     async def list_queues(self, request: web.Request) -> web.Response:
-        reject_cursor(request)
-        return result_response(200, await queue_operations.list_queues(self._service))
+        args = _read_query(request, ListRequest)
+        return result_response(200, await list_queues(self._service, args))
 
     async def send(self, request: web.Request) -> web.Response:
         name = path_name(request)
@@ -123,8 +130,9 @@ class _Handlers:
     async def receive(self, request: web.Request) -> web.Response:
         name = path_name(request)
         body = await read_json(request, ReceiveRequest)
+        disconnected = partial(is_disconnected, request)
         taken = await self._service.receive(
-            name, body.max, body.wait_ms, body.visibility_ms, partial(is_disconnected, request)
+            name, body.max, body.wait_ms, body.visibility_ms, disconnected, _client(request)
         )
         return result_response(200, ReceivedMessages([render_received(one) for one in taken]))
 
@@ -135,8 +143,9 @@ class _Handlers:
         async def handle(request: web.Request) -> web.Response:
             name = path_name(request)
             body = await read_json(request, settlement.schema)
-            options = settlement.options(body)
+            options, client = settlement.options(body), _client(request)
             outcomes = await settlement.method(self._service, name, parse_receipts(body), *options)
+            note_settlement(self._service.consumers.of(name, client), op, len(outcomes), options)
             return result_response(*render_settled(outcomes, body.receipt is not None))
 
         return handle
@@ -147,6 +156,17 @@ class _Handlers:
     async def partitions(self, request: web.Request) -> web.Response:
         reject_cursor(request)
         return result_response(200, {"items": self._service.placement(), "next": None})
+
+
+def _read_query(request: web.Request, schema: Any) -> Any:
+    try:
+        return msgspec.convert(dict(request.query), schema, strict=False)
+    except msgspec.ValidationError as error:
+        raise field_error(str(error), "the query") from error
+
+
+def _client(request: web.Request) -> Client:
+    return Client.of(request.transport, "http", *parse_identity(request.headers))
 
 
 def _render_http_body(body: bytes, base64: bool) -> dict[str, Any]:
@@ -210,7 +230,13 @@ def routes(service: QueueService) -> list[Route]:
         ),
         Route(
             method="GET", path="/v1/queues", handler=handlers.list_queues,
-            response=QueuePage, errors=(503,), summary="List all queues",
+            query=_LIST_QUERY, response=QueuePage, errors=(503,),
+            summary="List queues with their message counts, ages and numbers of consumers",
+        ),
+        Route(
+            method="GET", path=f"{queue}/consumers", handler=handlers.operation("queue.consumers"),
+            response=ConsumerList, errors=read_errors,
+            summary="List the clients that are receiving from a queue",
         ),
         Route(
             method="GET", path=f"{queue}/stats", handler=handlers.operation("queue.stats"),

@@ -33,6 +33,7 @@ from aiohttp import web
 
 from dss.api.routes import Handler
 from dss.api.websocket_handshake import upgrade
+from dss.base.client_identity import parse_identity
 from dss.base.compact_encoding import COMPACT_ENCODING, ENCODING_HEADER, HINTS_HEADER
 from dss.base.errors import DssError, Indeterminate, Invalid
 from dss.base.limits import (
@@ -100,12 +101,17 @@ class StreamConnection:
         "app",
         "compact",
         "draining",
+        "identity",
         "timed_request",
+        "transport",
         "wants_hints",
     )
 
     def __init__(self, app: web.Application, transport: asyncio.Transport) -> None:
         self.app = app
+        self.transport = transport
+        self.identity = ("", "")
+        """The id and the name that the client sent in its handshake, each "" if it sent none."""
         self._websocket = WebSocketConnection(
             transport,
             self._on_message,
@@ -319,6 +325,7 @@ def session_handler(create_session: Callable[[StreamConnection], StreamSession])
         connection = StreamConnection(request.app, transport)
         connection.compact = request.headers.get(ENCODING_HEADER) == COMPACT_ENCODING
         connection.wants_hints = HINTS_HEADER in request.headers
+        connection.identity = parse_identity(request.headers)
         _connections.add(connection)
         session = create_session(connection)
         try:

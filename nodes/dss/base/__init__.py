@@ -8,6 +8,7 @@
 * `levels.py`: feature levels, which version the state machines' behaviour for rolling upgrades
 * `clock.py`: the clock that measures leases
 * `bearer.py`: builds the Authorization header from a bearer token
+* `client_identity.py`: the headers with a client's id and name
 * `charsets.py`: decodes text by the charset of its content type
 * `compact_encoding.py`: negotiation of shorter WebSocket responses to queue requests
 * `numbering.py`: fast formatting of consecutive message ids and receipts

@@ -628,6 +628,12 @@ LONG_POLLS_MAX: Final = 10_000
 """The number of long polls waiting on one node. Each uses memory, so further receives get 429. A
 node also notifies other nodes' long polls of new messages, for at most this many queues.
 """
+CONSUMERS_MAX: Final = 10_000
+"""How many (connection, queue) pairs one node lists as consumers. Each uses memory, and a metrics
+scrape visits them all. Further consumers work, but are not listed or counted.
+"""
+CLIENT_NAME_CHARS_MAX: Final = 128
+"""A client's name in the list of consumers is cut to this length, which fits a pod's name."""
 RECEIVE_PARTITIONS_MAX: Final = 8
 """How many partitions one receive takes messages from. With one message of the largest size from
 each, the response still fits RECEIVE_BYTES_MAX.

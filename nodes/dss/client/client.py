@@ -16,6 +16,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from dss.base.bearer import authorization, require_single_line
+from dss.base.client_identity import identity_headers
 from dss.base.errors import DssError
 from dss.base.limits import SESSION_TTL_MS_DEFAULT
 from dss.client.affinity import Affinity, caller
@@ -219,7 +220,7 @@ def connect(
             One is enough, because the client discovers the other nodes. The default is
             DSS_ENDPOINTS, or else the ports of a local cluster.
         token: the bearer token. The default is DSS_TOKEN.
-        name: the name under which this client appears in lock listings and error messages.
+        name: this client's name in lock listings, lists of consumers and error messages.
         headers: HTTP headers for every request, such as the Host that an ingress requires.
         cache_wait: the timeout of a cache call in seconds, not counting time spent waiting for
             another caller to load a missing value. By default, the first call to an unavailable
@@ -276,7 +277,8 @@ class Connection(AsyncOnly):
             raise DssError("this connection is in use: call connect() for another one")
         affinity = Affinity(self._name, self._made_at)
         async with AsyncExitStack() as stack:
-            http = await stack.enter_async_context(http_session(self._headers))
+            headers = identity_headers(self._name) | self._headers
+            http = await stack.enter_async_context(http_session(headers))
             nodes = Nodes(http, self._endpoints)
             reached = nodes.were_reached
 

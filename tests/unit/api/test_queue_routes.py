@@ -81,7 +81,9 @@ def test_queue_lifecycle__put_get_list_stats_delete() -> None:
         await call("POST", "/v1/queues/a%2Fb/messages", {"body": 1})
         status, listed = await call("GET", "/v1/queues")
         item = {"name": "a/b", "ready": 1, "leased": 0, "delayed": 0, "dead": 0}
-        assert listed == {"items": [item], "next": None}
+        [shown] = listed.pop("items")
+        assert item.items() <= shown.items()
+        assert listed == {"next": None, "total": 1}
         status, stats = await call("GET", "/v1/queues/a%2Fb/stats", node=2)
         assert (status, stats["ready"], stats["sent"]) == (200, 1, 1)
         assert stats["oldest_age_ms"] >= 0

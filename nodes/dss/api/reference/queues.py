@@ -10,6 +10,19 @@ _BODY: Final = {"to": "ada@example.com", "template": "welcome"}
 _RECEIPT: Final = "7-1042-1"
 _STORED: Final = {"id": "7-1042", "body": _BODY, "key": "user-42", "age_ms": 61_000}
 _COUNTS: Final = {"name": "emails", "ready": 12, "leased": 3, "delayed": 0, "dead": 1}
+_ITEM: Final = {
+    **_COUNTS,
+    "behind": 0,
+    "bytes": 768,
+    "sent": 1_016,
+    "acked": 1_000,
+    "dead_lettered": 1,
+    "paused": False,
+    "dead_letter_queue": None,
+    "consumers": 1,
+    "oldest_age_ms": 61_000,
+    "oldest_ready_age_ms": 2_400,
+}
 _QUEUE: Final[dict[str, Any]] = {
     "name": "emails",
     "visibility_ms": 60_000,
@@ -63,11 +76,39 @@ OPERATIONS: Final = {
         {204: Reply("The queue was deleted.")},
     ),
     "GET /v1/queues": OperationDoc(
-        "The list is not paginated, because a cluster has at most 1,000 queues.",
-        {200: Reply("All queues, with their message counts.", {"items": [_COUNTS], "next": None})},
+        "Pass `next` as `cursor` until it is null. If the figures change between two pages of a "
+        "list that is sorted by them, a queue can be repeated or skipped.",
+        {200: Reply("One page of queues.", {"items": [_ITEM], "next": None, "total": 1})},
+    ),
+    "GET /v1/queues/{name}/consumers": OperationDoc(
+        "A client is listed while it has a receive in progress or holds a lease, and for a minute "
+        "after its last request. It is removed when its stream closes, or five seconds after the "
+        "last request of a closed HTTP connection that holds no lease.",
+        {
+            200: Reply(
+                "The consumers on all queue nodes that responded.",
+                {
+                    "items": [
+                        {
+                            "id": "9f2c41d07be35a68",
+                            "node": "queue-1",
+                            "name": "mailer-7",
+                            "address": "10.0.3.17:52114",
+                            "protocol": "stream",
+                            "waiting": True,
+                            "received": 1_010,
+                            "idle_ms": 420,
+                            "connected_ms": 3_600_000,
+                        }
+                    ],
+                    "total": 1,
+                    "missing_nodes": [],
+                },
+            )
+        },
     ),
     "GET /v1/queues/{name}/stats": OperationDoc(
-        "Watch `ready` and `oldest_age_ms` to see whether the consumers keep up.",
+        "Watch `ready` and `oldest_ready_age_ms` to see whether the consumers keep up.",
         {
             200: Reply(
                 "The queue's counts and totals.",
@@ -90,6 +131,7 @@ OPERATIONS: Final = {
                     "dropped": 0,
                     "duplicates": 4,
                     "oldest_age_ms": 61_000,
+                    "oldest_ready_age_ms": 2_400,
                 },
             )
         },

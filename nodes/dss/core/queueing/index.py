@@ -24,6 +24,7 @@ from dss.core.queueing.blocks import (
     NOT_BEFORE,
     PRIORITY,
     READY_CODE,
+    SENT,
     SEQUENCE,
     SIZE,
     TRIES,
@@ -214,14 +215,29 @@ class MessageIndex:
         code = READY_CODE + self.top_priority
         if not self.counts[code]:
             return None
+        number, start = self._first_ready(code)
+        block = self.blocks[number]
+        states = block.states[start : start + count]
+        return Span(number, block, start, start + len(states) - len(states.lstrip(bytes((code,)))))
+
+    def _first_ready(self, code: int) -> tuple[int, int]:
+        """Return the block number and position of the first row with a priority's state byte."""
         blocks = self.blocks
         number = max(0, bisect_right(blocks, self._ready_from[code], key=_first) - 1)
         while (start := blocks[number].states.find(code)) < 0:
             number += 1
-        block = blocks[number]
-        self._ready_from[code] = block.first
-        states = block.states[start : start + count]
-        return Span(number, block, start, start + len(states) - len(states.lstrip(bytes((code,)))))
+        self._ready_from[code] = blocks[number].first
+        return number, start
+
+    def oldest_ready_ms(self) -> int | None:
+        """Return when the oldest visible message of any priority was sent, or None."""
+        oldest_ms = None
+        for code in compress(range(READY_CODE, CODES), self.counts[READY_CODE:]):
+            number, position = self._first_ready(code)
+            sent = self.blocks[number].columns[SENT]
+            sent_ms = sent[position] if sent else 0
+            oldest_ms = sent_ms if oldest_ms is None else min(oldest_ms, sent_ms)
+        return oldest_ms
 
     # --- adding --------------------------------------------------------------------------
 

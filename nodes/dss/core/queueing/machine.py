@@ -407,6 +407,16 @@ class QueueMachine(Sends, Receives, Settlements):
         found = self._queues.get(queue)
         return views.stats(found) if found is not None else None
 
+    def ready_since_ms(self, queue: str) -> int | None:
+        """Return since when the oldest visible message of `queue` has waited, or None."""
+        found = self._queues.get(queue)
+        return found.ready_since_ms() if found is not None and found.messages.blocks else None
+
+    def occupied_queues(self) -> list[Queue]:
+        """Return the queues that hold any message or dead letter, for reading only."""
+        queues = self._queues.values() if self._totals.messages else ()
+        return [queue for queue in queues if queue.messages.blocks or queue.dead.blocks]
+
     def letters(self, queue: str, after: int = 0) -> Iterator[Record]:
         """Iterate over the dead letters of `queue` above sequence number `after`, in that order."""
         found = self._queues.get(queue)

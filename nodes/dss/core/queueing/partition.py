@@ -84,6 +84,8 @@ class Partition:
 
     def _make_ready(self, queue: Queue, record: Record) -> None:
         """Make `record` visible, and start its TTL timer if it has a TTL."""
+        if record.sent_ms < self._log_ms:
+            queue.before_late_ready(self._log_ms)
         record.state, record.due_ms = READY, record.expires_ms
         self._became_ready[queue.name] = None
 

@@ -20,7 +20,16 @@ class Queue:
     """
 
     __slots__ = (
-        "counters", "dead", "dedup_ids", "incarnation", "keys", "messages", "name", "settings",
+        "_ready_floor_ms",
+        "_ready_floor_set_ms",
+        "counters",
+        "dead",
+        "dedup_ids",
+        "incarnation",
+        "keys",
+        "messages",
+        "name",
+        "settings",
         "version",
     )  # fmt: skip
 
@@ -43,6 +52,25 @@ class Queue:
         self.dead = MessageIndex(name, partition, None, track_arrival=level < BACKLOG_LEVEL)
         self.keys = KeyOrder(partition) if settings.ordered else None
         self.dedup_ids = DedupIds(partition)
+        self._ready_floor_ms = 0
+        """No visible message has been visible since before this time. Not replicated."""
+        self._ready_floor_set_ms = 0
+
+    def ready_since_ms(self) -> int | None:
+        """Return since when the oldest visible message has waited, or None if none is visible.
+
+        A row does not store when its message became visible, so the result may be too early while
+        such messages (delayed, retried or redriven ones) keep the queue from ever being drained. It
+        is never too late.
+        """
+        sent_ms = self.messages.oldest_ready_ms()
+        return None if sent_ms is None else max(sent_ms, self._ready_floor_ms)
+
+    def before_late_ready(self, now_ms: int) -> None:
+        """Call this before an old message becomes visible, so that its age is not a wait."""
+        if self._ready_floor_set_ms != now_ms:
+            self._ready_floor_set_ms = now_ms
+            self._ready_floor_ms = self.ready_since_ms() or now_ms
 
     @property
     def held(self) -> int:

@@ -14,6 +14,8 @@ Requests:
 * `registry.py`: creating, changing, deleting and looking up queues.
 * `levels.py`: which queue settings the cluster's feature level allows.
 * `statistics.py`: message counts, summed over all partitions.
+* `consumers.py`: the clients that receive from each queue.
+* `peers.py`: RPC helpers for the reads that span all nodes.
 * `scheduler.py`: making sends, receives and acks share log writes.
 
 Sending:

@@ -17,6 +17,8 @@ from dss.services.queues.service import QueueService
 from dss.services.queues.statistics import in_steps
 
 Samples = dict[tuple[str, ...], float]
+_Led = dict[QueueMachine, int]
+"""The partitions that this node leads, each with the current time on its clock."""
 
 COUNTED: Final = {
     "sent": "Messages accepted from producers, counted on the node that served the request.",
@@ -41,6 +43,19 @@ def register(registry: Registry, service: QueueService) -> None:
         "dss_queue_bytes",
         "Bodies, headers and keys in the partitions that this node leads: what max_bytes limits.",
         lambda: _by_queue(service, _bytes),
+        ("queue",),
+    )
+    registry.gauge(
+        "dss_queue_oldest_ready_age_seconds",
+        "How long the oldest ready message in the partitions that this node leads has waited for a "
+        "consumer, or 0 if none is ready.",
+        lambda: _by_queue(service, _ready_age),
+        ("queue",),
+    )
+    registry.gauge(
+        "dss_queue_consumers",
+        "Clients of this node that are receiving from the queue, or have done so recently.",
+        lambda: _consumers(service),
         ("queue",),
     )
     registry.gauge(
@@ -87,23 +102,35 @@ def register(registry: Registry, service: QueueService) -> None:
     )
 
 
-def _by_queue(
-    service: QueueService, read: Callable[[list[QueueMachine], str], Samples]
-) -> Iterator[Samples]:
+def _by_queue(service: QueueService, read: Callable[[_Led, str], Samples]) -> Iterator[Samples]:
     """Yield the samples that `read` returns for each queue, a few queues at a time."""
     partitions = service.partitions
     for names in in_steps(service.queue_names(), len(partitions.led)) if partitions.led else ():
-        machines = [partitions.machines[partition] for partition in partitions.led]
-        yield {key: value for name in names for key, value in read(machines, name).items()}
+        led = {partitions.machines[each]: partitions.log_ms(each) for each in partitions.led}
+        yield {key: value for name in names for key, value in read(led, name).items()}
 
 
-def _messages(machines: list[QueueMachine], queue: str) -> Samples:
-    parts = [counts for machine in machines if (counts := machine.counts(queue))]
+def _messages(led: _Led, queue: str) -> Samples:
+    parts = [counts for machine in led if (counts := machine.counts(queue))]
     return {(queue, state): sum([part[state] for part in parts]) for state in STATES}
 
 
-def _bytes(machines: list[QueueMachine], queue: str) -> Samples:
-    return {(queue,): sum([machine.size(queue) for machine in machines])}
+def _bytes(led: _Led, queue: str) -> Samples:
+    return {(queue,): sum([machine.size(queue) for machine in led])}
+
+
+def _ready_age(led: _Led, queue: str) -> Samples:
+    ages_ms = [
+        log_ms - since_ms
+        for machine, log_ms in led.items()
+        if (since_ms := machine.ready_since_ms(queue)) is not None
+    ]
+    return {(queue,): max([0, *ages_ms]) / 1_000}
+
+
+def _consumers(service: QueueService) -> Iterator[Samples]:
+    for names in in_steps(service.queue_names(), 1):
+        yield {(name,): len(service.consumers.local_ids(name)) for name in names}
 
 
 def _usages(service: QueueService) -> dict[str, Usage]:

@@ -17,6 +17,7 @@ from dss.services.metadata.view import MetadataView
 from dss.services.queues.admission import Admission
 from dss.services.queues.base import AnyMessage, Outcome, count_succeeded
 from dss.services.queues.capacity import Capacity
+from dss.services.queues.consumers import NO_CLIENT, Client, Consumers
 from dss.services.queues.leadership import LeaderBalancer
 from dss.services.queues.leased import Leased
 from dss.services.queues.management import Management
@@ -59,6 +60,7 @@ class QueueService(Settlements, Management):
         consensus.set_admission(admission)
         super().__init__(transport, view, partitions, config, admission)
         self._statistics = Statistics(transport, partitions)
+        self.consumers = Consumers(transport, view, config.node_id)
         self._leaders = LeaderBalancer(consensus, transport, view, partitions, config.node_id)
         self._reconciler = Reconciler(view, partitions)
         self._view = view
@@ -88,6 +90,7 @@ class QueueService(Settlements, Management):
         self._limits.start()
         self._maintenance.start()
         self._statistics.start()
+        self.consumers.start()
         self.polls.start()
         await self.partitions.start()
         self._reconciler.start()
@@ -191,6 +194,7 @@ class QueueService(Settlements, Management):
         wait_ms: int,
         visibility_ms: int | None,
         disconnected: Callable[[], bool] = lambda: False,
+        client: Client = NO_CLIENT,
     ) -> list[Leased]:
         """Lease up to `max_messages`, waiting up to `wait_ms` for the first one.
 
@@ -200,10 +204,16 @@ class QueueService(Settlements, Management):
         Args:
             disconnected: returns True once the client can no longer get the response. The receive
                 then ends and releases its messages.
+            client: the connection to list as a consumer of the queue.
         """
         await self._touch(queue)
         request = ReceiveRequest(queue, max_messages, visibility_ms, wait_ms > 0)
-        leased = await self._receiver.receive(request, wait_ms, self._view, disconnected)
+        consumer, leased = self.consumers.of(queue, client), []
+        consumer.waiting += 1
+        try:
+            leased = await self._receiver.receive(request, wait_ms, self._view, disconnected)
+        finally:
+            consumer.end_receive(len(leased), visibility_ms)
         if leased:
             counts = self._counts_of(queue)
             counts.received += len(leased)
@@ -242,6 +252,10 @@ class QueueService(Settlements, Management):
         See `Statistics.collect`.
         """
         return await self._statistics.collect(names)
+
+    async def figures(self, figure: str, names: Sequence[str]) -> dict[str, int]:
+        """Return one statistic of many queues, to sort them by. See `Statistics.figures`."""
+        return await self._statistics.figures(figure, names)
 
     def placement(self) -> list[dict[str, Any]]:
         """Return each partition's assigned replicas, and its leader as far as this node knows.

@@ -8,24 +8,30 @@ from typing import Final
 
 import msgspec
 
-from dss.base.errors import DssError
+from dss.core.queueing.queue import Queue
 from dss.core.queueing.records import Counters
 from dss.core.queueing.views import STATES
 from dss.services.queues.partitions import Partitions
+from dss.services.queues.peers import call_each, serve
 from dss.transport.ports import Peer, Transport
 
 STATS: Final = "queue.stats"
-CALL_TIMEOUT_MS: Final = 5_000
+FIGURES: Final = "queue.figures"
 READS_PER_STEP: Final = 500
 """How many (queue, partition) pairs are read in one event-loop iteration."""
 
 Stats = dict[str, int]
 _ByPartition = dict[int, dict[str, Stats]]
+_Figures = dict[int, dict[str, int]]
+"""One statistic, by partition and queue. A queue without messages is omitted."""
 
 _SUMMED: Final = (*STATES, "bytes", *Counters.__struct_fields__)
+_AGES: Final = {"oldest_age_ms": "oldest_ms", "oldest_ready_age_ms": "ready_since_ms"}
+"""Each statistic that is an age, with the time from which a partition measures it."""
 _encode = msgspec.msgpack.Encoder().encode
 _decode_names = msgspec.msgpack.Decoder(list[str]).decode
 _decode_stats = msgspec.msgpack.Decoder(_ByPartition).decode
+_decode_figures = msgspec.msgpack.Decoder(_Figures).decode
 
 
 def in_steps(names: Sequence[str], partitions: int) -> Iterator[Sequence[str]]:
@@ -35,7 +41,7 @@ def in_steps(names: Sequence[str], partitions: int) -> Iterator[Sequence[str]]:
 
 
 class Statistics:
-    """Collects the statistics of queues, and serves the `queue.stats` RPC."""
+    """Collects the statistics of queues, and serves the RPCs that read them."""
 
     def __init__(self, transport: Transport, partitions: Partitions) -> None:
         self._transport = transport
@@ -43,12 +49,13 @@ class Statistics:
 
     def start(self) -> None:
         self._transport.on_call(STATS, self._on_stats)
+        serve(self._transport, FIGURES, str, self._led_figures)
 
     async def collect(self, names: Sequence[str]) -> dict[str, Stats]:
         """Return the statistics of each named queue, a few queues per event-loop iteration.
 
         Each partition's figures come from its leader, or from this node's replica if the leader
-        does not respond. `oldest_age_ms` is the age of the oldest stored message.
+        does not respond.
         """
         partitions, nodes = self._partitions, list(self._partitions.leaders())
         totals: dict[str, Stats] = {}
@@ -65,18 +72,15 @@ class Statistics:
         self, nodes: list[str], names: Sequence[str]
     ) -> tuple[_ByPartition, list[str]]:
         """Return the figures of the partitions that `nodes` lead, and the nodes that responded."""
-        body = _encode(list(names))
-        calls = [self._transport.call(node, STATS, body, CALL_TIMEOUT_MS) for node in nodes]
-        responses = await asyncio.gather(*calls, return_exceptions=True)
+        responses, _ = await call_each(self._transport, nodes, STATS, names)
         found: _ByPartition = {}
-        responsive = []
-        for node, response in zip(nodes, responses, strict=True):
-            if isinstance(response, bytes):
-                found.update(_decode_stats(response))
-                responsive.append(node)
-            elif not isinstance(response, DssError):
-                raise response
-        return found, responsive
+        for response in responses.values():
+            found.update(_decode_stats(response))
+        for part in found.values():
+            for stats in part.values():
+                if stats["ready"]:  # An older node reports only the age of the oldest message.
+                    stats.setdefault("oldest_ready_age_ms", stats.get("oldest_age_ms", 0))
+        return found, list(responses)
 
     def _read(self, partitions: Iterable[int], names: Sequence[str]) -> _ByPartition:
         found: _ByPartition = {}
@@ -84,19 +88,67 @@ class Statistics:
             machine, part = self._partitions.machines[partition], found.setdefault(partition, {})
             for name in filter(machine.was_used, names):
                 stats = part[name] = machine.stats(name) or {}
-                oldest_ms = stats.pop("oldest_ms", None)
-                if oldest_ms is not None:
-                    stats["oldest_age_ms"] = max(0, self._partitions.log_ms(partition) - oldest_ms)
+                for age, time in _AGES.items():
+                    if (since_ms := stats.pop(time, None)) is not None:
+                        stats[age] = max(0, self._partitions.log_ms(partition) - since_ms)
         return found
 
     def _on_stats(self, peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
         reply(200, _encode(self._read(self._partitions.led, _decode_names(body))))
 
+    async def figures(self, figure: str, names: Sequence[str]) -> dict[str, int]:
+        """Return one statistic of many queues, at a fraction of the cost of `collect`.
+
+        `figure` is `ready`, `dead` or `oldest_ready_age_ms`. A queue without it is omitted.
+        """
+        partitions = self._partitions
+        responses, refused = await call_each(self._transport, partitions.leaders(), FIGURES, figure)
+        found: _Figures = {}
+        for response in responses.values():
+            found.update(_decode_figures(response))
+        local = [p for p in partitions.machines if p in partitions.led or p not in found]
+        found |= await self._read_figures(figure, local)
+        if len(found) < partitions.known and any(map(self._transport.peer, refused)):
+            # A node of an older release leads a partition of which this node has no replica.
+            stats = await self.collect(names)
+            return {name: stats[name][figure] for name in names if stats[name].get(figure)}
+        totals: dict[str, int] = {}
+        for part in found.values():
+            for name, value in part.items():
+                before = totals.get(name, 0)
+                totals[name] = max(before, value) if figure in _AGES else before + value
+        return totals
+
+    async def _led_figures(self, figure: str) -> _Figures:
+        return await self._read_figures(figure, list(self._partitions.led))
+
+    async def _read_figures(self, figure: str, partitions: Iterable[int]) -> _Figures:
+        found: _Figures = {}
+        for partition in partitions:
+            machine = self._partitions.machines.get(partition)  # It may have moved meanwhile.
+            if machine is None:
+                continue
+            queues, log_ms = machine.occupied_queues(), self._partitions.log_ms(partition)
+            values = ((queue.name, _figure(queue, figure, log_ms)) for queue in queues)
+            found[partition] = {name: value for name, value in values if value is not None}
+            if queues:
+                await asyncio.sleep(0)
+        return found
+
+
+def _figure(queue: Queue, figure: str, log_ms: int) -> int | None:
+    if figure in _AGES:
+        since_ms = queue.ready_since_ms()
+        return None if since_ms is None else max(0, log_ms - since_ms)
+    return (queue.messages.ready if figure == "ready" else len(queue.dead)) or None
+
 
 def _sum(parts: list[Stats]) -> Stats:
-    # An older node omits some counters.
-    total = {name: sum([part.get(name, 0) for part in parts]) for name in _SUMMED}
-    ages_ms = [part["oldest_age_ms"] for part in parts if "oldest_age_ms" in part]
-    if ages_ms:
-        total["oldest_age_ms"] = max(ages_ms)
+    total = dict.fromkeys(_SUMMED, 0)  # An older node omits some counters.
+    for part in parts:
+        for name, value in part.items():
+            if name in _AGES:
+                total[name] = max(value, total.get(name, 0))
+            elif value and name in total:
+                total[name] += value
     return total

@@ -1,0 +1,282 @@
+"""The consumers of each queue: the connections that receive or settle its messages.
+
+Each node tracks its own connections in memory. A request only updates a few fields. Whether a
+connection still counts as a consumer is decided when the list is read, so no timer runs.
+
+An SDK client can use several connections for one queue, for example before and after a leader hint.
+Connections with the same client id therefore count as one consumer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Sequence
+from heapq import nsmallest
+from itertools import islice
+from time import monotonic
+from typing import Final
+
+import msgspec
+
+from dss.base.limits import CONSUMERS_MAX, LIST_ITEMS_MAX
+from dss.services.metadata.view import MetadataView
+from dss.services.queues.peers import call_each, serve
+from dss.transport.ports import Transport
+
+LIST: Final = "queue.consumers"
+IDS: Final = "queue.consumer_ids"
+IDLE_S: Final = 60.0
+"""How long a connection that holds no lease counts as a consumer after its last request."""
+RECONNECT_S: Final = 5.0
+"""The same period for a closed HTTP connection. Many HTTP clients connect for each request."""
+SUCCESSOR_SEARCH: Final = 64
+"""How many of a queue's newest consumers are searched for one that an HTTP client resumes."""
+SWEEP_INTERVAL_S: Final = 10.0
+"""The least time between two passes that delete former consumers."""
+
+
+class Client(msgspec.Struct, frozen=True):
+    """The connection on which a request arrived."""
+
+    connection: asyncio.BaseTransport | None
+    protocol: str
+    """`stream` or `http`."""
+    host: str
+    port: int
+    id: str
+    """The id that the client sent, or ""."""
+    name: str
+
+    @classmethod
+    def of(cls, connection: asyncio.BaseTransport | None, protocol: str, *identity: str) -> Client:
+        """Describe a connection, given the id and the name that its client sent."""
+        address = connection.get_extra_info("peername") if connection is not None else None
+        host, port = address[:2] if address else ("", 0)
+        return cls(connection, protocol, host, port, *identity)
+
+    @property
+    def is_connected(self) -> bool:
+        return self.connection is not None and not self.connection.is_closing()
+
+    def resumes(self, other: Client) -> bool:
+        """Return True if `other` seems to be an earlier HTTP connection of the same program."""
+        return (
+            self.protocol == other.protocol == "http"
+            and (self.host, self.id, self.name) == (other.host, other.id, other.name)
+            and not other.is_connected
+        )
+
+
+NO_CLIENT: Final = Client.of(None, "", "", "")
+"""Stands for a caller without a connection, which is never listed."""
+
+
+class Consumer:
+    """The activity of one connection on one queue.
+
+    Attributes:
+        waiting: the number of receives in progress.
+        leases: the number of messages that were received and not yet settled.
+        visibility_ms: the length of the newest lease, or None for the queue's default.
+    """
+
+    __slots__ = (
+        "active_s", "client", "leases", "received", "since_s", "visibility_ms", "waiting",
+    )  # fmt: skip
+
+    def __init__(self, client: Client) -> None:
+        self.client = client
+        self.since_s = self.active_s = monotonic()
+        self.waiting = self.received = self.leases = 0
+        self.visibility_ms: int | None = None
+
+    def end_receive(self, count: int, visibility_ms: int | None) -> None:
+        """Record that a receive has ended with `count` messages."""
+        self.waiting -= 1
+        self.active_s = monotonic()
+        if count:
+            self.received += count
+            self.leases += count
+            self.visibility_ms = visibility_ms
+
+    def settle(self, count: int) -> None:
+        """Record an ack, nack, reject or release of `count` messages."""
+        self.active_s = monotonic()
+        self.leases = self.leases - count if self.leases > count else 0
+
+    def extend(self, count: int, visibility_ms: int) -> None:
+        """Record that the leases of `count` messages were extended."""
+        self.active_s = monotonic()
+        self.leases = max(self.leases, count)
+        self.visibility_ms = visibility_ms
+
+    def is_active(self, now_s: float, default_visibility_ms: int) -> bool:
+        """Return True if the connection still counts as a consumer."""
+        connected = self.client.is_connected
+        if self.waiting or not (connected or self.client.protocol == "http"):
+            return connected
+        lease_s = (self.visibility_ms or default_visibility_ms) / 1_000 if self.leases else 0
+        return now_s - self.active_s < max(lease_s, IDLE_S if connected else RECONNECT_S)
+
+
+class ConsumerView(msgspec.Struct):
+    """A client that is receiving messages from a queue, or has done so recently."""
+
+    id: str
+    """An id that stays the same for as long as the consumer is listed."""
+    node: str
+    """The queue node that serves the consumer."""
+    name: str | None
+    """The name from the SDK's `connect(name=…)` or the header `DSS-Client-Name`, or null."""
+    address: str
+    """The host and port from which the connection comes. That may be a proxy."""
+    protocol: str
+    """`stream` or `http`."""
+    waiting: bool
+    """True if the consumer has a receive request in progress."""
+    received: int
+    """The number of messages that the consumer has received from the queue."""
+    idle_ms: int
+    """The time since a receive of the consumer ended or it settled or extended a message, in ms."""
+    connected_ms: int
+    """The time since the consumer began to use the queue, in ms."""
+
+
+class ConsumerList(msgspec.Struct):
+    """The consumers of a queue on all queue nodes."""
+
+    items: list[ConsumerView]
+    """Up to 1,000 consumers, sorted by name and then by the time at which they began."""
+    total: int
+    """The number of consumers, including those beyond the limit."""
+    missing_nodes: list[str]
+    """The queue nodes whose consumers are unknown, because they are down or run an older release.
+    """
+
+
+_decode_list = msgspec.msgpack.Decoder(list[ConsumerView]).decode
+_decode_ids = msgspec.msgpack.Decoder(dict[str, list[str]]).decode
+
+
+class Consumers:
+    """Tracks this node's consumers, and combines them with those of the other queue nodes."""
+
+    def __init__(self, transport: Transport, view: MetadataView, node_id: str) -> None:
+        self._transport = transport
+        self._view = view
+        self._me = node_id
+        self._queues: dict[str, dict[object, Consumer]] = {}
+        """Each queue's consumers, by connection."""
+        self._count = 0
+        self._swept_s = monotonic()
+
+    def start(self) -> None:
+        serve(self._transport, LIST, str, self._local_views)
+        serve(self._transport, IDS, list[str], self._local_ids)
+
+    def of(self, queue: str, client: Client) -> Consumer:
+        """Return the record in which to note a request of `client` for `queue`."""
+        try:
+            return self._queues[queue][client.connection]
+        except KeyError:
+            return self._add(queue, client)
+
+    def _add(self, queue: str, client: Client) -> Consumer:
+        consumer = Consumer(client)
+        if consumer.since_s - self._swept_s >= SWEEP_INTERVAL_S:
+            self._sweep()
+        for earlier in islice(reversed(self._queues.get(queue, {}).values()), SUCCESSOR_SEARCH):
+            if client.resumes(earlier.client):
+                consumer = self._queues[queue].pop(earlier.client.connection)
+                consumer.client = client
+                self._count -= 1
+                break
+        if self._count < CONSUMERS_MAX:
+            self._queues.setdefault(queue, {})[client.connection] = consumer
+            self._count += 1
+        return consumer
+
+    def _sweep(self) -> None:
+        """Delete the records of former consumers and of deleted queues."""
+        self._swept_s = monotonic()
+        self._queues = {
+            queue: {one.client.connection: one for one in active}
+            for queue in self._queues
+            if (active := self._active(queue))
+        }
+        self._count = sum(map(len, self._queues.values()))
+
+    def _active(self, queue: str) -> list[Consumer]:
+        consumers, entry = self._queues.get(queue), self._view.queues.get(queue)
+        if consumers is None or entry is None:
+            return []
+        now_s, visibility_ms = monotonic(), entry.settings.visibility_ms
+        return [one for one in consumers.values() if one.is_active(now_s, visibility_ms)]
+
+    def _id(self, consumer: Consumer) -> str:
+        return consumer.client.id or f"{self._me}/{int(consumer.since_s * 1e9):x}"
+
+    def local_ids(self, queue: str) -> set[str]:
+        """Return the ids of the queue's consumers on this node."""
+        return set(map(self._id, self._active(queue)))
+
+    async def _local_ids(self, queues: Sequence[str]) -> dict[str, list[str]]:
+        return {queue: list(self.local_ids(queue)) for queue in queues if queue in self._queues}
+
+    async def _local_views(self, queue: str) -> list[ConsumerView]:
+        oldest = nsmallest(LIST_ITEMS_MAX, self._active(queue), key=lambda one: one.since_s)
+        now_s = monotonic()
+        return [
+            ConsumerView(
+                self._id(one),
+                self._me,
+                one.client.name or None,
+                _address(one.client),
+                one.client.protocol,
+                one.waiting > 0,
+                one.received,
+                int(1_000 * (now_s - one.active_s)),
+                int(1_000 * (now_s - one.since_s)),
+            )
+            for one in oldest
+        ]
+
+    async def counts(self, queues: Sequence[str]) -> dict[str, int]:
+        """Return the number of each queue's consumers on the nodes that respond."""
+        responses, _ = await call_each(self._transport, self._view.queue_nodes, IDS, queues)
+        ids: dict[str, set[str]] = {}
+        for part in (await self._local_ids(queues), *map(_decode_ids, responses.values())):
+            for queue, some in part.items():
+                ids.setdefault(queue, set()).update(some)
+        return {queue: len(ids.get(queue, ())) for queue in queues}
+
+    async def collect(self, queue: str) -> ConsumerList:
+        """Return the queue's consumers on the nodes that respond."""
+        nodes = self._view.queue_nodes
+        responses, _ = await call_each(self._transport, nodes, LIST, queue)
+        parts = [await self._local_views(queue), *map(_decode_list, responses.values())]
+        items = _merged(one for part in parts for one in part)
+        items.sort(key=lambda one: (one.name is None, one.name, -one.connected_ms))
+        total = len(items)
+        if any(len(part) == LIST_ITEMS_MAX for part in parts):
+            total = (await self.counts([queue]))[queue]
+        missing = [node for node in nodes if node not in responses]
+        return ConsumerList(items[:LIST_ITEMS_MAX], total, missing)
+
+
+def _merged(connections: Iterable[ConsumerView]) -> list[ConsumerView]:
+    """Combine each client's connections. The one that is in use supplies the node and address."""
+    clients: dict[str, ConsumerView] = {}
+    for one in sorted(connections, key=lambda one: (not one.waiting, one.idle_ms)):
+        first = clients.setdefault(one.id, one)
+        if first is not one:
+            first.received += one.received
+            first.idle_ms = min(first.idle_ms, one.idle_ms)
+            first.connected_ms = max(first.connected_ms, one.connected_ms)
+    return list(clients.values())
+
+
+def _address(client: Client) -> str:
+    return (
+        f"[{client.host}]:{client.port}" if ":" in client.host else f"{client.host}:{client.port}"
+    )
