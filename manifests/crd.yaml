@@ -690,7 +690,7 @@ spec:
                         limits: {}
                   grafana:
                     type: object
-                    description: A Grafana server with the DSS dashboard, which queries this cluster's
+                    description: A Grafana server with the DSS dashboards, which query this cluster's
                       Prometheus.
                     properties:
                       enabled:

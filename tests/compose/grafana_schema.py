@@ -79,11 +79,10 @@ GRID = closed(
         "h": {"type": "integer", "minimum": 1},
     }
 )
-UNITS = ["short", "s", "ops", "reqps", "percentunit", "bytes"]
+UNITS = ["short", "s", "ops", "reqps", "percentunit", "bytes", "Bps"]
 TARGET = closed(
     {
         "refId": {"type": "string", "pattern": "^[A-Z]$"},
-        "datasource": DATASOURCE,
         "expr": TEXT,
         "legendFormat": TEXT,
         "instant": FLAG,
@@ -104,7 +103,7 @@ ROW = closed(
 PANEL = closed(
     {
         "id": {"type": "integer", "minimum": 1},
-        "type": {"enum": ["timeseries", "stat", "table"]},
+        "type": {"enum": ["timeseries", "stat", "table", "state-timeline"]},
         "title": TEXT,
         "description": TEXT,
         "datasource": DATASOURCE,
@@ -112,14 +111,32 @@ PANEL = closed(
         "fieldConfig": closed(
             {
                 "defaults": closed(
-                    {"unit": {"enum": UNITS}}, {"mappings": {"type": "array", "minItems": 1}}
+                    {"unit": {"enum": UNITS}},
+                    {
+                        "mappings": {"type": "array", "minItems": 1},
+                        "min": {"type": "number"},
+                        "noValue": TEXT,
+                        "color": closed(
+                            {"mode": {"enum": ["fixed", "thresholds"]}}, {"fixedColor": TEXT}
+                        ),
+                        "thresholds": closed(
+                            {"mode": {"const": "absolute"}, "steps": {"type": "array"}}
+                        ),
+                        "custom": closed({"fillOpacity": {"type": "integer"}, "showPoints": TEXT}),
+                    },
                 ),
                 "overrides": {"type": "array"},
             }
         ),
         "options": {"type": "object"},
         "targets": {"type": "array", "minItems": 1, "items": TARGET},
-    }
+    },
+    {
+        "transformations": {
+            "type": "array",
+            "items": closed({"id": TEXT, "options": {"type": "object"}}),
+        }
+    },
 )
 DASHBOARD = closed(
     {
@@ -137,7 +154,13 @@ DASHBOARD = closed(
         "time": closed({"from": TEXT, "to": TEXT}),
         "timezone": {"enum": ["browser", "utc"]},
         "templating": closed({"list": {"type": "array"}}),
-        "annotations": closed({"list": {"type": "array"}}),
+        "graphTooltip": {"enum": [0, 1, 2]},
+        "links": {
+            "type": "array",
+            "items": closed(
+                {"type": {"const": "link"}, "title": TEXT, "url": TEXT, "keepTime": FLAG}
+            ),
+        },
     },
 )
 
@@ -173,5 +196,7 @@ def check_dashboard(dashboard: dict[str, Any], datasource_uids: set[str]) -> Non
             for y in range(grid["y"], grid["y"] + grid["h"]):
                 other = taken.setdefault((x, y), panel["title"])
                 assert other == panel["title"], f"{panel['title']} overlaps {other}"
-        for target in panel.get("targets", []):
-            assert target["datasource"]["uid"] in datasource_uids
+        if panel["type"] != "row":
+            assert panel["datasource"]["uid"] == "${datasource}"
+    (source,) = [each for each in dashboard["templating"]["list"] if each["name"] == "datasource"]
+    assert source["current"]["value"] in datasource_uids

@@ -226,8 +226,11 @@ def test_prometheus__eight_targets_up_and_every_dashboard_metric_exists(stack: S
 
 
 def dashboard_queries() -> list[str]:
-    dashboard = json.loads((COMPOSE_FILE.parent / "grafana/dashboards/dss.json").read_text())
-    return [t["expr"] for panel in dashboard["panels"] for t in panel.get("targets", [])]
+    """Return the queries of all dashboards but the operator's, which Compose does not run."""
+    folder = COMPOSE_FILE.parent / "grafana/dashboards"
+    files = set(folder.glob("*.json")) - {folder / "dss-operator.json"}
+    panels = [panel for file in files for panel in json.loads(file.read_text())["panels"]]
+    return [target["expr"] for panel in panels for target in panel.get("targets", [])]
 
 
 def test_grafana__provisioned_and_its_files_valid(stack: Stack) -> None:
@@ -238,8 +241,9 @@ def test_grafana__provisioned_and_its_files_valid(stack: Stack) -> None:
     login = (stack.env["GRAFANA_ADMIN_USER"], stack.env["GRAFANA_ADMIN_PASSWORD"])
     sources = http("GET", f"{GRAFANA}/api/datasources", login=login)
     assert [source["uid"] for source in sources.json] == ["dss-prometheus"]
-    dashboard = http("GET", f"{GRAFANA}/api/dashboards/uid/dss-overview", login=login)
-    assert dashboard.status == 200, dashboard.body
+    for name in ("overview", "locks", "queues", "cache", "operator"):
+        dashboard = http("GET", f"{GRAFANA}/api/dashboards/uid/dss-{name}", login=login)
+        assert dashboard.status == 200, dashboard.body
 
 
 @pytest.mark.smoke

@@ -44,3 +44,23 @@ def test_overlapping_panels__refused() -> None:
     broken["panels"].append(extra)
     with pytest.raises(AssertionError, match="on top overlaps"):
         check_dashboard(broken, {"dss-prometheus"})
+
+
+@pytest.mark.parametrize(
+    ("folder", "overview", "uid"),
+    [
+        (DOCKER / "grafana/dashboards", "dss.json", "dss-overview"),
+        (DOCKER.parent / "charts/dss-operator/files", "dashboard.json", "dss-clusters"),
+    ],
+)
+def test_dashboards__keep_the_released_uid_and_link_to_each_other(
+    folder: Path, overview: str, uid: str
+) -> None:
+    dashboards = {file.name: json.loads(file.read_text()) for file in folder.glob("*.json")}
+    assert dashboards[overview]["uid"] == uid
+    paths = {f"/d/{each['uid']}" for each in dashboards.values()}
+    assert len(paths) == 5
+    for each in dashboards.values():
+        jsonschema.validate(each, DASHBOARD)
+        linked = {link["url"].partition("?")[0] for link in each["links"]}
+        assert linked == paths - {f"/d/{each['uid']}"}

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from dss.base.errors import EXIT_FAILED, EXIT_USAGE
 from dss.topology.model import DSSCluster
-from dss.topology.render_grafana import render_dashboard
+from dss.topology.render_grafana import render_dashboards
 from dss.topology.render_prometheus import (
     render_dashboard_provider,
     render_datasource,
@@ -29,6 +29,7 @@ from tools.generate.render_limits import render_limits_page
 from tools.generate.render_manifests import manifest_files
 from tools.generate.render_metrics import render_metrics_page
 from tools.generate.render_python import render_python_page
+from tools.generate.render_runbook import render_runbook
 
 
 def generated_files(cluster: DSSCluster) -> dict[str, str]:
@@ -41,15 +42,16 @@ def generated_files(cluster: DSSCluster) -> dict[str, str]:
             "docker/prometheus/rules.yml": render_rules(cluster),
             "docker/grafana/provisioning/datasources/prometheus.yml": render_datasource(),
             "docker/grafana/provisioning/dashboards/dss.yml": render_dashboard_provider(),
-            "docker/grafana/dashboards/dss.json": render_dashboard(),
+            "docs/operations/runbook.md": render_runbook(cluster),
             "docs/reference/cli.md": render_cli_page(),
             # The release compatibility check reads the variables from this path.
             "docs/configuration.md": render_configuration_page(),
             "docs/reference/dsscluster.md": render_fields_page(),
             "docs/reference/limits.md": render_limits_page(),
-            "docs/reference/metrics.md": render_metrics_page(cluster),
+            "docs/reference/metrics.md": render_metrics_page(),
             "docs/reference/python.md": render_python_page(),
         }
+        | {f"docker/grafana/dashboards/{name}": text for name, text in render_dashboards().items()}
         | manifest_files()
         | chart_files()
     )

@@ -12,6 +12,7 @@ from typing import Any, Final
 import yaml
 
 from dss import __version__
+from dss.topology.alerts import shared_alerts
 from dss.topology.backup_crd import render_backup_crd
 from dss.topology.crd import render_crd
 from dss.topology.kube import rbac
@@ -23,8 +24,8 @@ from dss.topology.kube.monitoring import (
 )
 from dss.topology.kube.names import Object
 from dss.topology.kube.policies import OPERATOR_LABELS
-from dss.topology.render_grafana import render_dashboard
-from dss.topology.render_prometheus import HEADER, rule_groups, shared_alerts
+from dss.topology.render_grafana import render_dashboards
+from dss.topology.render_prometheus import HEADER, rule_groups
 from tools.generate.chart_text import dump, template, when
 from tools.generate.chart_values import (
     SETTINGS,
@@ -65,7 +66,7 @@ def chart_files() -> dict[str, str]:
         "Chart.yaml": HEADER + dump(_CHART),
         "values.yaml": render_values(values),
         "values.schema.json": render_schema(values),
-        "files/dashboard.json": render_dashboard(shared=True),
+        **{_dashboard_file(name): text for name, text in render_dashboards(shared=True).items()},
         "files/rules.yaml": HEADER + dump(rule_groups(shared_alerts())),
     } | {f"templates/{name}": _NOTE + text for name, text in templates.items()}
     return {f"{CHART}/{name}": text for name, text in files.items()}
@@ -230,7 +231,7 @@ namespaceSelector:
 
 
 def _monitoring() -> str:
-    """Return the template of the ServiceMonitors, PrometheusRule and Grafana dashboard."""
+    """Return the template of the ServiceMonitors, PrometheusRule and Grafana dashboards."""
     nodes = {
         "selector": {"matchLabels": {"app.kubernetes.io/name": "dss"}},
         "namespaceSelector": "$namespaces",
@@ -249,13 +250,21 @@ def _monitoring() -> str:
     dashboard = _monitoring_object("ConfigMap", "dss-dashboard", data="$files")
     dashboard["apiVersion"] = "v1"
     dashboard["metadata"]["labels"]["grafana_dashboard"] = "1"
-    file = '{{- .Files.Get "files/dashboard.json" | nindent 4 }}'
-    board = template(dashboard, files=f"data:\n  dss.json: |\n    {file}\n")
+    files = "".join(
+        f'  {name}: |\n    {{{{- .Files.Get "{_dashboard_file(name)}" | nindent 4 }}}}\n'
+        for name in render_dashboards(shared=True)
+    )
+    board = template(dashboard, files=f"data:\n{files}")
     return (
         when(".Values.monitoring.serviceMonitor", f"---\n{monitors}")
         + when(".Values.monitoring.prometheusRule", f"---\n{rules}")
         + when(".Values.monitoring.dashboard", f"---\n{board}")
     )
+
+
+def _dashboard_file(name: str) -> str:
+    """Return a dashboard's path in the chart, such as files/dashboard-locks.json."""
+    return f"files/dashboard{name.removeprefix('dss')}"
 
 
 def _monitoring_object(kind: str, name: str, **body: Any) -> Object:

@@ -1,4 +1,4 @@
-"""Render docs/reference/metrics.md: every metric, and the runbook for each alert.
+"""Render docs/reference/metrics.md: every metric of the nodes and the operator.
 
 The metrics come from running the code that registers them, with a mock in place of each service.
 Mocks are enough, because that code reads a service's values only during a Prometheus scrape.
@@ -18,8 +18,6 @@ from dss.observe.traffic import StreamMetrics
 from dss.services.cache import metrics as cache_metrics
 from dss.services.locks.service import register_metrics as register_lock_metrics
 from dss.services.queues import metrics as queue_metrics
-from dss.topology.model import DSSCluster
-from dss.topology.render_prometheus import ALERTS, Alert, alerts
 from dss_operator.metrics import Metrics
 
 _HEAD: Final = """\
@@ -42,12 +40,11 @@ _NOTES: Final = {
     "Cache nodes": "A *copy* is a value in a node's memory. A key's *home* is the node that "
     "coordinates its reads and writes.",
 }
-_ALERTS_HEAD: Final = """
+_ALERTS: Final = """
 ## Alerts
 
-The Compose stack and the operator each install the alert rules below in the Prometheus that they
-run. For your own Prometheus, either set `monitoring.prometheusRule` in the Helm chart, or copy
-`docker/prometheus/rules.yml`, whose expressions assume three lock nodes.
+The [runbook](../operations/runbook.md) describes each alert.
+[Monitoring](../operations/monitoring.md) explains how to install the alerts and dashboards.
 """
 
 
@@ -94,7 +91,7 @@ def operator_metrics() -> list[Metric]:
     return found
 
 
-def render_metrics_page(cluster: DSSCluster) -> str:
+def render_metrics_page() -> str:
     """Return the text of docs/reference/metrics.md."""
     parts = [_HEAD]
     for title, metrics in (node_metrics() | {"Operator": operator_metrics()}).items():
@@ -103,18 +100,4 @@ def render_metrics_page(cluster: DSSCluster) -> str:
         for name, kind, labels, meaning in metrics:
             names = ", ".join(f"`{label}`" for label in labels)
             parts.append(f"| `{name}` | {kind} | {names} | {meaning} |\n")
-    only_shared = tuple(alert for alert in ALERTS if alert.only_shared)
-    runbooks = [_runbook(alert) for alert in alerts(cluster, operator=True) + only_shared]
-    return "".join([*parts, _ALERTS_HEAD, *runbooks])
-
-
-def _runbook(alert: Alert) -> str:
-    where = ", Kubernetes only" if alert.operator else ""
-    if alert.only_shared:
-        where = ", only in the Helm chart's rules"
-    delay = "immediately" if alert.pending_for == "0s" else f"after {alert.pending_for}"
-    summary = alert.summary.replace("{{ $labels.", "`<").replace(" }}", ">`")
-    return (
-        f"\n### {alert.name}\n\n*{alert.severity.title()}, fires {delay}{where}:* {summary}. "
-        f"{alert.meaning}\n\n**Action.** {alert.action}\n"
-    )
+    return "".join([*parts, _ALERTS])

@@ -10,7 +10,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: {{ $labels.node }} is down'
       description: 'Prometheus cannot scrape the node: it is stopped, unreachable or overloaded.'
-      runbook: docs/reference/metrics.md#dssnodedown
+      runbook: docs/operations/runbook.md#dssnodedown
   - alert: DssLockQuorumLost
     expr: (sum by (namespace, cluster) (up{job="dss-lock"}) or max by (namespace, cluster) (dss_operator_lock_nodes) * 0) <= (max by (namespace, cluster) (dss_operator_lock_nodes) or count by (namespace, cluster) (up{job="dss-lock"})) / 2
     for: 10s
@@ -19,7 +19,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: fewer than a quorum of the lock nodes are up'
       description: Without a quorum, no locks are granted and metadata cannot change. Writes get 503.
-      runbook: docs/reference/metrics.md#dsslockquorumlost
+      runbook: docs/operations/runbook.md#dsslockquorumlost
   - alert: DssNoLeader
     expr: sum by (namespace, cluster, job, group) (dss_raft_is_leader) == 0
     for: 15s
@@ -28,7 +28,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: Raft group {{ $labels.group }} has no leader'
       description: No member of the Raft group has won an election for 15 s, so requests to the group get 503. Group 0 holds the metadata, group 1 the locks, and groups 16 and up the queue partitions.
-      runbook: docs/reference/metrics.md#dssnoleader
+      runbook: docs/operations/runbook.md#dssnoleader
   - alert: DssElectionsOften
     expr: max by (namespace, cluster, job, group) (changes(dss_raft_term[5m])) > 5
     for: 1m
@@ -37,7 +37,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: Raft group {{ $labels.group }} has frequent elections'
       description: 'Leadership is unstable: nodes are restarting, the network is slow, or fsync or event loop delays exceed the election timeout.'
-      runbook: docs/reference/metrics.md#dsselectionsoften
+      runbook: docs/operations/runbook.md#dsselectionsoften
   - alert: DssFsyncSlow
     expr: histogram_quantile(0.99, sum by (namespace, cluster, node, le) (rate(dss_raft_fsync_seconds_bucket[5m]))) > 0.1
     for: 5m
@@ -46,7 +46,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: fsync on {{ $labels.node }} takes over 100 ms'
       description: Every write waits for an fsync on a quorum. The disk is too slow, or another workload is saturating it.
-      runbook: docs/reference/metrics.md#dssfsyncslow
+      runbook: docs/operations/runbook.md#dssfsyncslow
   - alert: DssLoopLag
     expr: histogram_quantile(0.99, sum by (namespace, cluster, node, le) (rate(dss_event_loop_lag_seconds_bucket[5m]))) > 0.25
     for: 5m
@@ -55,7 +55,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: the event loop of {{ $labels.node }} lags by over 250 ms'
       description: The process is short of CPU, or something blocks its event loop. Late heartbeats can cause elections.
-      runbook: docs/reference/metrics.md#dsslooplag
+      runbook: docs/operations/runbook.md#dsslooplag
   - alert: DssServerErrors
     expr: sum by (namespace, cluster, node) (rate(dss_http_request_duration_seconds_count{status=~"50[04]"}[5m])) > 0.1
     for: 2m
@@ -64,16 +64,43 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: {{ $labels.node }} responds with 500 or 504'
       description: HTTP status 500 indicates a bug or corrupt data. 504 means that the outcome of a write is unknown.
-      runbook: docs/reference/metrics.md#dssservererrors
+      runbook: docs/operations/runbook.md#dssservererrors
+  - alert: DssQueueBacklogGrowing
+    expr: quantile_over_time(0.5, sum by (namespace, cluster, queue) (dss_queue_messages{state=~"ready|behind"})[5m:1m]) > 100 and quantile_over_time(0.5, sum by (namespace, cluster, queue) (dss_queue_messages{state=~"ready|behind"})[5m:1m]) - quantile_over_time(0.5, sum by (namespace, cluster, queue) (dss_queue_messages{state=~"ready|behind"})[5m:1m] offset 5m) > 10 and sum by (namespace, cluster, queue) (max_over_time(dss_queue_messages{state=~"ready|leased"}[1m])) > 0 unless max by (namespace, cluster, queue) (max_over_time(dss_queue_paused[5m])) == 1
+    for: 15m
+    labels:
+      severity: warning
+    annotations:
+      summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: the backlog of queue {{ $labels.queue }} keeps growing'
+      description: More than 100 messages are waiting, and their number grows by more than 10 every 5 minutes, so the consumers do not keep up. Delayed messages and paused queues do not count.
+      runbook: docs/operations/runbook.md#dssqueuebackloggrowing
+  - alert: DssQueueNoConsumers
+    expr: sum by (namespace, cluster, queue) (max_over_time(dss_queue_messages{state=~"ready"}[1m])) > 0 and sum by (namespace, cluster, queue) (max_over_time(dss_queue_consumers[1m])) == 0 unless sum by (namespace, cluster, queue) (increase(dss_queue_received_total[5m])) > 0 unless sum by (namespace, cluster, queue) (max_over_time(dss_queue_messages{state=~"leased"}[1m])) > 0 unless max by (namespace, cluster, queue) (max_over_time(dss_queue_paused[5m])) == 1
+    for: 5m
+    labels:
+      severity: warning
+    annotations:
+      summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: queue {{ $labels.queue }} has messages but no consumers'
+      description: Messages are ready, but no consumer is connected, holds a message, or has received one recently. Delayed messages and paused queues do not count.
+      runbook: docs/operations/runbook.md#dssqueuenoconsumers
+  - alert: DssQueueMessagesOld
+    expr: max by (namespace, cluster, queue) (max_over_time(dss_queue_oldest_ready_age_seconds[1m])) > 900 unless max by (namespace, cluster, queue) (max_over_time(dss_queue_paused[5m])) == 1
+    for: 5m
+    labels:
+      severity: warning
+    annotations:
+      summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: messages in queue {{ $labels.queue }} have waited for over 15 minutes'
+      description: The oldest ready message has waited for a consumer for over 15 minutes. Delayed messages and paused queues do not count.
+      runbook: docs/operations/runbook.md#dssqueuemessagesold
   - alert: DssDeadLetters
-    expr: sum by (namespace, cluster, queue) (dss_queue_messages{state="dead"}) > 0
+    expr: sum by (namespace, cluster, queue) (max_over_time(dss_queue_messages{state=~"dead"}[1m])) > 0
     for: 1m
     labels:
       severity: warning
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: queue {{ $labels.queue }} has dead letters'
-      description: Messages reached the queue's delivery limit without being acknowledged.
-      runbook: docs/reference/metrics.md#dssdeadletters
+      description: A consumer rejected messages, or they reached the queue's delivery limit without being acknowledged.
+      runbook: docs/operations/runbook.md#dssdeadletters
   - alert: DssQueueNodeFilling
     expr: dss_queue_used_bytes >= 0.6 * dss_queue_capacity_bytes
     for: 1m
@@ -82,7 +109,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: {{ $labels.node }} has used 60% of its {{ $labels.resource }} for messages'
       description: A backlog is growing, or the node's disk is filling up. At about 90% the node refuses sends to the largest queue with 429 `queue_full`.
-      runbook: docs/reference/metrics.md#dssqueuenodefilling
+      runbook: docs/operations/runbook.md#dssqueuenodefilling
   - alert: DssQueueSendsRefused
     expr: sum by (namespace, cluster, resource) (increase(dss_queue_refused_total[5m])) > 0
     for: 0s
@@ -91,7 +118,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: sends are refused because a queue node lacks {{ $labels.resource }}'
       description: Producers get 429 `queue_full`. No message is lost, and consumers still work.
-      runbook: docs/reference/metrics.md#dssqueuesendsrefused
+      runbook: docs/operations/runbook.md#dssqueuesendsrefused
   - alert: DssPayloadsDamaged
     expr: increase(dss_raft_payload_damaged_total[1h]) > 0
     for: 0s
@@ -100,7 +127,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: {{ $labels.node }} found a damaged or missing payload file'
       description: The node's disk has corrupted or lost stored messages. The node repairs the file from another replica, and never delivers a damaged message.
-      runbook: docs/reference/metrics.md#dsspayloadsdamaged
+      runbook: docs/operations/runbook.md#dsspayloadsdamaged
   - alert: DssPayloadsUnrepaired
     expr: dss_raft_payload_damaged_total > dss_raft_payload_repaired_total
     for: 15m
@@ -109,7 +136,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: {{ $labels.node }} cannot repair a payload file'
       description: No reachable replica has an intact copy of some messages, or the node cannot write the repaired file.
-      runbook: docs/reference/metrics.md#dsspayloadsunrepaired
+      runbook: docs/operations/runbook.md#dsspayloadsunrepaired
   - alert: DssPayloadsUnreadable
     expr: increase(dss_queue_unreadable_total[5m]) > 0
     for: 0s
@@ -118,7 +145,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: {{ $labels.node }} cannot read messages that it should deliver'
       description: No reachable replica supplied an intact payload. Each failed delivery uses up one of the message's attempts, so the message eventually becomes a dead letter.
-      runbook: docs/reference/metrics.md#dsspayloadsunreadable
+      runbook: docs/operations/runbook.md#dsspayloadsunreadable
   - alert: DssPartitionsShort
     expr: sum by (namespace, cluster) (dss_queue_partitions_short) > 0
     for: 15m
@@ -127,7 +154,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: queue partitions are under-replicated'
       description: A queue node is down, lost its disk, or is still receiving data. The partitions stay available while a majority of their replicas is up, but tolerate fewer failures.
-      runbook: docs/reference/metrics.md#dsspartitionsshort
+      runbook: docs/operations/runbook.md#dsspartitionsshort
   - alert: DssDiskReplaced
     expr: increase(dss_raft_mismatched_incarnations_total[5m]) > 0
     for: 0s
@@ -136,7 +163,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: {{ $labels.node }} rejects a member whose disk was replaced'
       description: A member of a Raft group restarted under its usual node id, but its DATA_DIR is empty or is not the one that it used before. That member must not vote, so the Raft group has one voter fewer.
-      runbook: docs/reference/metrics.md#dssdiskreplaced
+      runbook: docs/operations/runbook.md#dssdiskreplaced
   - alert: DssElectionStuck
     expr: dss_operator_election_stuck > 0
     for: 1m
@@ -145,7 +172,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: an election of the lock nodes is stuck'
       description: Raft candidates keep splitting the vote. The operator tries to resolve the election, unless `spec.remediation.mode` is `DryRun` or `Off`.
-      runbook: docs/reference/metrics.md#dsselectionstuck
+      runbook: docs/operations/runbook.md#dsselectionstuck
   - alert: DssRemediationGaveUp
     expr: sum by (namespace, cluster) (dss_operator_remediation_decisions_total{action="alert"}) - (sum by (namespace, cluster) (dss_operator_remediation_decisions_total{action="alert"} offset 10m) or sum by (namespace, cluster) (dss_operator_remediation_decisions_total{action="alert"}) * 0) > 0
     for: 0s
@@ -154,7 +181,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: the operator cannot resolve a stuck election'
       description: All of the operator's remediation steps failed, or it reached its limit of actions per hour. The operator takes no further action.
-      runbook: docs/reference/metrics.md#dssremediationgaveup
+      runbook: docs/operations/runbook.md#dssremediationgaveup
   - alert: DssClusterNotReady
     expr: dss_operator_cluster_ready == 0
     for: 2m
@@ -163,7 +190,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: the cluster is not ready'
       description: The lock, queue or cache service has too few ready nodes, or a new cluster has not started.
-      runbook: docs/reference/metrics.md#dssclusternotready
+      runbook: docs/operations/runbook.md#dssclusternotready
   - alert: DssBackupOld
     expr: dss_operator_backup_due_timestamp_seconds < time()
     for: 5m
@@ -172,4 +199,4 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: the DSSBackup {{ $labels.backup }} has no recent backup'
       description: The schedule has had no successful backup for longer than `spec.maxAgeHours`.
-      runbook: docs/reference/metrics.md#dssbackupold
+      runbook: docs/operations/runbook.md#dssbackupold

@@ -105,4 +105,12 @@ metadata:
 data:
   dss.json: |
     {{- .Files.Get "files/dashboard.json" | nindent 4 }}
+  dss-locks.json: |
+    {{- .Files.Get "files/dashboard-locks.json" | nindent 4 }}
+  dss-queues.json: |
+    {{- .Files.Get "files/dashboard-queues.json" | nindent 4 }}
+  dss-cache.json: |
+    {{- .Files.Get "files/dashboard-cache.json" | nindent 4 }}
+  dss-operator.json: |
+    {{- .Files.Get "files/dashboard-operator.json" | nindent 4 }}
 {{- end }}

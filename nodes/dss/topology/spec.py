@@ -267,7 +267,7 @@ class PrometheusSpec(SpecSection, frozen=True, kw_only=True):
 
 
 class GrafanaSpec(SpecSection, frozen=True, kw_only=True):
-    """A Grafana server with the DSS dashboard, which queries this cluster's Prometheus."""
+    """A Grafana server with the DSS dashboards, which query this cluster's Prometheus."""
 
     enabled: Annotated[bool, Meta(description="Run Grafana. Requires prometheus.enabled.")] = True
     image: Annotated[Image, Meta(description="The Grafana image. Empty means the default.")] = (

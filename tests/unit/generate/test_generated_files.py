@@ -15,16 +15,17 @@ from typing import Any
 import pytest
 import yaml
 
+from dss.topology.alerts import ALERTS, alerts
 from dss.topology.config import load_node_config
 from dss.topology.envfile import parse_env
 from dss.topology.model import DSSCluster, cluster_of
 from dss.topology.render_local import render_local
-from dss.topology.render_prometheus import ALERTS, alerts
 from dss.topology.stack import check_env_file
 from dss.topology.variables import VARIABLES
 from tools.generate.main import generated_files, main, stale_files
 from tools.generate.render_env import render_configuration_page, render_env
 from tools.generate.render_limits import reasons, render_limits_page
+from tools.generate.render_metrics import node_metrics, operator_metrics
 
 ROOT = Path(__file__).parents[3]
 CLUSTER = DSSCluster()
@@ -202,16 +203,15 @@ def test_alerts__each_has_a_rule_and_a_runbook() -> None:
     for rule in rules:
         page, _, anchor = rule["annotations"]["runbook"].partition("#")
         assert anchor == rule["alert"].lower()
-        assert f"### {rule['alert']}" in FILES[page].splitlines()
+        assert f"## {rule['alert']}" in FILES[page].splitlines()
 
 
 def test_alerts__query_only_metrics_that_exist() -> None:
-    files = [*(ROOT / "nodes/dss").rglob("*.py"), *(ROOT / "operator").rglob("*.py")]
-    code = "".join(file.read_text() for file in files if not file.name.startswith("render_"))
+    known = {each.name for part in (*node_metrics().values(), operator_metrics()) for each in part}
     asked = {name for alert in ALERTS for name in re.findall(r"dss_[a-z_]+", alert.expr)}
     assert "dss_queue_partitions_short" in asked
     for name in asked:
-        assert f'"{re.sub("_(bucket|count|total)$", "", name)}' in code, name
+        assert re.sub("_(bucket|count)$", "", name) in known
 
 
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="promtool is not installed")

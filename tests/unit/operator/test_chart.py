@@ -13,9 +13,10 @@ import yaml
 from helm_cli import HelmFailed, helm, helm_command, notes, templates
 
 from dss.base.errors import ConfigProblem
+from dss.topology.alerts import shared_alerts
 from dss.topology.kube import rbac
-from dss.topology.render_grafana import render_dashboard
-from dss.topology.render_prometheus import rule_groups, shared_alerts
+from dss.topology.render_grafana import render_dashboards
+from dss.topology.render_prometheus import rule_groups
 from dss_operator.settings import load_settings
 from tools.generate.chart_values import SETTINGS, render_table
 from tools.generate.render_chart import CHART, values_of_chart
@@ -198,7 +199,7 @@ def test_monitoring__monitors_of_the_watched_namespaces_rules_and_dashboard() ->
         if "dashboard" in chosen:
             board = found["ConfigMap", "dss-system", "dss-dashboard"]
             assert board["metadata"]["labels"]["grafana_dashboard"] == "1"
-            assert board["data"] == {"dss.json": render_dashboard(shared=True)}
+            assert board["data"] == render_dashboards(shared=True)
     chosen_ones = {"watchNamespaces": ["a", "b"], "monitoring": {"serviceMonitor": True}}
     nodes = by_name(rendered(chosen_ones))["ServiceMonitor", "dss-system", "dss-nodes"]
     assert nodes["spec"]["namespaceSelector"] == {"matchNames": ["a", "b"]}

@@ -86,6 +86,12 @@ def register(registry: Registry, service: QueueService) -> None:
             f"dss_queue_{name}_total", help_, _counter(service, name), ("queue",)
         )
     registry.gauge(
+        "dss_queue_paused",
+        "1 while the queue is paused. Every queue node reports it.",
+        lambda: {(name,): int(paused) for name, paused in service.paused_queues().items()},
+        ("queue",),
+    )
+    registry.gauge(
         "dss_queue_partitions_led",
         "Partitions that this node leads.",
         lambda: len(service.partitions.led),

@@ -170,6 +170,10 @@ class QueueService(Settlements, Management):
             return list(self._view.queues)
         return list(next(iter(machines)).queues())
 
+    def paused_queues(self) -> dict[str, bool]:
+        """Return whether each queue is paused, according to this node's copy of the metadata."""
+        return {name: entry.settings.paused for name, entry in self._view.queues.items()}
+
     def better_node(self, queue: str) -> str | None:
         """Return the node to which a client should send the queue's requests, if not this one."""
         entry = self._view.queues.get(queue)

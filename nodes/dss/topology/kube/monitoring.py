@@ -1,7 +1,7 @@
 """Render a cluster's Prometheus, Grafana and ServiceMonitor.
 
-The alert rules and the dashboard are shared with the Compose stack; render_prometheus.py and
-render_grafana.py define them.
+The alert rules and the dashboards are shared with the Compose stack; alerts.py and dashboards.py
+define them.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from dss.topology.kube.pods import (
     stateful_set,
 )
 from dss.topology.model import GRAFANA_PORT, PROMETHEUS_PORT, ROLES, DSSCluster
-from dss.topology.render_grafana import render_dashboard
+from dss.topology.render_grafana import render_dashboards
 from dss.topology.render_prometheus import (
     SCRAPE_INTERVAL,
     dns_jobs,
@@ -66,7 +66,7 @@ def grafana_config_map(ref: ClusterRef) -> Object:
     data = {
         "datasource.yml": render_datasource(prometheus),
         "provider.yml": render_dashboard_provider(),
-        "dss.json": render_dashboard(),
+        **render_dashboards(),
     }
     name = resource_name(ref, "grafana")
     return manifest(ref, "v1", "ConfigMap", name, "grafana", data=data)
@@ -160,7 +160,7 @@ def grafana_stateful_set(cluster: DSSCluster, ref: ClusterRef, config: Object) -
         volumes=[
             config_volume("datasources", name, ("datasource.yml",)),
             config_volume("providers", name, ("provider.yml",)),
-            config_volume("dashboards", name, ("dss.json",)),
+            config_volume("dashboards", name, tuple(render_dashboards())),
             secret,
         ],
         storage_size="",

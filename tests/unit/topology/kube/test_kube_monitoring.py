@@ -8,12 +8,13 @@ from typing import Any
 
 import pytest
 
+from dss.topology.alerts import ALERTS, shared_alerts
 from dss.topology.crd import cluster_of_resource
 from dss.topology.kube import ClusterRef, render_objects
 from dss.topology.kube.monitoring import nodes_endpoint, operator_endpoint
 from dss.topology.kube.names import headless_name, peer_host
 from dss.topology.model import HTTP_PORT, ROLES, DSSCluster
-from dss.topology.render_prometheus import ALERTS, dns_jobs, shared_alerts
+from dss.topology.render_prometheus import dns_jobs
 
 Object = dict[str, Any]
 NAMES = ("demo", "a", "lock", "demo-lock", "my-queue-nodes")

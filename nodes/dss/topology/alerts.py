@@ -1,0 +1,414 @@
+"""The Prometheus alerts and their runbook entries. render_prometheus.py turns them into rules.
+
+The operator writes the rules into a ConfigMap. Any change to them, including a summary or
+description, restarts Prometheus in every cluster at the next operator upgrade.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from dss.topology.model import DSSCluster
+
+
+class Alert(msgspec.Struct, frozen=True, kw_only=True):
+    """An alert rule, with its runbook text: what the alert means, how to check, what to do."""
+
+    name: str
+    expr: str
+    pending_for: str
+    severity: str
+    summary: str
+    meaning: str
+    check: str
+    """How to find the cause, as Markdown for the runbook page. Links are relative to that page."""
+    action: str
+    """What to do about the alert, as Markdown for the runbook page."""
+    operator: bool = False
+    """True if the alert uses the operator's metrics, which the Compose stack does not have."""
+    shared: str = ""
+    """The expression for a Prometheus that monitors many clusters.
+
+    Needed only if adding `namespace` and `cluster` to the `by` clauses of `expr` is not enough.
+    """
+    only_shared: bool = False
+
+
+_DECISIONS: Final = 'dss_operator_remediation_decisions_total{action="alert"}'
+_GAVE_UP: Final = f"sum by (namespace, cluster) ({_DECISIONS})"
+_GAVE_UP_BEFORE: Final = f"sum by (namespace, cluster) ({_DECISIONS} offset 10m)"
+_LOCKS: Final = "max by (namespace, cluster) (dss_operator_lock_nodes)"
+_LOCKS_UP: Final = 'sum by (namespace, cluster) (up{job="dss-lock"})'
+_PAYLOADS: Final = "[damaged payloads](troubleshooting.md#damaged-payloads)"
+_PAUSED: Final = "max by (queue) (max_over_time(dss_queue_paused[5m])) == 1"
+"""The queues that are paused, or whose consumers have had little time since a resume."""
+
+
+# A partition's leader reports its messages. While the leadership moves, a scrape may count the
+# partition twice or not at all, so the queue alerts never depend on a single scrape.
+def _recent(states: str) -> str:
+    """Return a query that is above 0 for the queues that had such messages in the last minute."""
+    return f'sum by (queue) (max_over_time(dss_queue_messages{{state=~"{states}"}}[1m]))'
+
+
+def _median_backlog(offset: str = "") -> str:
+    """Return a query for each queue's median backlog over 5 minutes."""
+    backlog = 'sum by (queue) (dss_queue_messages{state=~"ready|behind"})'
+    return f"quantile_over_time(0.5, {backlog}[5m:1m]{offset})"
+
+
+ALERTS: Final = (
+    Alert(
+        name="DssNodeDown",
+        expr='up{job=~"dss-.*"} == 0',
+        pending_for="30s",
+        severity="warning",
+        summary="{{ $labels.node }} is down",
+        meaning="Prometheus cannot scrape the node: it is stopped, unreachable or overloaded.",
+        check="Run `dss status`, or open the console on another node. If the other nodes can reach "
+        "this one, the problem is between Prometheus and the node. Otherwise, read the end of the "
+        "node's log.",
+        action="Start the node with its data, and it catches up automatically. No data is lost "
+        "while a quorum of the nodes with the same role (such as the lock nodes) is up.",
+    ),
+    Alert(
+        name="DssLockQuorumLost",
+        expr='(sum(up{job="dss-lock"}) or vector(0)) < QUORUM',
+        # An unscheduled pod has no address and is not a scrape target, so take the expected number
+        # of lock nodes from the operator.
+        shared=f"({_LOCKS_UP} or {_LOCKS} * 0) <= "
+        f'({_LOCKS} or count by (namespace, cluster) (up{{job="dss-lock"}})) / 2',
+        pending_for="10s",
+        severity="critical",
+        summary="fewer than QUORUM lock nodes are up",
+        meaning="Without a quorum, no locks are granted and metadata cannot change. Writes get "
+        "503.",
+        check="`dss status` shows which lock nodes do not respond. Their logs say why they "
+        "stopped.",
+        action="Start the missing lock nodes with their data directories. A node with an empty "
+        "directory does not count towards the quorum. If a majority of the disks is lost, "
+        "[restore a backup](backup.md#restore).",
+    ),
+    Alert(
+        name="DssNoLeader",
+        expr="sum by (job, group) (dss_raft_is_leader) == 0",
+        pending_for="15s",
+        severity="critical",
+        summary="Raft group {{ $labels.group }} has no leader",
+        meaning="No member of the Raft group has won an election for 15 s, so requests to the "
+        "group get 503. Group 0 holds the metadata, group 1 the locks, and groups 16 and up the "
+        "queue partitions.",
+        check="Check that a quorum of the group's nodes is up and that they can reach each other "
+        "on the peer port. `GET /v1/raft/status` shows connections and terms, and the console's "
+        "Raft page shows the elections.",
+        action="Start the missing nodes, or repair the network between them. If all nodes are "
+        "connected and the term keeps rising, [resolve the split "
+        "vote](troubleshooting.md#split-votes).",
+    ),
+    Alert(
+        name="DssElectionsOften",
+        expr="max by (job, group) (changes(dss_raft_term[5m])) > 5",
+        pending_for="1m",
+        severity="warning",
+        summary="Raft group {{ $labels.group }} has frequent elections",
+        meaning="Leadership is unstable: nodes are restarting, the network is slow, or fsync or "
+        "event loop delays exceed the election timeout.",
+        check="The console's Raft page shows when the elections happened. Compare those times with "
+        "node restarts and event loop lag on the Overview dashboard, and with fsync latency on the "
+        "Locks and Raft dashboard.",
+        action="Remove the cause of the restarts or delays. If the delays cannot be reduced, raise "
+        "ELECTION_MIN_MS and ELECTION_MAX_MS on all nodes.",
+    ),
+    Alert(
+        name="DssFsyncSlow",
+        expr="histogram_quantile(0.99, "
+        "sum by (node, le) (rate(dss_raft_fsync_seconds_bucket[5m]))) > 0.1",
+        pending_for="5m",
+        severity="warning",
+        summary="fsync on {{ $labels.node }} takes over 100 ms",
+        meaning="Every write waits for an fsync on a quorum. The disk is too slow, or another "
+        "workload is saturating it.",
+        check="Compare fsync latency with log writes on the Locks and Raft dashboard. If the "
+        "latency rose but the writes did not, look for another process that writes to the disk.",
+        action="Move DATA_DIR to a dedicated or faster disk, or stop the other process.",
+    ),
+    Alert(
+        name="DssLoopLag",
+        expr="histogram_quantile(0.99, "
+        "sum by (node, le) (rate(dss_event_loop_lag_seconds_bucket[5m]))) > 0.25",
+        pending_for="5m",
+        severity="warning",
+        summary="the event loop of {{ $labels.node }} lags by over 250 ms",
+        meaning="The process is short of CPU, or something blocks its event loop. Late heartbeats "
+        "can cause elections.",
+        check="The Overview dashboard shows the node's CPU usage and garbage collection pauses. "
+        "Also check the machine's load, and whether the container's CPU limit throttles the node.",
+        action="Give the node a full core. If it already uses one, spread the clients over more "
+        "nodes.",
+    ),
+    Alert(
+        name="DssServerErrors",
+        expr="sum by (node) "
+        '(rate(dss_http_request_duration_seconds_count{status=~"50[04]"}[5m])) > 0.1',
+        pending_for="2m",
+        severity="warning",
+        summary="{{ $labels.node }} responds with 500 or 504",
+        meaning="HTTP status 500 indicates a bug or corrupt data. 504 means that the outcome of a "
+        "write is unknown.",
+        check="The Overview dashboard shows which status the node returns. Find the failed "
+        "request's error in the node's log.",
+        action="For 504, look for elections or a slow disk, and [retry the writes "
+        "safely](troubleshooting.md#504-indeterminate). For 500, report the error from the log as "
+        "a bug.",
+    ),
+    Alert(
+        name="DssQueueBacklogGrowing",
+        expr=f"{_median_backlog()} > 100 and {_median_backlog()} - {_median_backlog(' offset 5m')} "
+        # Messages with an ordering key may be waiting only for an earlier message's delay.
+        f"> 10 and {_recent('ready|leased')} > 0 unless {_PAUSED}",
+        # Longer than the 10 minutes for which one burst of sends looks like growth.
+        pending_for="15m",
+        severity="warning",
+        summary="the backlog of queue {{ $labels.queue }} keeps growing",
+        meaning="More than 100 messages are waiting, and their number grows by more than 10 every "
+        "5 minutes, so the consumers do not keep up. Delayed messages and paused queues do not "
+        "count.",
+        check="Select the queue on the Queues dashboard, and compare its send and acknowledgement "
+        "rates. The console's Queues page lists the connected consumers. Many redeliveries mean "
+        "that the consumers fail or exceed the visibility timeout. Many `behind` messages mean "
+        "that a few ordering keys get most of the traffic.",
+        action="Start more consumers, fix the failing ones, or slow down the producers. More "
+        "consumers do not help a single ordering key, whose messages are processed one at a time.",
+    ),
+    Alert(
+        name="DssQueueNoConsumers",
+        expr=f"{_recent('ready')} > 0 and "
+        "sum by (queue) (max_over_time(dss_queue_consumers[1m])) == 0 "
+        # A consumer that polls over HTTP is not connected between its requests.
+        "unless sum by (queue) (increase(dss_queue_received_total[5m])) > 0 "
+        f"unless {_recent('leased')} > 0 unless {_PAUSED}",
+        pending_for="5m",
+        severity="warning",
+        summary="queue {{ $labels.queue }} has messages but no consumers",
+        meaning="Messages are ready, but no consumer is connected, holds a message, or has "
+        "received one recently. Delayed messages and paused queues do not count.",
+        check="The console's Queues page lists the connected consumers. Check that the consumer "
+        "processes run, and look in their logs for a wrong queue name, address or token.",
+        action="Start the consumers. If they are stopped on purpose, run `dss queue pause NAME`, "
+        "which also ends the alert. If the queue is no longer used, stop its producers and run "
+        "`dss queue delete NAME`.",
+    ),
+    Alert(
+        name="DssQueueMessagesOld",
+        expr="max by (queue) (max_over_time(dss_queue_oldest_ready_age_seconds[1m])) > 900 "
+        f"unless {_PAUSED}",
+        pending_for="5m",
+        severity="warning",
+        summary="messages in queue {{ $labels.queue }} have waited for over 15 minutes",
+        meaning="The oldest ready message has waited for a consumer for over 15 minutes. Delayed "
+        "messages and paused queues do not count.",
+        check="Browse the queue's messages on the console's Queues page, or run `dss queue peek "
+        "NAME`. If newer messages are delivered first, they have a higher priority. Otherwise, the "
+        "consumers are missing or too slow.",
+        action="Start more consumers, or move the low-priority work to its own queue. Delete "
+        "obsolete messages with `dss queue withdraw NAME ID` or `dss queue purge NAME`.",
+    ),
+    Alert(
+        name="DssDeadLetters",
+        expr=f"{_recent('dead')} > 0",
+        pending_for="1m",
+        severity="warning",
+        summary="queue {{ $labels.queue }} has dead letters",
+        meaning="A consumer rejected messages, or they reached the queue's delivery limit without "
+        "being acknowledged.",
+        check="The console's Queues page groups the queue's dead letters by reason. `dss queue "
+        "peek --dead NAME` shows them too. The consumer's log has the details of each failure.",
+        action="Fix the cause, then redrive the dead letters in the console or with `dss queue "
+        "redrive NAME`. Delete those that can never succeed with `dss queue drop NAME ID` or `dss "
+        "queue purge --dead NAME`. The alert fires until none are left.",
+    ),
+    Alert(
+        name="DssQueueNodeFilling",
+        expr="dss_queue_used_bytes >= 0.6 * dss_queue_capacity_bytes",
+        pending_for="1m",
+        severity="warning",
+        summary="{{ $labels.node }} has used 60% of its {{ $labels.resource }} for messages",
+        meaning="A backlog is growing, or the node's disk is filling up. At about 90% the node "
+        "refuses sends to the largest queue with 429 `queue_full`.",
+        check="Find the largest queue on the Queues dashboard or with `dss queue list`. If the "
+        "queues are small, check what else uses the node's disk.",
+        action="Start more consumers for that queue, purge it, or give the queue nodes [more "
+        "memory or disk](production.md#queue-nodes).",
+    ),
+    Alert(
+        name="DssQueueSendsRefused",
+        expr="sum by (resource) (increase(dss_queue_refused_total[5m])) > 0",
+        pending_for="0s",
+        severity="critical",
+        summary="sends are refused because a queue node lacks {{ $labels.resource }}",
+        meaning="Producers get 429 `queue_full`. No message is lost, and consumers still work.",
+        check="The `queue_full` error message names the full node and its largest queue. The "
+        "Queues dashboard shows both too.",
+        action="Drain or purge that queue, or give the queue nodes [more memory or "
+        "disk](production.md#queue-nodes).",
+    ),
+    Alert(
+        name="DssPayloadsDamaged",
+        expr="increase(dss_raft_payload_damaged_total[1h]) > 0",
+        pending_for="0s",
+        severity="warning",
+        summary="{{ $labels.node }} found a damaged or missing payload file",
+        meaning="The node's disk has corrupted or lost stored messages. The node repairs the file "
+        "from another replica, and never delivers a damaged message.",
+        check="The node's log names the file. The Queues dashboard shows whether the node has "
+        "repaired it. Look for disk errors in the machine's kernel log.",
+        action=f"Replace the disk if the damage recurs. See {_PAYLOADS}.",
+    ),
+    Alert(
+        name="DssPayloadsUnrepaired",
+        expr="dss_raft_payload_damaged_total > dss_raft_payload_repaired_total",
+        # Long enough not to fire while the replica with the intact copy restarts.
+        pending_for="15m",
+        severity="critical",
+        summary="{{ $labels.node }} cannot repair a payload file",
+        meaning="No reachable replica has an intact copy of some messages, or the node cannot "
+        "write the repaired file.",
+        check="Run `dss status` to find stopped queue nodes, and check this node's free disk "
+        "space.",
+        action="Start any stopped queue node with its data, or free some disk space. "
+        f"See {_PAYLOADS}.",
+    ),
+    Alert(
+        name="DssPayloadsUnreadable",
+        expr="increase(dss_queue_unreadable_total[5m]) > 0",
+        pending_for="0s",
+        severity="critical",
+        summary="{{ $labels.node }} cannot read messages that it should deliver",
+        meaning="No reachable replica supplied an intact payload. Each failed delivery uses up "
+        "one of the message's attempts, so the message eventually becomes a dead letter.",
+        check="The node's log names the queue. Run `dss status` to find stopped queue nodes.",
+        action=f"Start any stopped queue node with its data. See {_PAYLOADS}.",
+    ),
+    Alert(
+        name="DssPartitionsShort",
+        expr="sum(dss_queue_partitions_short) > 0",
+        shared="sum by (namespace, cluster) (dss_queue_partitions_short) > 0",
+        # Long enough not to fire during a rolling restart.
+        pending_for="15m",
+        severity="warning",
+        summary="queue partitions are under-replicated",
+        meaning="A queue node is down, lost its disk, or is still receiving data. The partitions "
+        "stay available while a majority of their replicas is up, but tolerate fewer failures.",
+        check="`dss status` shows which node is missing replicas. The console's Queues page shows "
+        "the partition moves in progress.",
+        action="Start that node with its data. If its disk is lost, start the node with an empty "
+        "disk and run `dss members replace NODE`. If partitions are still being copied to a node, "
+        "wait: the alert clears when the copying ends.",
+    ),
+    Alert(
+        name="DssDiskReplaced",
+        expr="increase(dss_raft_mismatched_incarnations_total[5m]) > 0",
+        pending_for="0s",
+        severity="critical",
+        summary="{{ $labels.node }} rejects a member whose disk was replaced",
+        meaning="A member of a Raft group restarted under its usual node id, but its DATA_DIR is "
+        "empty or is not the one that it used before. That member must not vote, so the Raft "
+        "group has one voter fewer.",
+        check="The alert names the node that rejects the member. Run `dss members list` to find "
+        "the member that lost its disk.",
+        action="Restore the previous DATA_DIR of the node whose disk was replaced. If that "
+        "directory is lost, [replace the member](troubleshooting.md#a-lost-disk) "
+        "with `dss members replace NODE`.",
+    ),
+    Alert(
+        name="DssElectionStuck",
+        expr="max(dss_operator_election_stuck) > 0",
+        shared="dss_operator_election_stuck > 0",
+        pending_for="1m",
+        severity="critical",
+        summary="an election of the lock nodes is stuck",
+        meaning="Raft candidates keep splitting the vote. The operator tries to resolve the "
+        "election, unless `spec.remediation.mode` is `DryRun` or `Off`.",
+        check="Run `kubectl describe dss`. The ElectionStuck condition and the Events show what "
+        "the operator detected and did.",
+        action="Wait while the operator works through its steps. If remediation is disabled, "
+        "[resolve the split vote](troubleshooting.md#resolving-a-split-vote) yourself.",
+        operator=True,
+    ),
+    Alert(
+        name="DssRemediationGaveUp",
+        # increase() would miss a counter whose first sample is already 1.
+        expr='sum(dss_operator_remediation_decisions_total{action="alert"}) - '
+        '(sum(dss_operator_remediation_decisions_total{action="alert"} offset 10m) or vector(0)) '
+        "> 0",
+        shared=f"{_GAVE_UP} - ({_GAVE_UP_BEFORE} or {_GAVE_UP} * 0) > 0",
+        pending_for="0s",
+        severity="critical",
+        summary="the operator cannot resolve a stuck election",
+        meaning="All of the operator's remediation steps failed, or it reached its limit of "
+        "actions per hour. The operator takes no further action.",
+        check="`kubectl describe dss` lists the steps that the operator tried. Check the lock "
+        "nodes' logs, and the clocks, disks and CPU of their machines.",
+        action="Restart one Raft candidate at a time, but never the one with the most up-to-date "
+        "Raft log.",
+        operator=True,
+    ),
+    Alert(
+        name="DssClusterNotReady",
+        expr="dss_operator_cluster_ready == 0",
+        pending_for="2m",
+        severity="critical",
+        summary="the cluster is not ready",
+        meaning="The lock, queue or cache service has too few ready nodes, or a new cluster has "
+        "not started.",
+        check="Run `kubectl describe dss`. The Ready condition shows what is missing.",
+        action="Look up the condition's reason in [Conditions](../reference/conditions.md), and "
+        "follow the advice there.",
+        operator=True,
+        only_shared=True,
+    ),
+    Alert(
+        name="DssBackupOld",
+        expr="dss_operator_backup_due_timestamp_seconds < time()",
+        pending_for="5m",
+        severity="warning",
+        summary="the DSSBackup {{ $labels.backup }} has no recent backup",
+        meaning="The schedule has had no successful backup for longer than `spec.maxAgeHours`.",
+        check="Run `kubectl describe dssbackup`. The Ready condition and `lastFailure` show the "
+        "cause.",
+        action="Fix the cause of the failure. If the interval between scheduled backups is longer "
+        "than `maxAgeHours`, raise `maxAgeHours`.",
+        operator=True,
+        only_shared=True,
+    ),
+)
+"""All alerts. `alerts()` replaces the placeholder QUORUM with the lock nodes' quorum size."""
+
+
+def alerts(cluster: DSSCluster, *, operator: bool = False) -> tuple[Alert, ...]:
+    """Return the alerts for one cluster. `operator` adds those that use operator metrics."""
+    quorum = str(cluster.lock.replicas // 2 + 1)
+    return tuple(
+        msgspec.structs.replace(
+            alert,
+            expr=alert.expr.replace("QUORUM", quorum),
+            summary=alert.summary.replace("QUORUM", quorum),
+        )
+        for alert in ALERTS
+        if (operator or not alert.operator) and not alert.only_shared
+    )
+
+
+def shared_alerts() -> tuple[Alert, ...]:
+    """Return the alerts for a Prometheus that monitors many clusters of any size."""
+    return tuple(
+        msgspec.structs.replace(
+            alert,
+            expr=alert.shared or alert.expr.replace(" by (", " by (namespace, cluster, "),
+            summary="{{ $labels.namespace }}/{{ $labels.cluster }}: "
+            + alert.summary.replace("QUORUM", "a quorum of the"),
+        )
+        for alert in ALERTS
+    )
