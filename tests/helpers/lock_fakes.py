@@ -170,6 +170,7 @@ class ListSink:
     def __init__(self, capacity: int = 4_096) -> None:
         self.capacity = capacity
         self.unread_bytes = 0
+        self.timed_request = 0
         self.pending: list[tuple[int, int, Any]] = []
         self.tracked_waits: dict[int, Any] = {}
         self.pushed: list[Any] = []

@@ -138,6 +138,16 @@ def test_split_vote__no_leader_until_one_candidate_backs_off(
     groups = nodes.groups()
     assert {group["leader"] for group in groups.values()} == {leader}, "the leader must be stable"
     assert {group["term"] for group in groups.values()} <= set(range(term, term + 5))
+    events = {
+        name: request("GET", f"{node.url}/v1/raft/events?group_id={LOCK_GROUP}").body["items"]
+        for name, node in nodes.nodes.items()
+    }
+    candidacies = [
+        {each["term"] for each in found if each.get("role") == "candidate"}
+        for found in events.values()
+    ]
+    assert set.intersection(*candidacies), "the events must show a term with three candidates"
+    assert "backoff" in [each["kind"] for each in events["lock-2"]]
 
 
 def test_split_vote_no_backoff__only_a_restart_of_one_ends_it(

@@ -809,6 +809,7 @@ spec:
                           enum:
                           - admin
                           - client
+                          - viewer
                           description: The role of these tokens.
                           default: client
                     description: Secrets with additional tokens.

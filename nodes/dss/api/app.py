@@ -20,7 +20,7 @@ import msgspec
 from aiohttp import web
 from aiohttp.hdrs import AUTHORIZATION
 
-from dss.api.auth import ADMIN, GUARDED_PREFIX, Guard, check_origin
+from dss.api.auth import GUARDED_PREFIX, Guard, check_origin
 from dss.api.cache_keys import unsafe_path_error
 from dss.api.cluster import ClusterView, node_url
 from dss.api.connections import Site
@@ -36,6 +36,7 @@ from dss.observe.metrics import CONTENT_TYPE as METRICS_TYPE
 from dss.observe.metrics import Histogram, Registry
 from dss.observe.traffic import Traffic
 from dss.topology.nodes import NodeConfig
+from dss.topology.tokens import ADMIN
 
 SHUTDOWN_S: Final = 2.0
 """How long open requests may take to finish at shutdown. It is short, so that long polls do not
@@ -272,8 +273,8 @@ def _access_check(guard: Guard | None, hosts: HostAllowlist, route: Route) -> Ch
     """
     if not route.path.startswith(GUARDED_PREFIX):
         return None
+    writes = route.writes
     if guard is None:
-        writes = route.writes
 
         def check_host_and_origin(request: web.Request) -> None:
             hosts.check(request.headers)
@@ -284,7 +285,7 @@ def _access_check(guard: Guard | None, hosts: HostAllowlist, route: Route) -> Ch
     check, admin = guard.check, route.admin
 
     def check_access(request: web.Request) -> None:
-        token = check(request.headers.get(AUTHORIZATION), admin=admin)
+        token = check(request.headers.get(AUTHORIZATION), admin=admin, writes=writes)
         request[CALLER] = token.name
         request[CALLER_ROLE] = token.role
         request[IS_ADMIN] = token.role == ADMIN

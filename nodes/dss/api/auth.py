@@ -15,8 +15,8 @@ from urllib.parse import urlsplit
 
 from dss.base.errors import Forbidden, Unauthenticated
 from dss.topology.nodes import TokenSpec
+from dss.topology.tokens import ADMIN, VIEWER
 
-ADMIN: Final = "admin"
 SCHEME: Final = "bearer "
 GUARDED_PREFIX: Final = "/v1"
 _AUTH_HINT: Final = (
@@ -37,16 +37,17 @@ class Guard:
         self._digests = [(bytes.fromhex(token.sha256), token) for token in tokens]
         return self._digests != before
 
-    def check(self, authorization: str | None, *, admin: bool) -> TokenSpec:
+    def check(self, authorization: str | None, *, admin: bool, writes: bool = False) -> TokenSpec:
         """Authenticate a request, and return its token's name and role as a TokenSpec.
 
         Args:
             authorization: the value of the Authorization header.
             admin: True if the route requires an admin token.
+            writes: True if the route can change state, which a viewer token may not.
 
         Raises:
             Unauthenticated: the token is missing or unknown.
-            Forbidden: a client token was used on an admin route.
+            Forbidden: the token's role does not allow the route.
         """
         if authorization is None:
             raise Unauthenticated(f"no token: {_AUTH_HINT}")
@@ -63,7 +64,12 @@ class Guard:
             raise Unauthenticated("the token is not known here, or not any more")
         if admin and found.role != ADMIN:
             raise Forbidden(
-                f"the token {found.name!r} is a client token; this route needs an admin token"
+                f"the token {found.name!r} is a {found.role} token; this route needs an admin token"
+            )
+        if writes and found.role == VIEWER:
+            raise Forbidden(
+                f"the token {found.name!r} is a read-only viewer token; this route needs a client "
+                "or admin token"
             )
         return found
 

@@ -33,6 +33,7 @@ from dss.base import limits
 from dss.base.errors import Invalid
 from dss.services.cache import load_leases, operations
 from dss.services.cache.errors import require_success
+from dss.services.cache.peek import peek
 from dss.services.cache.service import CacheService
 from dss.services.cache.views import CacheStats, DeletedPage, Keys, LineView
 
@@ -47,6 +48,9 @@ or the backing store is unavailable (503), and the outcome is unknown (504).
 _CONDITION_HEADERS: Final = {
     IF_MATCH: "* or a list of versions (ETags); proceed only if the value has one of them",
     IF_NONE_MATCH: "* or a list of versions (ETags); proceed only if the value has none of them",
+}
+_GET_QUERY: Final = {
+    "peek": "`true`: inspect the value without caching it on this node or counting a hit or miss",
 }
 _PUT_QUERY: Final = {
     "tag": f"A tag to invalidate the value by; repeat it for up to {limits.CACHE_TAGS_MAX} tags",
@@ -144,7 +148,8 @@ def _value_routes(handlers: _Handlers, path: str, query: dict[str, str]) -> list
     The cache key is a parameter in either the URL path (`path`) or the query string (`query`).
     """
     get = Route(
-        method="GET", path=path, handler=handlers.get, query=query, headers=_CONDITION_HEADERS,
+        method="GET", path=path, handler=handlers.get,
+        query=query | _GET_QUERY, headers=_CONDITION_HEADERS,
         response=bytes, also={304: None}, errors=(404, 412, *_TRANSIENT),
         summary="Read a value as the raw body, with its content type, its version as the ETag, "
         f"and its remaining TTL, if any, in {TTL_HEADER}",
@@ -188,8 +193,11 @@ class _Handlers:
 
     async def get(self, request: web.Request) -> web.Response:
         key = read_key(request)
-        read = operations.start_read(self._service, key)
-        result = require_success(await operations.finish_read(self._service, read))
+        if request.rel_url.raw_query_string and _parse_peek(request):
+            result = require_success(await peek(self._service, key))
+        else:
+            read = operations.start_read(self._service, key)
+            result = require_success(await operations.finish_read(self._service, read))
         headers = {
             "Content-Type": result.content_type or DEFAULT_CONTENT_TYPE,
             "ETag": f'"{result.version}"',
@@ -296,6 +304,13 @@ def _parse_etags(headers: Any, name: str) -> schemas.Condition:
         if match[1] is None or name == IF_NONE_MATCH:
             versions.append(min(int(match[2]), 2**63 - 1))
     return versions
+
+
+def _parse_peek(request: web.Request) -> bool:
+    text = request.query.get("peek", "false")
+    if text not in ("true", "false"):
+        raise Invalid(f"peek must be true or false, not {text[:40]!r}", field="peek")
+    return text == "true"
 
 
 def _parse_ttl(request: web.Request) -> int | None:

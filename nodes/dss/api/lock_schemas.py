@@ -286,8 +286,8 @@ class PastHold(msgspec.Struct):
     ended_ago_ms: int | None
     """The time since the holder released or lost the lock, in ms. Null if it still holds it."""
     ended: str | None
-    """Why the holder no longer has the lock, such as `released` or `session_expired`. Null if it
-    still holds the lock.
+    """Why the holder no longer has the lock, such as `released`, `session_expired` or, after a
+    force-release, `broken by <token name or address>: <reason>`. Null if it still holds the lock.
     """
 
 
@@ -305,6 +305,34 @@ class BreakAnswer(msgspec.Struct):
 
     broken: list[dict[str, Any]]
     """The holders that lost the lock, each as `{holder, token, held_ms}`."""
+
+
+class WaitEdge(msgspec.Struct):
+    """One waiter, and one holder of a lock for which it waits."""
+
+    waiter: str
+    """The waiter's name for display, made of its session's name and its owner (task or thread)."""
+    waiter_id: str
+    """An opaque id of the waiter's session and owner. It does not reveal the session's id."""
+    lock: str
+    """The name of the lock."""
+    holder: str
+    """The holder's name for display."""
+    holder_id: str
+    """The holder's opaque id. It equals `waiter_id` on the edges on which this holder waits."""
+    held: bool
+    """False if the lock is free but reserved for `holder`, which waits for other locks as well."""
+    waiting_ms: int
+    """How long the waiter has waited, in ms."""
+
+
+class WaitGraph(msgspec.Struct):
+    """The wait-for graph of all locks."""
+
+    edges: list[WaitEdge]
+    """Up to 1,000 edges, and up to 100 for one lock."""
+    truncated: bool
+    """True if the graph has more edges than are listed."""
 
 
 class LockPage(msgspec.Struct):

@@ -34,6 +34,7 @@ from dss.core.locks.commands import (
     GetLock,
     GetSession,
     ListLocks,
+    ListWaits,
     LockHistory,
     Release,
     SessionCreate,
@@ -210,11 +211,15 @@ class _Handlers:
             raise Invalid(f"query: {error}") from error
         return await self._read(query)
 
+    async def list_waits(self, request: web.Request) -> web.Response:
+        return await self._read(ListWaits())
+
 
 LIST_QUERY: Final = {
     "prefix": "Only list locks whose names start with this prefix.",
     "limit": "The page size, from 1 to 1,000. The default is 100.",
     "cursor": "The `next` value of the previous page.",
+    "waiting": "If `true`, only list locks that have waiters.",
 }
 
 
@@ -335,7 +340,12 @@ def _read_routes(handlers: _Handlers, service: LockService) -> list[Route]:
         ),
         Route(
             method="GET", path="/v1/locks", handler=handlers.list_locks, response=schemas.LockPage,
-            query=LIST_QUERY, errors=(503,), summary="List held locks in name order",
+            query=LIST_QUERY, errors=(409, 503), summary="List held locks in name order",
+        ),
+        Route(
+            method="GET", path="/v1/locks:waits", handler=handlers.list_waits,
+            response=schemas.WaitGraph, errors=(409, 503),
+            summary="Get the wait-for graph: who waits for which lock, and who holds it",
         ),
         Route(
             method="GET", path="/v1/locks:stream", status=101, errors=(400, 503),

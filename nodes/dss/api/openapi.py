@@ -172,7 +172,7 @@ def _operation(route: Route, schemas: dict[Any, dict[str, Any]], tokens: bool) -
         errors |= {413, 422}
     if tokens and route.path.startswith(GUARDED_PREFIX):
         operation["security"] = [{"token": []}]
-        errors |= {401, 403} if route.admin else {401}
+        errors |= {401, 403} if route.admin or route.writes else {401}
     elif route.writes and route.path.startswith(GUARDED_PREFIX):
         errors.add(403)
     responses = operation["responses"] = {}

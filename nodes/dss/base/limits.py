@@ -295,6 +295,11 @@ EXPIRY_BATCH_MAX: Final = 500
 """How many sessions and waits one log entry may expire, so that it applies within milliseconds."""
 EXPIRY_RETRY_MS: Final = 1_000
 """An expiry command is proposed again if it has not been applied within this time."""
+WAIT_EDGES_MAX: Final = 1_000
+WAIT_EDGES_STEPS_MAX: Final = 10_000
+"""The wait-for graph that a node reports has at most 1,000 edges. Building it visits at most 10,000
+waits, because it runs without yielding to the event loop.
+"""
 WAITERS_SHOWN_MAX: Final = 100
 """How many waiters a lock's description lists, and how far its wait queue is searched to report a
 waiter's position.

@@ -26,7 +26,9 @@ class TokenSpec(msgspec.Struct, frozen=True):
     """A label that identifies the token's holder in logs."""
     sha256: str
     role: str
-    """`admin` may call every route; `client` may call all except the admin routes."""
+    """`admin` may call every route, and `client` all except the admin routes. `viewer` may call
+    only those routes of `client` that do not write.
+    """
 
 
 class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):

@@ -320,9 +320,9 @@ class TokenSecret(SpecSection, frozen=True, kw_only=True):
     """A Secret in the same namespace. Each of its values is a bearer token."""
 
     name: Annotated[Name, Meta(min_length=1, description="A Secret whose values are tokens.")]
-    role: Annotated[Literal["client", "admin"], Meta(description="The role of these tokens.")] = (
-        "client"
-    )
+    role: Annotated[
+        Literal["client", "admin", "viewer"], Meta(description="The role of these tokens.")
+    ] = "client"
 
 
 class AuthSpec(SpecSection, frozen=True, kw_only=True):

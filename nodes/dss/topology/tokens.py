@@ -15,7 +15,8 @@ from dss.topology.nodes import TokenSpec
 
 ADMIN: Final = "admin"
 CLIENT: Final = "client"
-ROLES: Final = (ADMIN, CLIENT)
+VIEWER: Final = "viewer"
+ROLES: Final = (ADMIN, CLIENT, VIEWER)
 _NAME: Final = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._-]{0,62}[A-Za-z0-9])?")
 _SHA256: Final = re.compile(r"[0-9a-f]{64}")
 
@@ -68,4 +69,4 @@ class _TokenReader(ListReader):
                 f"found {len(value)} characters",
             )
         elif name == "role" and value not in ROLES:
-            self.fault(at, f'"role" must be {" or ".join(ROLES)}')
+            self.fault(at, f'"role" must be {ADMIN}, {CLIENT} or {VIEWER}')

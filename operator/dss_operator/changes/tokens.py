@@ -72,7 +72,7 @@ class UserTokens:
     async def _read(self, context: ReconcileContext) -> dict[str, TokenSpec]:
         """Read the API tokens from the user's Secrets, keyed by the token's text.
 
-        A token that appears twice keeps the role (`admin` or `client`) of its first appearance.
+        A token that appears twice keeps the role of its first appearance.
         """
         tokens: dict[str, TokenSpec] = {}
         problems = []

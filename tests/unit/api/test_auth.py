@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from hashlib import sha256
 from typing import Any
 from unittest.mock import Mock
 
+import msgspec
 import pytest
 from aiohttp import ClientSession, WSServerHandshakeError, web
 from waiting import run
@@ -15,6 +17,7 @@ from waiting import run
 from dss.api.app import build_app, serve
 from dss.api.auth import Guard
 from dss.api.problem import result_response
+from dss.api.reference.catalog import routes_by_role
 from dss.api.routes import Route
 from dss.api.stream import session_handler
 from dss.base.errors import Forbidden, Unauthenticated
@@ -44,11 +47,13 @@ ROUTES = [
 
 
 @asynccontextmanager
-async def node(guard: Guard | None) -> AsyncIterator[tuple[ClientSession, str]]:
+async def node(
+    guard: Guard | None, routes: list[Route] = ROUTES
+) -> AsyncIterator[tuple[ClientSession, str]]:
     peer = NodeSpec("lock-1", "127.0.0.1", 8001, 9001)
     app = build_app(
         config=NodeConfig(node_id="lock-1", role="lock", data_dir="/x", raft_peers=(peer,)),
-        routes=ROUTES,
+        routes=routes,
         readiness=lambda: None,
         registry=Registry(),
         cluster=lambda: {"nodes": []},
@@ -214,3 +219,26 @@ def test_no_tokens__a_page_of_another_origin_cannot_write(
         assert "403" not in api["paths"]["/v1/locks/{name}"]["get"]["responses"]
 
     run_with_node(scenario, tokens=False)
+
+
+def test_viewer__reaches_exactly_the_reads_among_all_routes_of_all_roles() -> None:
+    catalog = routes_by_role([])
+    every = {(each.method, each.path): each for routes in catalog.values() for each in routes}
+    guard = Guard([spec("support", "viewer-token", "viewer")])
+
+    async def main() -> None:
+        stubs = [msgspec.structs.replace(route, handler=plain) for route in every.values()]
+        async with node(guard, stubs) as (http, base):
+            for (method, path), route in every.items():
+                url = base + re.sub(r"{\w+}", "1", path)
+                headers = {"Authorization": "Bearer viewer-token"}
+                async with http.request(method, url, headers=headers) as response:
+                    is_read = method in ("GET", "HEAD") and route.status != 101
+                    if is_read and not route.admin:
+                        assert response.status == 200, (method, path)
+                        continue
+                    assert response.status == 403, (method, path)
+                    needed = "an admin" if route.admin else "a client or admin"
+                    assert f"needs {needed} token" in (await response.json())["detail"]
+
+    run(main())

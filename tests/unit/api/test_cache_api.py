@@ -9,10 +9,11 @@ from urllib.parse import quote
 
 import pytest
 from aiohttp import ClientSession
-from cache_cluster import cluster
+from cache_cluster import Cluster, cluster
 from cache_http import Call, http
 from waiting import run
 
+from dss.base.errors import Unavailable
 from dss.base.limits import VALUE_BYTES_MAX
 from dss.base.names import has_dot_segment
 
@@ -304,3 +305,20 @@ def test_head__as_get_without_the_value(tmp_path: Path) -> None:
         assert (await client.head(two("/v1/cache/nothing"))).status == 404
 
     run_with_http(tmp_path, scenario)
+
+
+def test_peek_before_the_node_serves_its_keys__is_refused(tmp_path: Path) -> None:
+    async def main() -> None:
+        nodes = Cluster(2, f"sqlite://{tmp_path}/memory.db")
+        alone = await nodes.start("cache-1")
+        try:
+            with pytest.raises(Unavailable, match="does not serve this key"):
+                await alone.service.peek(nodes.key_at("cache-1"))
+            await nodes.start("cache-2")
+            await nodes.ready()
+            assert (await alone.service.peek(nodes.key_at("cache-1"))).status == 404
+        finally:
+            for name in list(nodes.nodes):
+                await nodes.stop(name)
+
+    run(main())

@@ -32,7 +32,7 @@ def test_good_list__all_tokens_in_order() -> None:
 BAD = [
     ("{}", 1, 1, "expected a JSON array of tokens, starting with '[', found an object"),
     ("[]", 1, 1, "the list is empty, so no client could log in: expected at least one token"),
-    (json.dumps([entry(role="root")]), 1, None, '"role" must be admin or client'),
+    (json.dumps([entry(role="root")]), 1, None, '"role" must be admin, client or viewer'),
     (json.dumps([entry(name="")]), 1, None, '"name" must be 1 to 64 characters'),
     (json.dumps([entry(sha256=7)]), 1, None, '"sha256" must be a string'),
     (json.dumps([entry(sha256=DIGEST.upper())]), 1, None, '"sha256" must be the 64 hex digits'),

@@ -220,6 +220,28 @@ OPERATIONS: Final = {
         },
         request={"token": 42},
     ),
+    "GET /v1/locks:waits": OperationDoc(
+        "Follow `holder_id` to the edges with that `waiter_id` to trace a chain of waits.",
+        {
+            200: Reply(
+                "The edges of the graph.",
+                {
+                    "edges": [
+                        {
+                            "waiter": "worker-2",
+                            "waiter_id": "5be1c07a93d2f648",
+                            "lock": "invoice-7",
+                            "holder": "worker-1",
+                            "holder_id": "c83f19e4a07b5d26",
+                            "held": True,
+                            "waiting_ms": 1_200,
+                        }
+                    ],
+                    "truncated": False,
+                },
+            )
+        },
+    ),
     "GET /v1/locks": OperationDoc(
         "Free locks are not listed. Pass `next` as `cursor` until it is null.",
         {

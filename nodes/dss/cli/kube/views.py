@@ -116,7 +116,7 @@ def leader(cluster: Cluster) -> str:
 
 
 def tokens(cluster: Cluster, args: argparse.Namespace) -> int:
-    """List the API tokens' names and roles (client or admin), or print one named token's value."""
+    """List the API tokens' names and roles, or print one named token's value."""
     auth = cluster.resource["spec"]["auth"]
     if not auth["enabled"]:
         raise CliError(f"{cluster.name} does not use tokens: spec.auth.enabled is false")

@@ -310,6 +310,12 @@ class ListLocks(_Command, frozen=True):
     prefix: Prefix = ""
     limit: Annotated[int, Meta(ge=1, le=LIST_ITEMS_MAX)] = LIST_ITEMS_DEFAULT
     cursor: Annotated[str, Meta(max_length=2 * NAME_BYTES_MAX)] = ""
+    waiting: bool = False
+    """True to list only the locks that have waiters."""
+
+
+class ListWaits(_Command, frozen=True):
+    """List who waits for whom: the edges of the wait-for graph."""
 
 
 class GetSession(_Command, frozen=True):
@@ -338,7 +344,16 @@ class UnfollowEvents(_Command, frozen=True):
 Sequenced = Acquire | AcquireMany | Release | Upgrade | Downgrade
 Write = SessionCreate | SessionKeepalive | SessionEnd | Sequenced | Confirm | Cancel
 Internal = ExpireSessions | ExpireWaits | ExpireGrants | Break | Keyed | Withdraw
-Read = GetLock | ExplainLock | LockHistory | VerifyToken | ListLocks | GetSession | WatchSession
+Read = (
+    GetLock
+    | ExplainLock
+    | LockHistory
+    | VerifyToken
+    | ListLocks
+    | ListWaits
+    | GetSession
+    | WatchSession
+)
 Local = FollowEvents | UnfollowEvents
 
 _WRITES: Final[dict[str, type[msgspec.Struct]]] = {
@@ -359,6 +374,7 @@ _READS: Final[dict[str, type[msgspec.Struct]]] = {
     "history": LockHistory,
     "verify": VerifyToken,
     "list": ListLocks,
+    "waits": ListWaits,
     "session.get": GetSession,
     "session.watch": WatchSession,
 }

@@ -129,6 +129,14 @@ class LockState:
         lock = self._locks.get(name)
         return lock is not None and bool(lock.holders)
 
+    def is_contended(self, name: str) -> bool:
+        lock = self._locks.get(name)
+        return lock is not None and bool(lock.waiters and lock.holders)
+
+    def all_waiters(self) -> Iterable[Waiter]:
+        """Return all waiting requests. Callers must not modify them."""
+        return self._waiters.values()
+
     def lock_names(self) -> Iterable[str]:
         """Return the names of all locks, unsorted."""
         return self._locks.keys()

@@ -6,14 +6,23 @@ are not in the log, so nothing here may modify the replicated state.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
+from functools import cache
+from hashlib import blake2b
 from itertools import islice
 from typing import Any
 
-from dss.base.limits import LIST_STEP_ITEMS, LIST_STEP_NAMES, WAITERS_SHOWN_MAX
+from dss.base.limits import (
+    LIST_STEP_ITEMS,
+    LIST_STEP_NAMES,
+    WAIT_EDGES_MAX,
+    WAIT_EDGES_STEPS_MAX,
+    WAITERS_SHOWN_MAX,
+)
 from dss.core.locks.rejections import format_duration, format_lock_names, ordinal
 from dss.core.locks.state import Lock, LockState, format_label
-from dss.core.locks.wait_graph import blockers
+from dss.core.locks.wait_graph import Agent, blockers
 from dss.core.locks.waiters import Waiter, queue_index
 
 
@@ -76,13 +85,14 @@ def list_held(
 
 
 def list_in_steps(
-    state: LockState, prefix: str, limit: int, cursor: str, log_ms: int
+    state: LockState, prefix: str, limit: int, cursor: str, log_ms: int, waiting: bool = False
 ) -> Iterator[dict[str, Any] | None]:
     """Compute the same page as `list_held` incrementally, yielding None until the page is ready.
 
     Each step does a bounded amount of work, and the state may change between steps. A lock that is
-    held throughout the scan is never missed.
+    held throughout the scan is never missed. With `waiting`, only locks with waiters are listed.
     """
+    is_listed = state.is_contended if waiting else state.is_held
     names = list(state.lock_names())
     yield None
     found: list[str] = []
@@ -94,7 +104,7 @@ def list_in_steps(
             if name > cursor
             and name.startswith(prefix)
             and not (upper_bound and name > upper_bound)
-            and state.is_held(name)
+            and is_listed(name)
         ]
         if len(found) > 4 * limit:
             found.sort()
@@ -123,6 +133,48 @@ def list_in_steps(
             }
         )
     yield {"items": items, "next": found[limit - 1] if len(found) > limit else None}
+
+
+def wait_edges(state: LockState, log_ms: int) -> dict[str, Any]:
+    """Return `{edges, truncated}`, with an edge from each waiter to each holder of its locks.
+
+    One lock contributes at most WAITERS_SHOWN_MAX edges, so that it does not hide the others.
+    """
+
+    @cache
+    def identify(agent: Agent) -> tuple[str, str]:
+        # The session id is a credential, so the agent's id is a one-way hash.
+        return state.label(*agent), blake2b(repr(agent).encode(), digest_size=8).hexdigest()
+
+    edges: list[dict[str, Any]] = []
+    per_lock: Counter[str] = Counter()
+    truncated = False
+    waits = ((waiter, name) for waiter in state.all_waiters() for name in waiter.names)
+    for waiter, name in islice(waits, WAIT_EDGES_STEPS_MAX):
+        lock, agent = state.find_lock(name), (waiter.session, waiter.owner)
+        assert lock is not None
+        assert lock.waiters is not None
+        # A free lock is reserved for its first waiter, which waits for other locks as well.
+        for blocker in lock.holders or [(lock.waiters[0].session, lock.waiters[0].owner)]:
+            if blocker == agent:
+                continue
+            if per_lock[name] == WAITERS_SHOWN_MAX or len(edges) == WAIT_EDGES_MAX:
+                truncated = True
+                break
+            per_lock[name] += 1
+            (waiter_label, waiter_id), (holder, holder_id) = identify(agent), identify(blocker)
+            edges.append(
+                {
+                    "waiter": waiter_label,
+                    "waiter_id": waiter_id,
+                    "lock": name,
+                    "holder": holder,
+                    "holder_id": holder_id,
+                    "held": bool(lock.holders),
+                    "waiting_ms": max(0, log_ms - waiter.since_ms),
+                }
+            )
+    return {"edges": edges, "truncated": truncated or next(waits, None) is not None}
 
 
 def describe_session(state: LockState, session_id: str, log_ms: int) -> dict[str, Any] | None:

@@ -218,6 +218,10 @@ class Directory:
             return f"waiting {left} ms for the copies granted before the restart to expire"
         return "" if self.slots_acquired else "the backing store has not been reached yet"
 
+    def serves(self, key: str, now_ms: int) -> bool:
+        """Return True if this directory is available, and has acquired the key's hash slot."""
+        return self._owns(key) and not self.unavailable_reason(now_ms)
+
     def view(self, key: str, now_ms: int) -> tuple[State, str | None, list[str], Phase]:
         """Return a key's MESI state, exclusive owner, caching nodes and transaction phase."""
         entry = self._entries.get(key)

@@ -8,6 +8,7 @@
 * `tags.py`: tag-based invalidation
 * `load_leases.py`: single-flight loading
 * `operations.py`: reads and writes as clients see them
+* `peek.py`: reading a value for inspection, without caching it
 * `prefixes.py`: listing and deleting keys by prefix
 * `errors.py`: failed results as exceptions
 * `views.py`, `metrics.py`: response types and metrics

@@ -27,13 +27,16 @@ from dss.core.mesi.effects import (
 from dss.core.mesi.lines import Line
 from dss.core.mesi.messages import DELETE
 from dss.core.mesi.states import Phase
-from dss.memory.ports import KeyPage, ListedKey
+from dss.core.ring.ring import slot_of
+from dss.memory.ports import KeyPage, ListedKey, Stored
 from dss.services.cache.process import CacheProcess
 from dss.services.cache.views import CacheStats, HomeView, LineView
 from dss.transport.ports import Peer
 
 LINE_CALL: Final = "cache.line"
 LINE_TIMEOUT_MS: Final = 1_000
+PEEK_CALL: Final = "cache.peek"
+PEEK_TIMEOUT_MS: Final = 3_000
 COPIES_CALL: Final = "cache.copies"
 COPIES_TIMEOUT_MS: Final = 3_000
 _LOADING_CURSOR_PREFIX: Final = "\U0010ffff" * (limits.NAME_BYTES_MAX // 4 + 1)
@@ -52,6 +55,7 @@ class CacheService(CacheProcess):
     async def start(self) -> None:
         self._transport.on_call(LINE_CALL, self._on_line_call)
         self._transport.on_call(COPIES_CALL, self._on_copies_call)
+        self._transport.on_call(PEEK_CALL, self._on_peek_call)
         await super().start()
 
     def readiness(self) -> str | None:
@@ -212,6 +216,37 @@ class CacheService(CacheProcess):
             node=self.node_id,
         )
 
+    async def peek(self, key: str) -> CacheResult:
+        """Read `key` from this node's copy or else the backing store, without caching or counting.
+
+        Only the node that serves a key may read it from the backing store.
+
+        Raises:
+            DssError: that node or the backing store is unavailable.
+        """
+        now_ms = self._clock_ms()
+        if (line := self._agent.peek(key, now_ms)) is not None:
+            return self._result_at(line, now_ms)
+        node = self._agent.routes.node_of(self._ring.home(key))
+        if node == self.node_id:
+            stored = await self._read_store(key)
+        else:
+            try:
+                response = await self._transport.call(
+                    node, PEEK_CALL, key.encode(), PEEK_TIMEOUT_MS
+                )
+            except DssError as error:
+                reason = f"{node} serves this key, and could not peek at it: {error.message}"
+                raise Unavailable(reason) from error
+            stored = msgspec.msgpack.decode(response, type=Stored | None)
+        now_ms = self.memory.unix_ms()
+        if stored is None or 0 < stored.expires_unix_ms <= now_ms:
+            return CacheResult(0, 404, "not_found", "no such key")
+        left_ms = max(0, stored.expires_unix_ms - now_ms)
+        return CacheResult(
+            0, 200, "", "", stored.version, stored.value, stored.content_type, ttl_left_ms=left_ms
+        )
+
     async def cached_keys(self, prefix: str, after: str) -> KeyPage:
         """Return the next sorted page of the keys that any node has cached.
 
@@ -281,6 +316,21 @@ class CacheService(CacheProcess):
 
     def _on_line_call(self, peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
         reply(200, _encode(self._home_view(bytes(body).decode())))
+
+    def _on_peek_call(self, peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
+        def respond(read: asyncio.Future[Stored | None]) -> None:
+            try:
+                reply(200, _encode(read.result()))
+            except DssError as error:
+                reply(error.status, _encode(error.body()))
+
+        self._read_store(bytes(body).decode()).add_done_callback(respond)
+
+    def _read_store(self, key: str) -> asyncio.Future[Stored | None]:
+        # The backing store accepts operations only for the hash slots that this process acquired.
+        if not self.core.handover.directory_of(key).serves(key, self._clock_ms()):
+            raise Unavailable(f"{self.node_id} does not serve this key right now: retry")
+        return self.memory.read(slot_of(key), key)
 
     def _on_copies_call(self, peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
         reply(200, _encode(self._local_keys(*msgspec.msgpack.decode(body, type=tuple[str, str]))))

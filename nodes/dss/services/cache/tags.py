@@ -74,7 +74,7 @@ def tagged_content_type(content_type: str, generations: Generations) -> str:
 
 
 @functools.lru_cache(maxsize=4_096)
-def _split_content_type(stored: str) -> tuple[str, Generations]:
+def split_content_type(stored: str) -> tuple[str, Generations]:
     """Split the output of `tagged_content_type` into the content type and the tags' versions."""
     content_type, _, encoded = stored.partition(TAGS)
     return content_type, decode_generations(encoded)
@@ -100,7 +100,7 @@ def verify_locally(service: CacheService, result: CacheResult) -> CacheResult | 
 
     Return None if the check needs a tag whose current version is not cached on this node.
     """
-    content_type, generations = _split_content_type(result.content_type)
+    content_type, generations = split_content_type(result.content_type)
     for tag, generation in generations.items():
         line = service.lookup(TAG_KEY_PREFIX + tag)
         if line is None:
@@ -112,7 +112,7 @@ def verify_locally(service: CacheService, result: CacheResult) -> CacheResult | 
 
 async def verify_many(service: CacheService, results: Sequence[CacheResult]) -> list[CacheResult]:
     """Check several values for invalidated tags, as `verify` does, reading each tag only once."""
-    splits = [_split_content_type(result.content_type) for result in results]
+    splits = [split_content_type(result.content_type) for result in results]
     reads: dict[str, CacheResult | asyncio.Future[CacheResult]] = {}
     for tag in dict.fromkeys(tag for _, generations in splits for tag in generations):
         line = service.lookup(TAG_KEY_PREFIX + tag)
@@ -122,17 +122,18 @@ async def verify_many(service: CacheService, results: Sequence[CacheResult]) -> 
         tag: read if isinstance(read, CacheResult) else await read for tag, read in reads.items()
     }
     return [
-        _compare_generations(result, *split, current)
+        compare_generations(result, *split, current)
         for result, split in zip(results, splits, strict=True)
     ]
 
 
-def _compare_generations(
+def compare_generations(
     result: CacheResult,
     content_type: str,
     generations: Generations,
     current: Mapping[str, CacheResult],
 ) -> CacheResult:
+    """Return what a client may see of a tagged value, given the `current` read of each tag."""
     for tag, generation in generations.items():
         line = current[tag]
         if line.status >= 400 and line.status != 404:

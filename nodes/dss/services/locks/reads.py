@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import msgspec
 
-from dss.base.errors import DssError, Indeterminate, Invalid, NoQuorum, Unavailable
+from dss.base.errors import Conflict, DssError, Indeterminate, Invalid, NoQuorum, Unavailable
 from dss.base.ids import LOCK_GROUP
 from dss.base.limits import FORWARDED_READ_RETRY_MS
 from dss.base.session_ids import short_id
@@ -23,6 +23,7 @@ from dss.core.locks.commands import (
     ExplainLock,
     GetLock,
     ListLocks,
+    ListWaits,
     LockHistory,
     Read,
     VerifyToken,
@@ -30,7 +31,7 @@ from dss.core.locks.commands import (
 )
 from dss.core.locks.machine import LockMachine
 from dss.core.locks.rejections import session_expired
-from dss.core.locks.views import list_in_steps
+from dss.core.locks.views import list_in_steps, wait_edges
 from dss.core.machine import Result, join_items
 from dss.engine.ports import Consensus
 from dss.services.locks.cursors import decode_cursor, encode_cursor
@@ -125,8 +126,13 @@ class LockReads:
             # A RemoteError with this code means that the other node is no longer the leader.
             if error.code == NoQuorum.code:
                 raise self._no_quorum() from error
+            if error.code == Invalid.code:  # This node has accepted the same fields.
+                raise _older_leader(leader) from error
             raise
-        return _results.decode(reply_body)
+        results = _results.decode(reply_body)
+        if len(results) != len(reads):  # The leader has skipped an op that it does not know.
+            raise _older_leader(leader)
+        return results
 
     async def _execute(self, reads: Sequence[Read]) -> list[Result]:
         machine: LockMachine = self._consensus.machine(LOCK_GROUP)
@@ -152,7 +158,7 @@ class LockReads:
         clock = asyncio.get_running_loop().time
         after = _resolve_cursor(machine, read.cursor)
         async with self._scan_mutex:  # concurrent scans would each take a slice per loop pass
-            steps = list_in_steps(machine, read.prefix, read.limit, after, log_ms)
+            steps = list_in_steps(machine, read.prefix, read.limit, after, log_ms, read.waiting)
             slice_end = clock() + TIME_SLICE_S
             while True:
                 page = next(steps)
@@ -190,7 +196,17 @@ class LockReads:
         )
 
 
+def _older_leader(leader: str) -> Conflict:
+    return Conflict(
+        "feature_level",
+        f"{leader} leads the locks, and its release does not support this query: "
+        "retry when all lock nodes are upgraded",
+    )
+
+
 def _execute_read(machine: LockMachine, read: Read, log_ms: int) -> Result:
+    if isinstance(read, ListWaits):
+        return 200, wait_edges(machine, log_ms)
     if isinstance(read, ExplainLock):
         return 200, machine.explain(read.name, log_ms)
     if isinstance(read, LockHistory):

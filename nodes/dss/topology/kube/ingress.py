@@ -1,7 +1,8 @@
 """Render the Ingress that exposes the lock, queue and cache APIs under one host name.
 
 The prefix `/v1/locks` does not match `/v1/locks:stream`, so each route with a colon needs its own
-path. Per-node admin routes (/v1/raft/…) are deliberately not exposed.
+path. Per-node admin routes (/v1/raft/…) are not listed: they are reachable only through the
+console, which forwards a request to a named node.
 """
 
 from __future__ import annotations
@@ -16,12 +17,14 @@ PREFIXES: Final = {
     "/v1/locks": "lock",
     "/v1/queues": "queue",
     "/v1/cache": "cache",
+    "/ui": "lock",
 }
-"""Maps each API path prefix to the node role (lock, queue or cache) that serves it."""
+"""Maps each path prefix to the node role (lock, queue or cache) that serves it."""
 COLON_ROUTES: Final = {
     "/v1/locks:acquire": "lock",
     "/v1/locks:events": "lock",
     "/v1/locks:stream": "lock",
+    "/v1/locks:waits": "lock",
     "/v1/queues:stream": "queue",
     "/v1/cache:stream": "cache",
     "/v1/cache:claim": "cache",
@@ -70,6 +73,8 @@ def ingress(cluster: DSSCluster, ref: ClusterRef) -> Object:
     colon_type = "ImplementationSpecific" if given.controller == "nginx" else "Exact"
     paths = [_path(ref, path, colon_type, role) for path, role in COLON_ROUTES.items()]
     paths += [_path(ref, path, "Prefix", role) for path, role in PREFIXES.items()]
+    # The root redirects to the console. As a prefix, it would expose every route of the lock nodes.
+    paths.append(_path(ref, "/", "Exact", "lock"))
     spec: Object = {"rules": [{"host": given.host, "http": {"paths": paths}}]}
     if given.class_name:
         spec["ingressClassName"] = given.class_name

@@ -45,12 +45,14 @@ def test_paths__each_goes_to_the_service_of_its_role() -> None:
     found = ingress()
     (rule,) = found["spec"]["rules"]
     assert rule["host"] == "dss.local"
+    roles = PREFIXES | COLON_ROUTES | {"/": "lock", "/ui": "lock"}
     for path in rule["http"]["paths"]:
-        role = (PREFIXES | COLON_ROUTES)[path["path"]]
+        role = roles[path["path"]]
         service = {"name": f"demo-{role}", "port": {"number": 8_000}}
         assert path["backend"] == {"service": service}
-        assert path["pathType"] == ("Exact" if ":" in path["path"] else "Prefix")
-    assert len(rule["http"]["paths"]) == len(PREFIXES) + len(COLON_ROUTES)
+        is_exact = ":" in path["path"] or path["path"] == "/"
+        assert path["pathType"] == ("Exact" if is_exact else "Prefix")
+    assert len(rule["http"]["paths"]) == len(roles)
 
 
 def test_contour__long_polls_and_every_stream_pass() -> None:
