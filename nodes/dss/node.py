@@ -119,7 +119,7 @@ class Node:
         self._failure = ""
         self._ending = web_app.ShutdownFlag()
         self._traffic = Traffic(self.registry)
-        self._services: list[Service] = [self._traffic]
+        self._services: list[Service] = []
         self._routes: list[Route] = []
         self._members: RaftMembers | None = None
         self._locks: LockService | None = None
@@ -206,6 +206,7 @@ class Node:
             traffic=self._traffic,
         )
         self._routes += node_status.routes(reporter)
+        self._services.append(self._traffic)
         monitor = ProcessMonitor(
             self.registry, version=dss.__version__, node_id=config.node_id, role=config.role
         )
