@@ -21,6 +21,7 @@ transport | storage | memory > topology > observe > core > base. import-linter e
 * `client/`: the Python SDK
 * `django.py`: a Django cache backend
 * `dramatiq.py`: a Dramatiq broker
+* `otel.py`: OpenTelemetry tracing for the SDK
 * `guards/`: fencing token checks for the resources that locks protect
 * `remediation/`: diagnosis and repair of split votes
 """

@@ -34,6 +34,7 @@ NEEDS = {
     "trouble": r"\b(dss|curl|tail)\b",
     "celery": r"\bcelery\b",
     "django": r"\bdjango\b",
+    "opentelemetry": r"\bopentelemetry\b",
     "gunicorn": r"\bgunicorn\b",
     "apscheduler": r"\bapscheduler\b",
 }

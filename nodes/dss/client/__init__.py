@@ -2,6 +2,7 @@
 
 The SDK imports only `dss.base`, aiohttp and msgspec. Its packages, from the top down:
 
+* `otel`: the OpenTelemetry instrumentation, which wraps methods of the packages below.
 * `dramatiq`: the Dramatiq broker.
 * `sync`: the blocking client, which runs the asyncio client in a thread.
 * `worker`: the task worker.

@@ -119,7 +119,7 @@ def in_batches(messages: Sequence[dict[str, Any]]) -> Iterator[Sequence[dict[str
     """Split messages, in order, into batches that each fit in one request."""
     begin, size = 0, _FRAME_BYTES
     for at, message in enumerate(messages):
-        own = _size(message)
+        own = size_of(message)
         if at > begin and (size + own > BODY_BYTES_MAX or at - begin == BATCH_ITEMS_MAX):
             yield messages[begin:at]
             begin, size = at, _FRAME_BYTES
@@ -150,7 +150,7 @@ def compact_bodies(items: Sequence[Any]) -> tuple[str, Sequence[bytes]] | None:
     return (field, bodies) if size <= BODY_BYTES_MAX else None
 
 
-def _size(message: dict[str, Any]) -> int:
+def size_of(message: dict[str, Any]) -> int:
     """Return an upper bound for the message's encoded size, allowing for Base64 over HTTP."""
     body = len(message.get("body_json", b"")) + 4 * len(message.get("body_bytes", b"")) // 3
     if len(message) == 1:

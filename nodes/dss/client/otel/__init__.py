@@ -1,0 +1,1 @@
+"""The OpenTelemetry instrumentation. Turn it on with `dss.otel.instrument`."""
