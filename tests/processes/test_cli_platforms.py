@@ -48,7 +48,9 @@ def test_windows__backup_is_written_and_checked(cluster: Cluster, tmp_path: Path
     assert succeed(cluster, "restore", "--from", made["location"], "--check").startswith("verified")
 
 
-@pytest.mark.parametrize("command", ["up", "node", "restore --from backup --node"])
+@pytest.mark.parametrize(
+    "command", ["up", "up --detach", "down", "node", "restore --from backup --node"]
+)
 def test_windows__commands_that_need_a_node_point_to_docker_and_wsl(command: str) -> None:
     code, output, errors = run_on_windows(*command.split())
     assert (code, output) == (1, "")

@@ -26,6 +26,8 @@ def test_up__prints_a_node_table_and_example_commands(cluster: Cluster) -> None:
     states = [row[3] for row in rows[1:4]]
     assert sorted(states) == ["follower", "follower", "leader"]
     assert sum("Try:" in line for line in cluster.lines) == 1
+    assert f"Console: {cluster.url('lock-1')}/ui" in cluster.lines
+    assert "dss demo" in text
 
 
 def test_status__of_a_healthy_cluster(cluster: Cluster) -> None:

@@ -20,7 +20,7 @@ Shared modules:
 
 Commands:
 
-* `processes.py`: `dss up`, `dss node` and `dss config check`
+* `processes.py`: `dss up`, `dss down`, `dss node` and `dss config check`
 * `cluster.py`: `dss status` and `dss partitions`
 * `cache_homes.py`: reports cache failover for `dss status`
 * `ring.py`: `dss ring`
@@ -42,6 +42,7 @@ Commands:
 * `queue_nodes.py`: the HTTP client that the queue commands share
 * `cache_options.py`: the argument parsers of `dss cache`
 * `cache.py`: `dss cache`
+* `completion.py`: `dss completion`
 * `demo/`: `dss demo`
 * `kube/`: the `kubectl dss` plugin, and programs that run in pods
 """

@@ -115,7 +115,7 @@ def _needs_posix(args: argparse.Namespace) -> bool:
     """Return True if the command runs a node or writes a node's data directory."""
     if args.run == "dss.cli.backup:restore":
         return not args.check
-    return args.run in ("dss.cli.processes:up", "dss.cli.processes:node")
+    return args.run in ("dss.cli.processes:up", "dss.cli.processes:down", "dss.cli.processes:node")
 
 
 def _is_writable(stream: TextIO) -> bool:
@@ -222,6 +222,7 @@ def build_parser() -> argparse.ArgumentParser:
     parser.add_argument("--version", action="version", version=f"dss {__version__}")
     commands = parser.add_subparsers(metavar="COMMAND", required=True)
     _add_up(commands)
+    _add_down(commands)
     _add_status(commands)
     _add_demo(commands)
     _add_lock(commands)
@@ -234,6 +235,7 @@ def build_parser() -> argparse.ArgumentParser:
     _add_partitions(commands)
     _add_backup(commands)
     _add_restore(commands)
+    _add_completion(commands)
     return parser
 
 
@@ -248,7 +250,7 @@ def _add_counts(parser: argparse.ArgumentParser) -> None:
 
 def _add_up(commands: Commands) -> None:
     up = add_parser(
-        commands, "up", "run a cluster on this machine until Ctrl-C",
+        commands, "up", "run a cluster on this machine until Ctrl-C or dss down",
         "Each node is a local process, and is restarted if it crashes. The data is kept for the "
         "next run.",
     )  # fmt: skip
@@ -273,7 +275,39 @@ def _add_up(commands: Commands) -> None:
         help="size limit of the default SQLite backing store, in MiB; above it, the least recently "
         "written values are evicted (default: no limit)",
     )  # fmt: skip
+    up.add_argument(
+        "-d", "--detach", action="store_true",
+        help="return once the cluster is ready, and keep it running in the background",
+    )  # fmt: skip
+    up.add_argument(
+        "--wait", type=seconds, default=120.0, metavar="SECONDS",
+        help="with --detach, stop the nodes and fail if the cluster is not ready after this time "
+        "(default: 120)",
+    )  # fmt: skip
     up.set_defaults(run="dss.cli.processes:up")
+
+
+def _add_down(commands: Commands) -> None:
+    down = add_parser(
+        commands, "down", "stop the cluster that dss up runs",
+        "The nodes stop gracefully and keep their data. Succeeds if no cluster is running.",
+    )  # fmt: skip
+    down.add_argument("--data-dir", type=Path, default=Path(".dss"),
+                      help="the cluster's data directory (default: .dss)")  # fmt: skip
+    down.add_argument("--wait", type=seconds, default=60.0, metavar="SECONDS",
+                      help="how long to wait for the nodes to stop (default: 60)")  # fmt: skip
+    down.set_defaults(run="dss.cli.processes:down")
+
+
+def _add_completion(commands: Commands) -> None:
+    completion = add_parser(
+        commands, "completion", "print a shell completion script",
+        'To enable it in bash or zsh, run `eval "$(dss completion SHELL)"`. In fish, run '
+        "`dss completion fish | source`.",
+    )  # fmt: skip
+    completion.add_argument("shell", choices=("bash", "zsh", "fish"), metavar="SHELL",
+                            help="bash, zsh or fish")  # fmt: skip
+    completion.set_defaults(run="dss.cli.completion:completion")
 
 
 def _add_status(commands: Commands) -> None:

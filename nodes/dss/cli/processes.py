@@ -1,4 +1,4 @@
-"""The commands that start nodes or check their settings: `up`, `node` and `config check`."""
+"""The commands that run nodes or check their settings: `up`, `down`, `node` and `config check`."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def node(args: argparse.Namespace) -> int:
 
 
 def up(args: argparse.Namespace) -> int:
-    """Run a whole cluster on this machine until Ctrl-C."""
+    """Run a whole cluster on this machine, in the foreground or in the background."""
     from dss.local.options import UpOptions
     from dss.local.up import up as run_cluster
 
@@ -32,9 +32,23 @@ def up(args: argparse.Namespace) -> int:
         log_dir=args.log_dir,
         memory=args.memory or "",
         memory_mib=args.memory_mib,
+        detach=args.detach,
+        wait=args.wait,
         program=program(),
     )
     return run_cluster(options, os.environ, sys.stdout)
+
+
+def down(args: argparse.Namespace) -> int:
+    """Stop the cluster of a data directory, if one is running."""
+    from dss.local.down import down as stop_cluster
+
+    path = args.data_dir.absolute()
+    if stop_cluster(path, args.wait):
+        print(f"stopped the cluster; its data stays in {path}")
+    else:
+        print(f"no cluster is running on {path}; --data-dir selects another directory")
+    return 0
 
 
 def config_check(args: argparse.Namespace) -> int:

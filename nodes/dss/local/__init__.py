@@ -3,6 +3,8 @@
 Each node is started as `python -P -m dss.cli.main node`.
 
 * `up.py`: starts the cluster, waits until it is ready, and stops it on Ctrl-C
+* `detach.py`: moves `dss up` to the background
+* `down.py`: `dss down`
 * `options.py`: the command's options
 * `supervisor.py`: starts, restarts and stops the node processes
 * `datadir.py`: the data directory's lock file, node counts and secret

@@ -2,9 +2,11 @@
 
 ```
 .dss/up.lock        locked with flock while `dss up` runs; contains its pid
+.dss/up.stop        written by `dss down`; contains the pid of the `dss up` that must stop
 .dss/cluster.json   the format version and node counts, written at the first start
 .dss/secret         the cluster secret, mode 0600
 .dss/logs/NODE.log  each node's standard output and standard error
+.dss/logs/up.log    the output of `dss up --detach`
 .dss/NODE/          each node's DATA_DIR
 ```
 
@@ -26,6 +28,7 @@ from dss.base.errors import ConfigProblem, DssError
 from dss.local.options import UpOptions
 
 _FORMAT = 1
+_PID_CHARS_MAX = 20
 _SECRET_BYTES = 32
 """The length of the cluster secret: 256 bits, to match the strength of the HMAC that uses it."""
 
@@ -83,9 +86,11 @@ class DataDir:
             pid = lock.read().strip() or "unknown"
             lock.close()
             raise AlreadyRunning(
-                f"dss up (pid {pid}) is already running on {self.path}. Stop it with Ctrl-C or "
-                f"kill {pid}, or start a second cluster: {self._options.second_cluster_command()}"
+                f"dss up (pid {pid}) is already running on {self.path}. Stop it with: "
+                f"{self._options.down_command()}, or start a second cluster: "
+                f"{self._options.second_cluster_command()}"
             ) from None
+        self._remove_stop_request()  # an earlier process may have had the same pid
         lock.truncate(0)
         lock.write(f"{os.getpid()}\n")
         lock.flush()
@@ -106,9 +111,56 @@ class DataDir:
     def __exit__(self, *_: object) -> None:
         if self._lock is not None:
             os.umask(self._umask)
+            self._remove_stop_request()
             self._lock.truncate(0)
             self._lock.close()
             self._lock = None
+
+    def owner(self) -> str | None:
+        """Return the pid of the process that holds the directory's lock, or None if none does.
+
+        The pid is "" for a moment after that process has acquired the lock, and before it exits.
+        """
+        try:
+            with open(self.path / "up.lock", encoding="ascii", errors="ignore") as lock:
+                try:
+                    fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+                except BlockingIOError:
+                    return lock.read(_PID_CHARS_MAX).strip()
+        except (FileNotFoundError, NotADirectoryError):
+            pass
+        except OSError as error:
+            raise self._inaccessible(error) from error
+        return None
+
+    def request_stop(self, pid: str) -> None:
+        """Request a graceful shutdown from the `dss up` process that has this pid."""
+        try:
+            if pid and self._stop_request() != pid:
+                (self.path / "up.stop").write_text(pid, encoding="ascii")
+        except OSError as error:
+            raise self._inaccessible(error) from error
+
+    def stop_requested(self) -> bool:
+        """Return True if `dss down` has requested a shutdown from this process."""
+        return self._stop_request() == str(os.getpid())
+
+    def _stop_request(self) -> str:
+        try:
+            with open(self.path / "up.stop", encoding="ascii", errors="ignore") as file:
+                return file.read(_PID_CHARS_MAX)
+        except OSError:
+            return ""
+
+    def _remove_stop_request(self) -> None:
+        with contextlib.suppress(OSError):
+            (self.path / "up.stop").unlink()
+
+    def _inaccessible(self, error: OSError) -> ConfigProblem:
+        return ConfigProblem(
+            f"--data-dir {self.path}: {error.strerror}. Stop dss up with Ctrl-C or kill instead, "
+            "as the user who started it"
+        )
 
     def saved_counts(self) -> NodeCounts | None:
         """Return the saved numbers of lock, queue and cache nodes, or None for a new directory.

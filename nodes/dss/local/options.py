@@ -28,6 +28,9 @@ class UpOptions(msgspec.Struct, frozen=True, kw_only=True):
     """
     memory_mib: int = 0
     """The size in MiB at which the default SQLite backing store evicts values. 0 means no limit."""
+    detach: bool = False
+    wait: float = 120.0
+    """With `detach`, the seconds within which the cluster must become ready."""
 
     def command_line(self, **changed: object) -> str:
         """Return the `dss up` command line for these options, with `changed` overriding them."""
@@ -38,8 +41,16 @@ class UpOptions(msgspec.Struct, frozen=True, kw_only=True):
             if field.name == "memory" and "@" in value:
                 value = "URL"  # hide the password
             if field.name in changed or value != field.default:
-                words += [f"--{field.encode_name.replace('_', '-')}", str(value)]
+                words.append(f"--{field.encode_name.replace('_', '-')}")
+                if value is not True:
+                    words.append(str(value))
         return shlex.join(words)
+
+    def down_command(self) -> str:
+        """Return the command line that stops this cluster."""
+        is_default = self.data_dir == UpOptions().data_dir
+        options = () if is_default else ("--data-dir", str(self.data_dir))
+        return shlex.join((self.program, "down", *options))
 
     def second_cluster_command(self) -> str:
         """Return a command line for a second cluster, with its own data directory and ports."""

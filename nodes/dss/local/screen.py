@@ -5,17 +5,24 @@ This avoids rich on purpose: `dss up` runs for days and should not keep that lib
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 from typing import TextIO
 
 _CLEAR = "\r\x1b[K"
+_COLOUR = re.compile(r"\x1b\[\d+m")
 
 
 class Screen:
-    """Writes to a terminal or a file. Progress lines and colours appear only on a terminal."""
+    """Writes to a terminal or a file. Progress lines and colours appear only on a terminal.
 
-    def __init__(self, out: TextIO, environ: Mapping[str, str]) -> None:
+    Args:
+        log: a second stream that receives the permanent lines, without colours.
+    """
+
+    def __init__(self, out: TextIO, environ: Mapping[str, str], log: TextIO | None = None) -> None:
         self._out = out
+        self._log = log
         self._terminal = out.isatty() and environ.get("TERM") != "dumb"
         self._colour = self._terminal and not environ.get("NO_COLOR")
         self._progress_shown = False
@@ -33,6 +40,8 @@ class Screen:
             self._progress_shown = False
         self._out.write(text.replace("…", self._ellipsis) + "\n")
         self._out.flush()
+        if self._log is not None and text:
+            self._log.write(_COLOUR.sub("", text) + "\n")
 
     def success(self, text: str) -> None:
         self.line(f"{self._paint('32', self._success_mark)} {text}")

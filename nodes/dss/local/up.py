@@ -1,12 +1,14 @@
-"""`dss up`: runs all nodes of a cluster as local processes until Ctrl-C.
+"""`dss up`: runs all nodes of a cluster as local processes until Ctrl-C or `dss down`.
 
-Exit codes: 0 stopped by a signal; 1 the data directory or a port is in use; 78 the node counts do
-not match the existing data, or a node's configuration is invalid.
+Exit codes: 0 stopped on request, or ready with --detach; 1 the data directory or a port is in use,
+or a detached cluster did not become ready; 78 the node counts do not match the existing data, or a
+node's configuration is invalid.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import signal
 import sys
@@ -19,8 +21,8 @@ import aiohttp
 
 from dss.base import limits
 from dss.base.bearer import authorization
-from dss.base.errors import EXIT_CONFIG, ConfigProblem, DssError
-from dss.local import port_owners
+from dss.base.errors import EXIT_CONFIG, EXIT_FAILED, ConfigProblem, DssError
+from dss.local import detach, port_owners
 from dss.local.datadir import DataDir
 from dss.local.options import UpOptions
 from dss.local.readiness import NodeView, leader_line, partitions_led, probe_all
@@ -35,6 +37,8 @@ NODE = (sys.executable, "-P", "-m", "dss.cli.main", "node")
 """The command that starts a node. -P stops a local `dss` folder from shadowing the package."""
 _POLL_INTERVAL_S = 0.2
 """The readiness polling interval. Faster polling would slow the nodes' startup on few cores."""
+_STOP_POLL_INTERVAL_S = 0.5
+"""How often the supervisor checks for a request from `dss down`."""
 _ROLES = ("lock", "queue", "cache")
 _TEST_VARIABLES = ("TEST_MODE", "ALLOW_TEST_MODE")
 """Variables that inject election faults in DSS's own tests. Only lock nodes inherit them."""
@@ -48,7 +52,9 @@ class PortInUse(DssError):
 
 
 def up(options: UpOptions, environ: Mapping[str, str], out: TextIO) -> int:
-    """Run the cluster until SIGINT, SIGTERM or SIGHUP, and return the exit code.
+    """Run the cluster until SIGINT, SIGTERM, SIGHUP or `dss down`, and return the exit code.
+
+    With `options.detach`, the process forks, and this function returns in both processes.
 
     Raises:
         ConfigProblem: the node counts, data directory or base port are invalid.
@@ -69,6 +75,9 @@ def up(options: UpOptions, environ: Mapping[str, str], out: TextIO) -> int:
         )
     headers = authorization()
     cluster = cluster_of(options.lock, options.queue, options.cache)
+    background = detach.fork() if options.detach else None
+    if isinstance(background, int):
+        return background
     with DataDir(options.data_dir, options) as data:
         data.check_counts(options.lock, options.queue, options.cache)
         nodes = render_local(
@@ -81,10 +90,10 @@ def up(options: UpOptions, environ: Mapping[str, str], out: TextIO) -> int:
         )
         _check_ports_free(nodes, options)
         data.save_counts(options.lock, options.queue, options.cache)
-        log_dir = options.log_dir or data.path / "logs"
-        screen = Screen(out, environ)
         with own_foreground(environ):
-            return asyncio.run(_Cluster(options, nodes, screen, environ, headers, log_dir).run())
+            return asyncio.run(
+                _Cluster(options, nodes, out, environ, headers, data, background).run()
+            )
 
 
 def _check_ports_free(nodes: Sequence[LocalNode], options: UpOptions) -> None:
@@ -96,19 +105,24 @@ def _check_ports_free(nodes: Sequence[LocalNode], options: UpOptions) -> None:
 
 
 class _Cluster:
-    """Starts the nodes, reports their progress, and stops them on a signal."""
+    """Starts the nodes, reports their progress, and stops them on a signal or `dss down`."""
 
     def __init__(
         self,
         options: UpOptions,
         nodes: Sequence[LocalNode],
-        screen: Screen,
+        out: TextIO,
         environ: Mapping[str, str],
         headers: dict[str, str],
-        log_dir: Path,
+        data: DataDir,
+        background: detach.Background | None,
     ) -> None:
+        log_dir = options.log_dir or data.path / "logs"
         self._options = options
-        self._screen = screen
+        self._data = data
+        self._background = background
+        self._log = log_dir / "up.log"
+        self._screen = Screen(out, environ, detach.LogFile(self._log) if background else None)
         self._environ = environ
         self._headers = headers
         self._log_dir = log_dir
@@ -119,7 +133,7 @@ class _Cluster:
                 NodeCommand(node.id, NODE, _environment(environ, node), log_dir / f"{node.id}.log")
                 for node in nodes
             ],
-            self._screen.failure,
+            lambda text: self._screen.failure(text),  # detaching replaces the screen
         )
         self._stop = asyncio.Event()
         self._signals = 0
@@ -134,18 +148,31 @@ class _Cluster:
                 f"TEST_MODE={mode}: lock nodes break elections ON PURPOSE; test only"
             )
         self._supervisor.start()
+        watcher = asyncio.create_task(self._watch_stop_requests())
         try:
             if await self._wait_ready():
                 self._show_table()
+                if self._background is not None:
+                    self._background.release_parent(self._log)
+                    self._screen = Screen(detach.LogFile(self._log), self._environ)
                 await self._stop.wait()
-            if self._supervisor.failed_nodes() and not self._stop.is_set():
-                return EXIT_CONFIG
-            return 0
+                return 0
+            if self._background is not None:
+                self._screen.failure(f"the cluster did not start  (log: {_short_path(self._log)})")
+            if self._stop.is_set():
+                return 0
+            return EXIT_CONFIG if self._supervisor.failed_nodes() else EXIT_FAILED
         finally:
+            watcher.cancel()
             began = time.monotonic()
             self._screen.line("stopping …")
             await self._supervisor.stop()
             self._screen.success(f"all nodes stopped  {time.monotonic() - began:.1f} s")
+
+    async def _watch_stop_requests(self) -> None:
+        while not self._data.stop_requested():  # noqa: ASYNC110
+            await asyncio.sleep(_STOP_POLL_INTERVAL_S)
+        self._stop.set()
 
     def _on_signal(self) -> None:
         self._signals += 1
@@ -154,7 +181,8 @@ class _Cluster:
             self._supervisor.kill()
 
     async def _wait_ready(self) -> bool:
-        """Return True once every node is ready, or False on a stop signal or a fatal node error."""
+        """Return True once every node is ready, or False on a stop, a fatal error or a timeout."""
+        deadline = self._began + self._options.wait if self._background else math.inf
         notice_at = self._began + limits.READY_NOTICE_MS / 1000
         async with aiohttp.ClientSession(headers=self._headers) as session:
             for role in _ROLES:
@@ -162,6 +190,9 @@ class _Cluster:
                     if self._stop.is_set() or self._supervisor.failed_nodes():
                         return False
                     self._views = await probe_all(session, self._views)
+                    if time.monotonic() >= deadline and not self._role_ready(role):
+                        self._report_unready_nodes()
+                        return False
                     if time.monotonic() >= notice_at:
                         notice_at += limits.READY_NOTICE_MS / 1000
                         self._report_unready_nodes()
@@ -223,21 +254,30 @@ class _Cluster:
         rows = [(view.name, view.role, view.url, view.state()) for view in self._views]
         screen.table(("node", "role", "url", "state"), rows)
         screen.line()
+        screen.line(f"Console: {self._views[0].url}/ui")
+        screen.line()
         if self._options.base_port != BASE_PORT:
             urls = ",".join(view.url for view in self._views)
             screen.line(f"First: export DSS_ENDPOINTS={urls}")
             screen.line()
         lines = (
+            (f"{program} demo", "generate traffic to explore in the console"),
             (f"{program} lock run demo -- sleep 5", "hold a lock while a command runs"),
             (
                 f"""{program} queue send jobs '{{"id": 1}}'""",
                 f"send a message, then: {program} queue receive jobs",
             ),
-            (f"{program} status", "check the cluster   (Ctrl-C stops all nodes)"),
+            (f"{program} status", "check the cluster"),
         )
         width = max(len(command) for command, _ in lines)
         for index, (command, description) in enumerate(lines):
             screen.line(f"{'Try:' if index == 0 else '    '}  {command:<{width}}   {description}")
+        screen.line()
+        if self._background is None:
+            screen.line("Ctrl-C stops all nodes.")
+        else:
+            screen.line(f"Running in the background  (log: {_short_path(self._log)})")
+            screen.line(f"Stop it with: {self._options.down_command()}")
 
 
 def _environment(environ: Mapping[str, str], node: LocalNode) -> dict[str, str]:

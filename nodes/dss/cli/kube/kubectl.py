@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import contextlib
 import json
+import os
 import re
 import subprocess
 import threading
@@ -60,9 +61,9 @@ class Kubectl:
         return list(self.get(*args)["items"])
 
     @contextlib.contextmanager
-    def port_forward(self, pod: str) -> Iterator[str]:
-        """Forward a free local port to the pod's HTTP port, and yield the local URL."""
-        args = ["port-forward", "--address=127.0.0.1", f"pod/{pod}", f":{HTTP_PORT}"]
+    def port_forward(self, pod: str, port: int = 0) -> Iterator[str]:
+        """Forward a local port, by default a free one, to the pod's HTTP port. Yield its URL."""
+        args = ["port-forward", "--address=127.0.0.1", f"pod/{pod}", f"{port or ''}:{HTTP_PORT}"]
         command = [*self._command, *args]
         with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:  # noqa: S603
             # Windows cannot select() on a pipe. Killing kubectl ends the read instead.
@@ -73,11 +74,22 @@ class Kubectl:
                 found = re.search(r"127\.0\.0\.1:\d+", process.stdout.readline())
                 timeout.cancel()
                 if found is None:
-                    raise CliError(f"cannot port-forward to {pod}", EXIT_UNREACHABLE)
+                    hint = f". If port {port} is in use, choose another with --port" if port else ""
+                    raise CliError(f"cannot port-forward to {pod}{hint}", EXIT_UNREACHABLE)
+                # kubectl prints a line for each connection, and would block on a full pipe.
+                unread = os.dup(process.stdout.fileno())
+                threading.Thread(target=_discard, args=(unread,), daemon=True).start()
                 yield f"http://{found[0]}"
             finally:
                 timeout.cancel()
                 process.kill()
+
+
+def _discard(descriptor: int) -> None:
+    """Read a pipe to its end, and close it."""
+    while os.read(descriptor, 4096):
+        pass
+    os.close(descriptor)
 
 
 @dataclass(frozen=True)

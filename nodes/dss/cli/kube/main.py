@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Final
 
 from dss import __version__
 from dss.cli.http import CliError
-from dss.cli.kube import actions, views
+from dss.cli.kube import actions, console, views
 from dss.cli.kube.kubectl import Cluster, Kubectl, find_cluster
 from dss.cli.main import run_command
-from dss.cli.options import Parser, add_json, add_parser, seconds
+from dss.cli.options import Parser, add_json, add_parser, bounded_int, seconds
 
 if TYPE_CHECKING:
     from dss.cli.options import Commands, add_json, add_parser
@@ -56,6 +56,7 @@ def build_parser() -> argparse.ArgumentParser:
     status.add_argument("--live", action="store_true",
                         help="query the nodes instead, by running dss status in a pod")  # fmt: skip
     _add_command(commands, views.members, "list each node's machine, role, health and version")
+    _add_ui(commands)
     _add_logs(commands)
     tokens = _add_command(commands, views.tokens, "list the API tokens, or print one token's value")
     tokens.add_argument(
@@ -83,10 +84,20 @@ def _add_command(
     """Add a subcommand that is named after its handler function."""
     parser = add_parser(commands, handler.__name__.replace("_", "-"), summary, details)
     _add_target_options(parser, argparse.SUPPRESS)  # keep values given before the subcommand
-    if handler is not views.logs:
+    if handler not in (views.logs, console.ui):
         add_json(parser)
     parser.set_defaults(handler=handler)
     return parser
+
+
+def _add_ui(commands: Commands) -> None:
+    ui = _add_command(
+        commands, console.ui, "open the web console through a port-forward",
+        "Runs until Ctrl-C, and reconnects through another pod if the current one goes away.",
+    )  # fmt: skip
+    ui.add_argument("--port", type=lambda text: bounded_int(text, 1, 65_535), default=0,
+                    metavar="PORT", help="local port (default: a free port)")  # fmt: skip
+    ui.add_argument("--no-open", action="store_true", help="print the URL, but open no browser")
 
 
 def _add_logs(commands: Commands) -> None:

@@ -1,0 +1,103 @@
+"""`kubectl dss ui`: keeps a port-forward to the web console open, on a stable local port."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import shlex
+import signal
+import sys
+import threading
+import time
+import webbrowser
+from typing import Final, NoReturn
+from urllib.parse import urlsplit
+
+from dss.base.errors import EXIT_UNREACHABLE
+from dss.cli.http import ROLES, CliError, HttpClient
+from dss.cli.kube.kubectl import Cluster, is_ready
+from dss.cli.output import escape_controls
+
+PROBE_INTERVAL_S: Final = 2.0
+_PROBE_TIMEOUT_S: Final = 5.0
+
+
+def ui(cluster: Cluster, args: argparse.Namespace) -> int:
+    """Forward a local port to a node's console until Ctrl-C or SIGTERM."""
+    # SIGTERM must unwind the stack too, or the kubectl child would keep the port.
+    previous = signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        _forward(cluster, args)
+    except KeyboardInterrupt:
+        return 0
+    finally:
+        signal.signal(signal.SIGTERM, previous)
+
+
+def _forward(cluster: Cluster, args: argparse.Namespace) -> NoReturn:
+    """Forward the port to one pod after another. Only a failure of the first attempt is fatal."""
+    port, connected, problem = args.port, False, ""
+    tried: list[str] = []
+    while True:
+        try:
+            pod = _choose_pod(cluster, tried)
+            # The URL has the host 127.0.0.1, which every node's Host allowlist accepts.
+            with cluster.kubectl.port_forward(pod, port) as url:
+                if connected:
+                    print(f"reconnected through {pod}", file=sys.stderr)
+                else:
+                    _announce(cluster, args, f"{url}/ui", pod)
+                port, connected, problem = urlsplit(url).port, True, ""
+                _wait_until_lost(url)
+            print(f"lost the connection to {pod}; reconnecting", file=sys.stderr)
+        except CliError as error:
+            if not connected:
+                raise
+            if str(error) != problem:
+                problem = str(error)
+                print(f"retrying: {escape_controls(problem)}", file=sys.stderr)
+            time.sleep(PROBE_INTERVAL_S)
+
+
+def _choose_pod(cluster: Cluster, tried: list[str]) -> str:
+    """Return a running node's pod, and move it to the end of `tried`.
+
+    Ready pods come first, but any running node serves the console, which matters most when no node
+    is ready. Among equals, the pod that was tried longest ago comes first, because Kubernetes
+    reports a pod as ready for a while after its machine has failed.
+    """
+    pods = {
+        pod["metadata"]["name"]: pod
+        for member, pod in cluster.pods().items()
+        if member.rpartition("-")[0] in ROLES and pod["status"].get("phase") == "Running"
+    }
+    if not pods:
+        raise CliError("no node is running. For details: kubectl dss members", EXIT_UNREACHABLE)
+    order = [name for name in pods if name not in tried] + [name for name in tried if name in pods]
+    chosen: str = max(order, key=lambda name: is_ready(pods[name]))
+    tried[:] = [*(name for name in tried if name in pods and name != chosen), chosen]
+    return chosen
+
+
+def _announce(cluster: Cluster, args: argparse.Namespace, url: str, pod: str) -> None:
+    print(f"Console: {url}   (through {pod})")
+    if cluster.resource["spec"]["auth"]["enabled"]:
+        words = ["kubectl", "dss", "-n", cluster.resource["metadata"]["namespace"]]
+        words += ["-c", cluster.name]
+        words += [
+            f"--{key}={value}" for key in ("context", "kubeconfig") if (value := vars(args)[key])
+        ]
+        print(f"The console asks for a token. To print one: {shlex.join(words)} tokens admin")
+    print("Ctrl-C stops the port-forward.", flush=True)
+    if not args.no_open:  # some browsers block the caller until they exit
+        threading.Thread(target=webbrowser.open, args=(url,), daemon=True).start()
+
+
+def _wait_until_lost(url: str) -> None:
+    """Probe the node until it stops responding. kubectl notices a lost pod only on a request."""
+    node = HttpClient([url])
+    while True:
+        time.sleep(PROBE_INTERVAL_S)
+        with contextlib.suppress(CliError):  # an error response proves that the node is there
+            if node.get_from(url, "/healthz", _PROBE_TIMEOUT_S) is None:
+                return
