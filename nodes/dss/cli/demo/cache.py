@@ -1,8 +1,8 @@
 """The demo's cache traffic: one web server per cache node, so that keys differ in their MESI state.
 
-Every server reads the product pages, which become Shared. Each server writes its own carts, which
-become Modified, and is the only reader of its own settings, which become Exclusive. A price change
-invalidates the other nodes' copies.
+Every server reads the product pages, which become Shared. Each server writes its own carts and
+settings, which become Modified. A price change invalidates the other nodes' copies. Exclusive needs
+a stored value that no node has cached, so it appears only after an eviction or a node's restart.
 """
 
 from __future__ import annotations
