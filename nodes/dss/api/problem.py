@@ -174,6 +174,14 @@ async def read_json(request: web.Request, schema: type[Schema]) -> Schema:
     return decoded
 
 
+def read_query(request: web.Request, schema: type[Schema]) -> Schema:
+    """Validate the query string as `schema`. Raise Invalid, with `field`, if it does not fit."""
+    try:
+        return msgspec.convert(dict(request.query), schema, strict=False)
+    except msgspec.ValidationError as error:
+        raise field_error(str(error), "the query") from error
+
+
 def reject_cursor(request: web.Request) -> None:
     """Raise Invalid if the request has a pagination `cursor`. Unpaginated list routes call this."""
     if cursor := request.query.get("cursor"):

@@ -8,33 +8,34 @@ queue_operations.py.
 from __future__ import annotations
 
 from base64 import b64encode
-from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
 import msgspec
 from aiohttp import web
 
-from dss.api import queue_operations
+from dss.api import queue_operations, queue_ring
 from dss.api.problem import (
-    field_error,
     is_disconnected,
     path_name,
     read_json,
-    reject_cursor,
+    read_query,
     result_response,
+)
+from dss.api.queue_browsing import (
+    Count,
+    DeadPage,
+    DeadReasons,
+    DropDeadRequest,
+    PeekedMessages,
+    RedriveRequest,
 )
 from dss.api.queue_list import ListRequest, QueuePage, list_queues
 from dss.api.queue_operations import (
     OPERATIONS,
     SETTLEMENTS,
-    Count,
-    DeadPage,
-    DropDeadRequest,
     NoArgs,
-    PeekedMessages,
-    RedriveRequest,
     WithdrawRequest,
     note_settlement,
 )
@@ -57,7 +58,6 @@ from dss.api.queue_stream import stream_route
 from dss.api.routes import Handler, Route
 from dss.base.client_identity import parse_identity
 from dss.core.queueing.commands import QueueSettings
-from dss.core.ring.ring import LOAD_PERCENT_MAX, VIRTUAL_NODES
 from dss.services.queues.consumers import Client, ConsumerList
 from dss.services.queues.service import QueueService
 
@@ -68,13 +68,29 @@ _LIST_QUERY: Final = {
     "limit": "The page size, 1 to 1,000; by default all queues",
     "cursor": "The `next` cursor of the previous page",
 }
+_BROWSE_QUERY: Final = {
+    "cursor": "The `next` cursor of the previous page",
+    "id": "Only the message with this id",
+    "body_bytes_max": "Replace a longer body with `body_preview` and `body_size`",
+}
 _PEEK_QUERY: Final = {
     "limit": "The number of messages, 1 to 1,000; default 10",
     "newest": "`true` for the newest messages instead of the oldest; default `false`",
+    "state": "Only messages that are `ready`, `leased`, `delayed` or `behind`",
+    **_BROWSE_QUERY,
 }
 _DEAD_QUERY: Final = {
     "limit": "The page size, 1 to 1,000; default 100",
-    "cursor": "The `next` cursor of the previous page",
+    **_BROWSE_QUERY,
+    "reason": "Only dead letters with exactly this reason",
+    "contains": "Only dead letters whose reason contains this text",
+    "cause": "Only dead letters with this cause: `nacked`, `expired`, `rejected` or `ttl`",
+    "group": "Only the group with this id, from the `match` of a reason",
+    "source": "List the messages that this other queue has moved here, instead of dead letters",
+}
+_REASONS_QUERY: Final = {
+    "limit": "The number of groups, 1 to 200; default 50",
+    "source": "Count only the messages that this other queue has moved here",
 }
 
 
@@ -107,7 +123,7 @@ class _Handlers:
             if operation.schema is NoArgs:
                 args = NoArgs()
             elif request.method == "GET":
-                args = _read_query(request, operation.schema)
+                args = read_query(request, operation.schema)
             else:
                 args = await read_json(request, operation.schema)
             return result_response(
@@ -117,7 +133,7 @@ class _Handlers:
         return handle
 
     async def list_queues(self, request: web.Request) -> web.Response:
-        args = _read_query(request, ListRequest)
+        args = read_query(request, ListRequest)
         return result_response(200, await list_queues(self._service, args))
 
     async def send(self, request: web.Request) -> web.Response:
@@ -150,20 +166,6 @@ class _Handlers:
 
         return handle
 
-    async def ring(self, request: web.Request) -> web.Response:
-        return result_response(200, _ring(self._service.placement()))
-
-    async def partitions(self, request: web.Request) -> web.Response:
-        reject_cursor(request)
-        return result_response(200, {"items": self._service.placement(), "next": None})
-
-
-def _read_query(request: web.Request, schema: Any) -> Any:
-    try:
-        return msgspec.convert(dict(request.query), schema, strict=False)
-    except msgspec.ValidationError as error:
-        raise field_error(str(error), "the query") from error
-
 
 def _client(request: web.Request) -> Client:
     return Client.of(request.transport, "http", *parse_identity(request.headers))
@@ -171,28 +173,6 @@ def _client(request: web.Request) -> Client:
 
 def _render_http_body(body: bytes, base64: bool) -> dict[str, Any]:
     return {"body_base64": b64encode(body).decode()} if base64 else {"body": msgspec.Raw(body)}
-
-
-def _ring(partitions: Sequence[dict[str, Any]]) -> dict[str, Any]:
-    """Count the partitions that each queue node stores, should lead and currently leads."""
-    held = Counter(node for row in partitions for node in row["replicas"])
-    preferred = Counter(row["preferred_leader"] for row in partitions)
-    leads = Counter(row["leader"] for row in partitions)
-    nodes = [
-        {
-            "id": node,
-            "replicas": held[node],
-            "preferred_leader_of": preferred[node],
-            "leads": leads[node],
-        }
-        for node in sorted(held)
-    ]
-    return {
-        "partitions": len(partitions),
-        "virtual_nodes": VIRTUAL_NODES,
-        "load_percent_max": LOAD_PERCENT_MAX,
-        "nodes": nodes,
-    }
 
 
 def routes(service: QueueService) -> list[Route]:
@@ -279,6 +259,11 @@ def routes(service: QueueService) -> list[Route]:
             summary="List dead letters, oldest first",
         ),
         Route(
+            method="GET", path=f"{queue}/dead/reasons", handler=handlers.operation("dead.reasons"),
+            query=_REASONS_QUERY, response=DeadReasons, errors=read_errors,
+            summary="Count the dead letters by cause and reason",
+        ),
+        Route(
             method="POST", path=f"{queue}/dead/redrive", handler=handlers.operation("dead.redrive"),
             request=RedriveRequest, response=Count, errors=write_errors,
             summary="Send dead letters again, to their own queue or to another one",
@@ -289,12 +274,5 @@ def routes(service: QueueService) -> list[Route]:
             summary="Delete dead letters",
         ),
         stream_route(service),
-        Route(
-            method="GET", path="/v1/ring", handler=handlers.ring, response=dict,
-            summary="List the nodes on the hash ring and their share of the partitions",
-        ),
-        Route(
-            method="GET", path="/v1/partitions", handler=handlers.partitions, response=dict,
-            summary="List each partition's assigned replicas and its leader",
-        ),
+        *queue_ring.routes(service),
     ]  # fmt: skip

@@ -633,6 +633,8 @@ LONG_POLLS_MAX: Final = 10_000
 """The number of long polls waiting on one node. Each uses memory, so further receives get 429. A
 node also notifies other nodes' long polls of new messages, for at most this many queues.
 """
+DEAD_REASONS_MAX: Final = 200
+"""How many groups of dead letters a summary lists. Each can have a reason of 1,024 characters."""
 CONSUMERS_MAX: Final = 10_000
 """How many (connection, queue) pairs one node lists as consumers. Each uses memory, and a metrics
 scrape visits them all. Further consumers work, but are not listed or counted.

@@ -20,7 +20,7 @@ from dss.api import (
     cache_schemas,
     lock_schemas,
     openapi,
-    queue_operations,
+    queue_browsing,
     queue_schemas,
 )
 from dss.api.reference import catalog, docstrings
@@ -108,8 +108,8 @@ def test_example_request__passes_the_decoder_and_the_checks_across_fields(name: 
         queue_schemas.parse_messages(body)
     elif isinstance(body, queue_schemas.AckRequest):
         queue_schemas.parse_receipts(body)
-    elif isinstance(body, queue_operations.DropDeadRequest):
-        queue_operations._selected_ids(body)
+    elif isinstance(body, queue_browsing.DropDeadRequest):
+        queue_browsing._selection(body)
     elif isinstance(body, cache_schemas.SetMany):
         for item in body.items:
             cache_schemas.check_put(cache._decode_item(item))

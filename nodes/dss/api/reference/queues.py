@@ -154,11 +154,15 @@ OPERATIONS: Final = {
         },
     ),
     "GET /v1/queues/{name}/messages": OperationDoc(
-        "Peeking is for inspection: it changes nothing, and returns no receipts.",
+        "Peeking is for inspection: it changes nothing, and returns no receipts. Pass `next` as "
+        "`cursor` until it is null. A page can be short or empty before that.",
         {
             200: Reply(
                 "The messages.",
-                {"items": [{**_STORED, "tries": 0, "deliveries": 0, "state": "ready"}]},
+                {
+                    "items": [{**_STORED, "tries": 0, "deliveries": 0, "state": "ready"}],
+                    "next": None,
+                },
             )
         },
     ),
@@ -232,9 +236,9 @@ OPERATIONS: Final = {
         errors=_RECEIPT_ERRORS,
     ),
     "GET /v1/queues/{name}/dead": OperationDoc(
-        "Pass `next` as `cursor` until it is null. Messages that have moved to a "
-        "`dead_letter_queue` are ordinary messages of that queue, and are not listed "
-        "here.",
+        "Pass `next` as `cursor` until it is null. With a filter, a page can be short or empty "
+        "before that, because each request searches a limited number of dead letters. Messages "
+        "that have moved to a `dead_letter_queue` are listed by that queue, with `source`.",
         {
             200: Reply(
                 "One page of dead letters.",
@@ -254,10 +258,33 @@ OPERATIONS: Final = {
             )
         },
     ),
+    "GET /v1/queues/{name}/dead/reasons": OperationDoc(
+        "Reasons that differ only in numbers, UUIDs or hexadecimal ids form one group. The groups "
+        "include the messages that other queues have moved to this queue as their "
+        "`dead_letter_queue`.",
+        {
+            200: Reply(
+                "The largest groups.",
+                {
+                    "items": [
+                        {
+                            "cause": "rejected",
+                            "reason": "order * not found",
+                            "example": "order 17 not found",
+                            "source": None,
+                            "count": 240,
+                            "match": {"group": "5be0c1d24f9a7e36"},
+                        }
+                    ],
+                    "other": 0,
+                },
+            )
+        },
+    ),
     "POST /v1/queues/{name}/dead/redrive": OperationDoc(
         "Use this once the cause of the failures is fixed.",
         {200: Reply("The dead letters were sent again.", {"count": 1})},
-        request={"all": True},
+        request={"match": {"contains": "timed out"}},
     ),
     "POST /v1/queues/{name}/dead/drop": OperationDoc(
         "The dead letters are deleted permanently. Other messages are not affected.",
@@ -266,14 +293,12 @@ OPERATIONS: Final = {
     ),
     "GET /v1/queues:stream": STREAM,
     "GET /v1/ring": OperationDoc(
-        "Consistent hashing assigns partitions to queue nodes. Use this to check their balance.",
+        "Consistent hashing assigns the partitions of a new cluster to the nodes whose tokens "
+        "follow them on the ring. When nodes are added or removed, as few replicas as possible "
+        "move, so a partition's `replicas` need not follow it on the ring.",
         {
             200: Reply(
-                "`partitions` is the number of partitions, `virtual_nodes` the number of ring "
-                "positions per node, and `load_percent_max` the limit on a node's share, in "
-                "percent of the average. Each of the `nodes` has its `id` and three partition "
-                "counts: those it hosts (`replicas`), should lead (`preferred_leader_of`) and "
-                "currently leads (`leads`).",
+                "The ring's parameters, and each node's share.",
                 {
                     "partitions": 32,
                     "virtual_nodes": 128,
@@ -286,24 +311,32 @@ OPERATIONS: Final = {
         },
     ),
     "GET /v1/partitions": OperationDoc(
-        "This is for diagnostics. Clients do not need it, because queue nodes forward requests.",
+        "This is for diagnostics. Clients do not need it, because queue nodes forward requests. "
+        "Without `detail`, a node knows the leaders of only those partitions that it stores, and "
+        "gives `voters`, `missing` and `bytes` only for those that it leads.",
         {
             200: Reply(
-                "Each of the `items` has the `partition` number, its Raft `group`, its assigned "
-                "`replicas`, its `preferred_leader` and its current `leader`. A partition's "
-                "leader also reports the `voters`, the replicas that are `missing`, and the "
-                "`bytes` of its messages. `next` is always null.",
+                "All partitions.",
                 {
                     "items": [
                         {
                             "partition": 0,
                             "group": 16,
-                            "replicas": ["queue-1"],
-                            "preferred_leader": "queue-1",
+                            "replicas": ["queue-2"],
+                            "preferred_leader": "queue-2",
                             "leader": "queue-1",
                             "voters": ["queue-1"],
-                            "missing": [],
+                            "missing": ["queue-2"],
                             "bytes": 768,
+                            "position": 0.4172,
+                            "moves": [
+                                {
+                                    "source": "queue-1",
+                                    "target": "queue-2",
+                                    "state": "copying",
+                                    "progress": 0.6,
+                                }
+                            ],
                         }
                     ],
                     "next": None,

@@ -20,12 +20,13 @@ The data structures:
 * `timers.py`: the earliest deadlines of all queues.
 * `keys.py`: the per-key order of an ordered queue.
 * `dedup.py`: the remembered deduplication ids.
-* `failures.py`: the failure details of dead letters.
+* `failures.py`: the failure details of dead letters, and their groups.
 
 Support:
 
 * `sizes.py`: message sizes, and memory estimates for admission control.
 * `snapshots.py`, `legacy_snapshots.py`: the snapshot formats from and below feature level 4.
+* `search.py`: finding the messages or dead letters that match a filter.
 * `views.py`: statistics, and the text of "queue full" errors.
 * `invariants.py`: consistency checks for tests, the simulation and backups.
 """

@@ -132,6 +132,12 @@ class Block:
         column = self.columns[number]
         return column[start:end] if column else _ZEROS[number] * (end - start)
 
+    def transient_column(self, number: int) -> Column:
+        """Return a column for reading. A block that is only compressed stays so."""
+        if self._columns is None and self._packed is not None:
+            return self._packed.unpack()[number]
+        return self.columns[number]
+
     def record(self, position: int) -> Record:
         values: list[Any] = [column[position] if column else 0 for column in self.columns]
         values.append(_STATE_OF_CODE[self.states[position]])

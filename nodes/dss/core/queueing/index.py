@@ -88,7 +88,7 @@ class MessageIndex:
         self.blocks: list[Block] = []
         self.counts = [0] * CODES
         self.totals = Totals()
-        self.failures = Failures()
+        self.failures = Failures(dead=timers is None)
         self.arrival: dict[int, None] | None = {} if track_arrival else None
         self._queue = queue
         self._partition = partition
@@ -135,13 +135,13 @@ class MessageIndex:
 
     def get(self, sequence: int) -> Record | None:
         span = self.find(sequence)
-        return None if span is None else self._record(span.block, span.start)
+        return None if span is None else self.record(span.block, span.start)
 
     def __getitem__(self, sequence: int) -> Record:
         span = self.row(sequence)
-        return self._record(span.block, span.start)
+        return self.record(span.block, span.start)
 
-    def _record(self, block: Block, position: int) -> Record:
+    def record(self, block: Block, position: int) -> Record:
         return self._with_failure(block.record(position))
 
     def _with_failure(self, record: Record) -> Record:
@@ -152,6 +152,10 @@ class MessageIndex:
     def blocks_after(self, sequence: int) -> list[Block]:
         """Return the blocks that may have sequence numbers above `sequence`."""
         return self.blocks[max(0, bisect_right(self.blocks, sequence, key=_first) - 1) :]
+
+    def blocks_before(self, sequence: int) -> list[Block]:
+        """Return the blocks that have sequence numbers below `sequence`, or all if that is 0."""
+        return self.blocks[: bisect_right(self.blocks, (sequence or _NOWHERE) - 1, key=_first)]
 
     def records(self, after: int = 0, blocks: Iterable[Block] | None = None) -> Iterator[Record]:
         """Yield the rows above sequence number `after`, in order, by default from all blocks."""
@@ -166,14 +170,14 @@ class MessageIndex:
             values = block.values(column, 0, len(block))
             if found := set(filter(wanted, dict.fromkeys(values))):
                 for position in compress(range(len(block)), map(found.__contains__, values)):
-                    yield self._record(block, position)
+                    yield self.record(block, position)
 
     def in_order(self, *, reverse: bool = False) -> Iterator[Record]:
         """Iterate over the rows in order of arrival if that is tracked, else in sequence order."""
         if self.arrival is not None:
             return map(self.__getitem__, reversed(self.arrival) if reverse else self.arrival)
         return (
-            self._record(block, position)
+            self.record(block, position)
             for block in (reversed(self.blocks) if reverse else self.blocks)
             for position in range(len(block))[:: -1 if reverse else 1]
         )
@@ -387,7 +391,8 @@ class MessageIndex:
         """Remove all rows."""
         for block in self.blocks:
             block.clear()
-        self.blocks, self.counts, self.failures = [], [0] * CODES, Failures()
+        self.blocks, self.counts = [], [0] * CODES
+        self.failures = Failures(dead=self.failures.dead)
         self._count(-self.totals.messages, -self.totals.bytes, -self.totals.metadata_bytes)
 
     def forget_arrival(self) -> None:

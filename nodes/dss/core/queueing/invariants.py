@@ -90,6 +90,8 @@ def _checked_rows(index: MessageIndex, context: str) -> Iterator[Record]:
     )
     assert index.arrival is None or len(index.arrival) == len(index), context
     assert dict(index.failures.counted()) == failures, context
+    grouped = sum(count for failure, count in failures.items() if index.failures.death(failure))
+    assert sum(group.count for group in index.failures.groups.values()) == grouped, context
     span = index.next_ready(1)
     found = span and span.values(SEQUENCE)[0]
     assert found == (first_ready and first_ready.sequence), f"{context}: next is {found}"

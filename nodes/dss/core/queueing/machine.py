@@ -412,6 +412,10 @@ class QueueMachine(Sends, Receives, Settlements):
         found = self._queues.get(queue)
         return found.ready_since_ms() if found is not None and found.messages.blocks else None
 
+    def queue(self, name: str) -> Queue | None:
+        """Return a queue's state for reading only, or None if the queue is unknown here."""
+        return self._queues.get(name)
+
     def occupied_queues(self) -> list[Queue]:
         """Return the queues that hold any message or dead letter, for reading only."""
         queues = self._queues.values() if self._totals.messages else ()

@@ -47,8 +47,8 @@ DEDUP_ID_BYTES: Final = 12
 """The memory of a remembered `dedup_id` in the hash table. Its log entry is counted separately."""
 DEDUP_BUCKET_BYTES: Final = 160
 """The memory of a bucket of that hash table, apart from its ids."""
-FAILURE_BYTES: Final = 320
-"""The memory of a distinct `Failure`, apart from its reason and headers."""
+FAILURE_BYTES: Final = 448
+"""The memory of a distinct `Failure` in a group of its own, apart from its reason and headers."""
 IN_FLIGHT_BYTES: Final = 400
 """The memory of a message on its way to the Raft log, apart from its payload."""
 

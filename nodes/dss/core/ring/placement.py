@@ -16,6 +16,11 @@ Table = tuple[tuple[str, ...], ...]
 """For each partition, the node ids of its replicas. The first is the preferred leader."""
 
 
+def partition_point(partition: int) -> int:
+    """Return a partition's position on the ring."""
+    return point(f"partition\0{partition}".encode())
+
+
 def place(partitions: int, nodes: Iterable[str], replication_factor: int) -> Table:
     """Compute the initial assignment of partitions to `nodes`, whose order does not matter.
 
@@ -35,7 +40,7 @@ def place(partitions: int, nodes: Iterable[str], replication_factor: int) -> Tab
     leader_bound = load_max(partitions, len(ring.nodes))
     table = []
     for partition in range(partitions):
-        walk = list(ring.walk(point(f"partition\0{partition}".encode())))
+        walk = list(ring.walk(partition_point(partition)))
         replicas = _pick(walk, count, replica_load, replica_bound)
         leader = _pick(replicas, 1, leader_load, leader_bound)[0]
         table.append((leader, *(node for node in replicas if node != leader)))

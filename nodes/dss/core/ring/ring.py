@@ -31,6 +31,16 @@ def point(data: bytes) -> int:
     return int.from_bytes(blake2b(data, digest_size=8).digest(), "big")
 
 
+def fraction(position: int) -> float:
+    """Return a position as a fraction of the ring, to six digits, with 0 <= fraction < 1."""
+    return position * 10**6 // 2**64 / 10**6
+
+
+def node_points(node: str) -> list[int]:
+    """Return the positions of a node's virtual nodes."""
+    return [point(f"node\0{node}\0{number}".encode()) for number in range(VIRTUAL_NODES)]
+
+
 def slot_of(key: str) -> int:
     """Return the slot of a cache key: the BLAKE2b-64 hash of its UTF-8 form, modulo SLOTS."""
     return point(key.encode("utf-8", "surrogatepass")) % SLOTS
@@ -61,9 +71,7 @@ class Ring:
         if not self.nodes:
             raise ValueError("a ring needs at least one node")
         self._points: list[tuple[int, str]] = sorted(
-            (point(f"node\0{node}\0{number}".encode()), node)
-            for node in self.nodes
-            for number in range(VIRTUAL_NODES)
+            (position, node) for node in self.nodes for position in node_points(node)
         )
         self._positions = [position for position, _ in self._points]
         self._owners = self._assign_slots()

@@ -11,6 +11,7 @@ Requests:
 * `settlements.py`: ack, nack, reject, release and extend.
 * `management.py`: withdraw, purge, redrive and dropping dead letters.
 * `peek.py`: reading messages and dead letters without leasing them.
+* `letters.py`: grouping dead letters by reason, and selecting those that match a filter.
 * `registry.py`: creating, changing, deleting and looking up queues.
 * `levels.py`: which queue settings the cluster's feature level allows.
 * `statistics.py`: message counts, summed over all partitions.
@@ -43,6 +44,7 @@ Partitions and background work:
 * `leadership.py`: transferring leaderships to the preferred leaders.
 * `reconcile.py`: bringing a partition up to date with the queue registry.
 * `moves.py`: moving replicas to match the partition table.
+* `placement.py`: reporting the partitions' replicas, leaders and moves.
 * `maintenance.py`: enforcing `max_dead_letters` and `expires_ms`.
 * `metrics.py`: the `dss_queue_*` metrics.
 

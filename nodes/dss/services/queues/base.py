@@ -12,6 +12,7 @@ from dss.base.errors import Invalid
 from dss.core.queueing.commands import Message, MessageWithOptions
 from dss.services.metadata.view import MetadataView
 from dss.services.queues.admission import Admission
+from dss.services.queues.letters import Letters
 from dss.services.queues.levels import Levels
 from dss.services.queues.maintenance import Maintenance
 from dss.services.queues.partitions import Partitions
@@ -132,6 +133,7 @@ class QueueBase:
         self.counts: dict[str, Counts] = {}
         self.polls = Polls(transport, lambda: view.queue_nodes)
         self._scheduler = Scheduler(partitions, self.polls)
+        self._letters = Letters(transport, partitions)
         levels = Levels(transport, view, partitions, config)
         self._registry = Registry(view, partitions, levels, config.node_id)
         self._maintenance = Maintenance(

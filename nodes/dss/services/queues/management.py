@@ -11,8 +11,14 @@ import msgspec
 from dss.base.errors import RemoteError
 from dss.core.queueing.commands import BulkResult, DropDead, Purge, Redrive, Withdraw, Withdrawn
 from dss.core.queueing.receipts import parse_id
+from dss.core.queueing.search import Filter
 from dss.services.queues.base import Outcome, QueueBase, set_outcomes
 from dss.services.queues.receiver import as_kind
+
+Selection = Sequence[str] | Filter | None
+"""Dead letters: those with the given ids, those that match a filter, or all if it is None."""
+_CommandFactory = Callable[[tuple[int, ...]], msgspec.Struct]
+"""Returns the command for some sequence numbers of one partition."""
 
 _MISSING: Final = Outcome(
     404,
@@ -55,37 +61,50 @@ class Management(QueueBase):
         await self._touch(queue)
         return await self._run_on_all(lambda through: Purge(queue, through))
 
-    async def redrive(self, queue: str, ids: Sequence[str] | None, to: str | None) -> int:
-        """Requeue the given dead letters, or all if `ids` is None, and return their number.
+    async def redrive(self, queue: str, letters: Selection, to: str | None) -> int:
+        """Requeue the selected dead letters, and return their number.
 
         If `to` is set, they go to that queue.
         """
         await self._touch(queue)
         if to is not None:
             await self._touch(to)
-        if ids is None:
+        if letters is None:
             return await self._run_on_all(lambda until_ms: Redrive(queue, (), until_ms, to))
-        return await self._run_on_ids(ids, lambda sequences: Redrive(queue, sequences, to=to))
+        return await self._run_on_some(queue, letters, lambda some: Redrive(queue, some, to=to))
 
-    async def drop_dead(self, queue: str, ids: Sequence[str] | None) -> int:
-        """Delete the given dead letters, or all if `ids` is None, and return their number."""
+    async def drop_dead(self, queue: str, letters: Selection) -> int:
+        """Delete the selected dead letters, and return their number."""
         await self._touch(queue)
-        if ids is None:
+        if letters is None:
             return await self._run_on_all(lambda until_ms: DropDead(queue, (), until_ms))
-        return await self._run_on_ids(ids, lambda sequences: DropDead(queue, sequences))
+        # In a dead-letter queue, the failed messages of other queues are ordinary messages.
+        is_moved = isinstance(letters, Filter) and letters.source is not None
+        return await self._run_on_some(
+            queue,
+            letters,
+            lambda some: Withdraw(queue, some) if is_moved else DropDead(queue, some),
+        )
 
-    async def _run_on_ids(
-        self, ids: Sequence[str], command: Callable[[tuple[int, ...]], msgspec.Struct]
+    async def _run_on_some(
+        self, queue: str, letters: Sequence[str] | Filter, command: _CommandFactory
     ) -> int:
-        outcomes, groups = self._group_by_partition(ids, parse_id)
+        """Run a command on the dead letters with the given ids, or on all that match a filter."""
+        if isinstance(letters, Filter):
+            batches = self._letters.select(queue, letters)
+            return sum([await self._run_on_batch(batch, command) async for batch in batches])
+        outcomes, groups = self._group_by_partition(letters, parse_id)
         for outcome in outcomes:
             if outcome.status >= 400:
                 raise RemoteError(outcome.status, outcome.body)
+        batch = {partition: tuple(at for _, (at,) in group) for partition, group in groups.items()}
+        return await self._run_on_batch(batch, command)
+
+    async def _run_on_batch(
+        self, batch: dict[int, tuple[int, ...]], command: _CommandFactory
+    ) -> int:
         results = await asyncio.gather(
-            *(
-                self._submit_bulk(partition, command(tuple(at for _, (at,) in group)))
-                for partition, group in groups.items()
-            )
+            *(self._submit_bulk(partition, command(some)) for partition, some in batch.items())
         )
         return sum(result.count for result in results)
 
@@ -116,4 +135,7 @@ class Management(QueueBase):
         status, body = await self.partitions.submit(partition, command)
         if status >= 400:
             raise RemoteError(status, body)
+        if isinstance(command, Withdraw):
+            kept = as_kind(Withdrawn, body)
+            return BulkResult(len(command.sequences) - len(kept.missing) - len(kept.leased))
         return as_kind(BulkResult, body)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Container, Sequence
 from random import choice
 
 import msgspec
@@ -229,6 +229,10 @@ class Partitions:
             return dict.fromkeys(self._view.queue_nodes)
         leaders = (self.leader(partition) for partition in self.machines)
         return dict.fromkeys(node for node in leaders if node not in (None, self._me))
+
+    def to_read(self, reported: Container[int]) -> list[int]:
+        """Return the local replicas to read, given the partitions that other leaders `reported`."""
+        return [each for each in self.machines if each in self.led or each not in reported]
 
     def log_ms(self, partition: int) -> int:
         """Return the current time on the partition's clock. A follower estimates it."""

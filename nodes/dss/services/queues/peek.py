@@ -7,17 +7,17 @@ Every partition has its own clock, so times are reported as ages instead of time
 from __future__ import annotations
 
 import asyncio
-import contextlib
-from collections.abc import Callable, Iterable, Iterator
-from itertools import islice
+from collections.abc import Container, Iterable, Iterator
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
-from dss.base.errors import DssError, Unavailable
+from dss.base.errors import Unavailable
 from dss.base.limits import RECEIVE_BYTES_MAX
+from dss.core.meta.commands import QueueEntry
 from dss.core.queueing.commands import Message, decode_payload
-from dss.core.queueing.machine import QueueMachine
+from dss.core.queueing.failures import moved_death
 from dss.core.queueing.records import (
     CAUSES,
     DEAD,
@@ -27,21 +27,29 @@ from dss.core.queueing.records import (
     Record,
     with_dead_headers,
 )
+from dss.core.queueing.search import EVERYTHING, Filter, index_of, search_step
 from dss.services.queues.partitions import Partitions
 from dss.services.queues.payloads import PayloadLoader
-from dss.transport.ports import Peer, Transport
+from dss.services.queues.peers import call_each, serve
+from dss.transport.ports import Transport
 
+SEARCH: Final = "queue.search"
 PEEK: Final = "queue.look"
-CALL_TIMEOUT_MS: Final = 5_000
+"""The RPC of older releases, which has no filters, and no cursor for messages."""
+STEPS_MAX: Final = 32
+"""How many search steps a node spends on one request, besides one per partition. A request that
+needs more returns a cursor, even if it has found nothing yet.
+"""
 
 _UNREADABLE: Final = Message(b"", base64=True, headers={"dss-unreadable": "true"})
 """What a peek shows in place of a payload of which no replica has an intact copy."""
 
-_encode = msgspec.msgpack.Encoder().encode
+Positions = dict[int, int]
+"""The cursor for messages: the sequence number that was read last in each partition."""
 
 
 class PeekRequest(msgspec.Struct, frozen=True, array_like=True):
-    """The body of the peek RPC: read up to `limit` items from each partition that the peer leads.
+    """A request to read up to `limit` items from each partition, and the body of both RPCs.
 
     With `dead`, the items are the dead letters after the cursor, ordered by partition and sequence
     number. Otherwise they are the oldest messages, or the newest if `newest` is set.
@@ -53,6 +61,23 @@ class PeekRequest(msgspec.Struct, frozen=True, array_like=True):
     newest: bool = False
     after: tuple[int, int] = (-1, 0)
     """The cursor for dead letters, as (partition, sequence)."""
+    positions: Positions = {}
+    wanted: Filter = EVERYTHING
+    only: int | None = None
+    """The one partition to read, if the request names a message."""
+    body_bytes_max: int | None = None
+    """Longer bodies are cut to this length."""
+
+    @property
+    def is_plain(self) -> bool:
+        """True if a node of an older release can serve the request."""
+        return not self.positions and self.wanted == EVERYTHING
+
+    def start(self, partition: int) -> int | None:
+        """Return the sequence number after which to read a partition, or None to skip it."""
+        if self.only not in (None, partition) or partition < self.after[0]:
+            return None
+        return self.after[1] if partition == self.after[0] else self.positions.get(partition, 0)
 
 
 class PeekedItem(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -76,13 +101,74 @@ class PeekedItem(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The time since the message was dead-lettered, or None if that is unknown."""
     cause: str | None = None
     reason: str | None = None
+    source: str | None = None
+    """The queue in which the message failed, if it was moved to this dead-letter queue."""
+    body_size: int | None = None
+    """The length of the whole body, if `body` is only its beginning."""
 
 
-Page = tuple[list[PeekedItem], bool]
-"""The items read from one partition, and whether the partition has more."""
+class Page(msgspec.Struct, frozen=True, array_like=True):
+    """The items read from one partition."""
 
-_decode_request = msgspec.msgpack.Decoder(PeekRequest).decode
+    items: list[PeekedItem]
+    more: bool
+    position: int = 0
+    """The sequence number up to which the partition was searched. An older node omits it."""
+
+    def end(self, start: int) -> int:
+        """Return where the partition's next page starts, given where this one did."""
+        return self.position or (self.items[-1].sequence if self.items else start)
+
+
 _decode_pages = msgspec.msgpack.Decoder(dict[int, Page]).decode
+
+
+def require_partitions(required: Iterable[int], read: Container[int]) -> None:
+    """Raise Unavailable if a partition was not read, because a partial result would mislead."""
+    if missing := [partition for partition in required if partition not in read]:
+        raise Unavailable(
+            f"partition {missing[0]} cannot be searched: this node has no replica of it, and its "
+            "leader is unreachable or runs an older release. Retry later, or on another queue node",
+            retry_after_ms=1_000,
+        )
+
+
+class Search:
+    """Searches this node's replicas for one request, and yields to the event loop between steps."""
+
+    def __init__(
+        self,
+        partitions: Partitions,
+        queue: str,
+        wanted: Filter,
+        *,
+        dead: bool,
+        newest: bool = False,
+    ) -> None:
+        self._partitions = partitions
+        self._queue = queue
+        self._wanted = wanted
+        self._dead = dead
+        self._newest = newest
+        self._steps_left = STEPS_MAX
+
+    async def run(self, partition: int, after: int, limit: int) -> tuple[list[Record], int | None]:
+        """Return up to `limit` records, and where to continue or None. See `search_step`."""
+        records: list[Record] = []
+        while True:
+            # The partition can move, and the queue can be deleted, between two steps.
+            machine = self._partitions.machines.get(partition)
+            queue = machine.queue(self._queue) if machine is not None else None
+            if queue is None or not queue.held:
+                return records, None
+            index, missing = index_of(queue, self._dead, self._wanted), limit - len(records)
+            found, position = search_step(index, self._wanted, after, missing, reverse=self._newest)
+            records += found
+            await asyncio.sleep(0)
+            if position is None or len(records) == limit or not self._steps_left:
+                return records, position
+            after = position
+            self._steps_left -= 1
 
 
 class Peeker:
@@ -92,105 +178,130 @@ class Peeker:
         self, transport: Transport, partitions: Partitions, payloads: PayloadLoader
     ) -> None:
         self._payloads = payloads
-        self._tasks: dict[asyncio.Task[None], None] = {}
         self._transport = transport
         self._partitions = partitions
 
     def start(self) -> None:
-        self._transport.on_call(PEEK, self._on_peek)
+        serve(self._transport, SEARCH, PeekRequest, self._read_led)
+        serve(self._transport, PEEK, PeekRequest, self._read_for_older_node)
 
-    async def peek(self, queue: str, limit: int, newest: bool) -> list[PeekedItem]:
-        """Return the `limit` oldest messages, or the newest if `newest`, sorted oldest first."""
-        pages = await self._pages(PeekRequest(queue, limit, newest=newest))
-        items = [one for partition in sorted(pages) for one in pages[partition][0]]
-        items.sort(key=lambda one: -one.age_ms)
-        return _within_bytes(items[-limit:] if newest else items[:limit])
+    async def peek(
+        self, entry: QueueEntry, request: PeekRequest
+    ) -> tuple[list[PeekedItem], Positions | None]:
+        """Return the oldest or the newest messages, sorted oldest first, and the cursor or None."""
+        pages = await self._pages(entry, request)
+        items = [one for page in pages.values() for one in page.items]
+        items.sort(key=lambda one: (-one.age_ms, one.partition, one.sequence))
+        kept = _within_bytes((items[::-1] if request.newest else items)[: request.limit])
+        positions = request.positions | {one.partition: one.sequence for one in kept}
+        more = len(kept) < len(items)
+        for partition, page in pages.items():
+            position = positions.get(partition, 0)
+            if page.more and (not page.items or page.items[-1].sequence == position):
+                positions[partition] = page.end(position)
+            more |= page.more
+        return kept[::-1] if request.newest else kept, positions if more else None
 
     async def dead(
-        self, queue: str, limit: int, after: tuple[int, int]
+        self, entry: QueueEntry, request: PeekRequest
     ) -> tuple[list[PeekedItem], tuple[int, int] | None]:
-        """Return up to `limit` dead letters after the cursor `after`, and the next cursor or None.
+        """Return a page of dead letters, and the next cursor or None.
 
         A cursor is (partition, sequence number), and pages follow that order. Each page is then
         sorted by the time of dead-lettering, oldest first.
         """
-        pages = await self._pages(PeekRequest(queue, limit, dead=True, after=after))
+        pages = await self._pages(entry, request)
         items: list[PeekedItem] = []
-        more = False
-        for partition in sorted(pages):
-            found, more = pages[partition]
-            items += found
-            if more:
+        cursor = None
+        for partition, page in sorted(pages.items()):
+            items += page.items
+            if page.more:
+                cursor = partition, page.end(request.start(partition) or 0)
                 break
-        kept = _within_bytes(items[:limit])
-        more = more or len(kept) < len(items)
-        last = (kept[-1].partition, kept[-1].sequence) if more and kept else None
-        return sorted(kept, key=lambda one: -(one.dead_ms or one.age_ms)), last
+        kept = _within_bytes(items[: request.limit])
+        if len(kept) < len(items):
+            cursor = kept[-1].partition, kept[-1].sequence
+        return sorted(kept, key=lambda one: -(one.dead_ms or one.age_ms)), cursor
 
-    async def _pages(self, request: PeekRequest) -> dict[int, Page]:
-        body = _encode(request)
-        responses = await asyncio.gather(
-            *(
-                self._transport.call(node, PEEK, body, CALL_TIMEOUT_MS)
-                for node in self._partitions.leaders()
-            ),
-            return_exceptions=True,
-        )
+    async def _pages(self, entry: QueueEntry, request: PeekRequest) -> dict[int, Page]:
+        partitions = self._partitions
+        responses, refused = await call_each(self._transport, partitions.leaders(), SEARCH, request)
+        if request.is_plain:
+            responses |= (await call_each(self._transport, refused, PEEK, request))[0]
         pages: dict[int, Page] = {}
-        for response in responses:
-            if isinstance(response, bytes):
-                pages.update(_decode_pages(response))
-            elif not isinstance(response, DssError):
-                raise response
-        led = self._partitions.led
-        local = [p for p in self._partitions.machines if p in led or p not in pages]
-        return pages | await self._read_local(request, local)
+        for response in responses.values():
+            pages.update(_decode_pages(response))
+        pages |= await self._read_local(request, partitions.to_read(pages))
+        if not request.is_plain:
+            is_moved = request.wanted.source is not None
+            layout = range(partitions.count) if is_moved else partitions.layout(entry)
+            require_partitions([each for each in layout if request.start(each) is not None], pages)
+        for page in pages.values():  # An older node sends whole bodies.
+            page.items[:] = [_shortened(one, request.body_bytes_max) for one in page.items]
+        return pages
 
-    def _on_peek(self, peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
-        request = _decode_request(body)
+    async def _read_led(self, request: PeekRequest) -> dict[int, Page]:
+        return await self._read_local(request, self._partitions.led)
 
-        async def respond() -> None:
-            with contextlib.suppress(Unavailable):  # This node is stopping.
-                reply(200, _encode(await self._read_local(request, self._partitions.led)))
-
-        task = asyncio.get_running_loop().create_task(respond())
-        self._tasks[task] = None
-        task.add_done_callback(self._tasks.pop)
+    async def _read_for_older_node(
+        self, request: PeekRequest
+    ) -> dict[int, tuple[list[PeekedItem], bool]]:
+        pages = await self._read_led(request)
+        return {partition: (page.items, page.more) for partition, page in pages.items()}
 
     async def _read_local(self, request: PeekRequest, partitions: Iterable[int]) -> dict[int, Page]:
         """Read a page from each local partition, up to RECEIVE_BYTES_MAX of payloads in total."""
+        search = Search(
+            self._partitions,
+            request.queue,
+            request.wanted,
+            dead=request.dead,
+            newest=request.newest,
+        )
         pages: dict[int, Page] = {}
         bytes_left = RECEIVE_BYTES_MAX
         for partition in sorted(partitions):
-            machine = self._partitions.machines.get(partition)  # It may have moved meanwhile.
-            if machine is None or (request.dead and partition < request.after[0]):
+            start = request.start(partition)
+            if start is None:
                 continue
-            records = _records(machine, request, partition)
+            records, position = await search.run(partition, start, request.limit + 1)
+            if partition not in self._partitions.machines:  # It has moved meanwhile.
+                continue
             fitting: list[Record] = []
             for record in records[: request.limit]:
                 bytes_left -= record.size + record.metadata_size
-                if bytes_left < 0 and (fitting or any(items for items, _ in pages.values())):
+                if bytes_left < 0 and (fitting or any(page.items for page in pages.values())):
                     break
                 fitting.append(record)
-            pages[partition] = await self._items(partition, fitting), len(fitting) < len(records)
+            if len(fitting) < len(records):
+                position = fitting[-1].sequence if fitting else start
+            items = await self._items(request, partition, fitting)
+            pages[partition] = Page(items, position is not None, position or 0)
         return pages
 
-    async def _items(self, partition: int, records: list[Record]) -> list[PeekedItem]:
-        """Describe `records`, with their payloads."""
+    async def _items(
+        self, request: PeekRequest, partition: int, records: list[Record]
+    ) -> list[PeekedItem]:
+        """Describe `records` with their payloads, except for those that have been deleted."""
         if not records:
             return []
         log_ms = self._partitions.log_ms(partition)
+        queue = self._partitions.machines[partition].queue(request.queue)
         payloads = await self._payloads.read(partition, [record.sequence for record in records])
         await asyncio.sleep(0)
-        return [_item(partition, one, payloads.get(one.sequence), log_ms) for one in records]
+        index = index_of(queue, request.dead, request.wanted) if queue is not None else None
+        items = (
+            _item(partition, one, payloads.get(one.sequence), log_ms)
+            for one in records
+            if one.sequence in payloads or (index is not None and index.find(one.sequence))
+        )
+        return [_shortened(one, request.body_bytes_max) for one in items]
 
 
-def _records(machine: QueueMachine, request: PeekRequest, partition: int) -> list[Record]:
-    """Return the records of the partition's page, and the next record if there is one."""
-    if request.dead:
-        after = request.after[1] if partition == request.after[0] else 0
-        return list(islice(machine.letters(request.queue, after), request.limit + 1))
-    return list(islice(machine.messages(request.queue, request.newest), request.limit + 1))
+def _shortened(item: PeekedItem, bytes_max: int | None) -> PeekedItem:
+    if bytes_max is None or len(item.body) <= bytes_max:
+        return item
+    return replace(item, body=item.body[:bytes_max], body_size=len(item.body))
 
 
 def _within_bytes(
@@ -213,6 +324,7 @@ def _item(partition: int, record: Record, payload: bytes | None, log_ms: int) ->
     if payload is not None:
         message = with_dead_headers(decode_payload(payload), failure.headers)
     is_dead = record.state == DEAD
+    moved = None if is_dead else moved_death(failure)
     return PeekedItem(
         partition,
         record.sequence,
@@ -227,6 +339,7 @@ def _item(partition: int, record: Record, payload: bytes | None, log_ms: int) ->
         record.priority,
         due_ms=max(0, record.due_ms - log_ms) if record.state in (LEASED, DELAYED) else None,
         dead_ms=max(0, log_ms - record.died_ms) if is_dead and record.died_ms else None,
-        cause=CAUSES[failure.cause],
-        reason=failure.reason or None,
+        cause=moved.cause if moved else CAUSES[failure.cause],
+        reason=(moved.reason if moved else failure.reason) or None,
+        source=moved.source if moved else None,
     )

@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from dss.base.ids import partition_group
 from dss.core.meta.commands import QueueEntry
 from dss.core.queueing.commands import Delivered, QueueSettings
 from dss.engine.ports import Consensus, Seeds
@@ -20,11 +19,13 @@ from dss.services.queues.capacity import Capacity
 from dss.services.queues.consumers import NO_CLIENT, Client, Consumers
 from dss.services.queues.leadership import LeaderBalancer
 from dss.services.queues.leased import Leased
+from dss.services.queues.letters import Group
 from dss.services.queues.management import Management
 from dss.services.queues.moves import Moves
 from dss.services.queues.partitions import Partitions
 from dss.services.queues.payloads import PayloadLoader
-from dss.services.queues.peek import PeekedItem, Peeker
+from dss.services.queues.peek import PeekedItem, Peeker, PeekRequest, Positions
+from dss.services.queues.placement import Placement
 from dss.services.queues.queue_limits import QueueLimits
 from dss.services.queues.receive_budget import ReceiveBudget
 from dss.services.queues.receiver import Receiver, ReceiveRequest
@@ -82,11 +83,14 @@ class QueueService(Settlements, Management):
         self.moves = Moves(
             consensus, transport, view, partitions, config.node_id, admission.check_move
         )
+        self.placement = Placement(consensus, transport, view, partitions, self.moves)
 
     async def start(self) -> None:
         self.capacity.start()
         self._receiver.start()
         self._peeker.start()
+        self._letters.start()
+        self.placement.start()
         self._limits.start()
         self._maintenance.start()
         self._statistics.start()
@@ -237,18 +241,22 @@ class QueueService(Settlements, Management):
     # --- dead letters -------------------------------------------------------------------
 
     async def dead_letters(
-        self, queue: str, limit: int, after: tuple[int, int]
+        self, request: PeekRequest
     ) -> tuple[list[PeekedItem], tuple[int, int] | None]:
         """Return a page of dead letters, and the cursor of the next page or None."""
-        await self.get(queue)
-        return await self._peeker.dead(queue, limit, after)
+        return await self._peeker.dead(await self.get(request.queue), request)
+
+    async def dead_groups(
+        self, queue: str, source: str | None, limit: int
+    ) -> tuple[list[Group], int]:
+        """Return the largest groups of dead letters, and the number of other dead letters."""
+        return await self._letters.groups(await self.get(queue), source, limit)
 
     # --- inspection ---------------------------------------------------------------------
 
-    async def peek(self, queue: str, limit: int, newest: bool) -> list[PeekedItem]:
-        """Return the oldest messages, or the newest if `newest` is set, without leasing them."""
-        await self.get(queue)
-        return await self._peeker.peek(queue, limit, newest)
+    async def peek(self, request: PeekRequest) -> tuple[list[PeekedItem], Positions | None]:
+        """Return a page of messages without leasing them, and the next page's cursor or None."""
+        return await self._peeker.peek(await self.get(request.queue), request)
 
     async def stats(self, names: Sequence[str]) -> dict[str, Stats]:
         """Return the statistics of each named queue, summed over all partitions.
@@ -260,29 +268,6 @@ class QueueService(Settlements, Management):
     async def figures(self, figure: str, names: Sequence[str]) -> dict[str, int]:
         """Return one statistic of many queues, to sort them by. See `Statistics.figures`."""
         return await self._statistics.figures(figure, names)
-
-    def placement(self) -> list[dict[str, Any]]:
-        """Return each partition's assigned replicas, and its leader as far as this node knows.
-
-        For the partitions that this node leads, the row also has the current voters, the size, and
-        the replicas that are unreachable or still being added.
-        """
-        rows = []
-        for partition, row in enumerate(self._view.table):
-            found = {
-                "partition": partition,
-                "group": partition_group(partition),
-                "replicas": row.nodes,
-                "preferred_leader": row.nodes[0],
-                "leader": self.partitions.leader(partition),
-            }
-            if partition in self.partitions.led:
-                voters = self.partitions.members(partition).voters
-                found["voters"] = [member.node_id for member in voters]
-                found["missing"] = self.moves.missing(partition)
-                found["bytes"] = self.partitions.machines[partition].bytes_held
-            rows.append(found)
-        return rows
 
     def _forget_counts(self) -> None:
         for name in [name for name in self.counts if name not in self._view.queues]:

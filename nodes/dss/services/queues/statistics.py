@@ -61,7 +61,7 @@ class Statistics:
         totals: dict[str, Stats] = {}
         for some in in_steps(names, partitions.known):
             found, nodes = await self._request(nodes, some)
-            local = [p for p in partitions.machines if p in partitions.led or p not in found]
+            local = partitions.to_read(found)
             found |= self._read(local, some)
             for name in some:
                 totals[name] = _sum([part[name] for part in found.values() if name in part])
@@ -106,7 +106,7 @@ class Statistics:
         found: _Figures = {}
         for response in responses.values():
             found.update(_decode_figures(response))
-        local = [p for p in partitions.machines if p in partitions.led or p not in found]
+        local = partitions.to_read(found)
         found |= await self._read_figures(figure, local)
         if len(found) < partitions.known and any(map(self._transport.peer, refused)):
             # A node of an older release leads a partition of which this node has no replica.

@@ -17,6 +17,7 @@ from dss.observe.metrics import Registry
 from dss.services.queues import metrics
 from dss.services.queues.admission import OMITTED_REASON
 from dss.services.queues.capacity import REPORT_EVERY_S, Usage
+from dss.services.queues.peek import PeekRequest
 
 LARGE = Message(bytes(MIB))
 SMALL = Message(b"1")
@@ -241,7 +242,7 @@ def test_node_is_out_of_memory__a_reject_succeeds_and_its_reason_is_omitted():
             await asyncio.sleep(1)
             leased = await one.receive("jobs", 1, 0, None)
             await one.reject("jobs", receipts(leased), "é" + "x" * 999)
-        letters, _ = await one.dead_letters("jobs", 10, (0, 0))
+        letters, _ = await one.dead_letters(PeekRequest("jobs", 10, dead=True))
         assert {letter.reason for letter in letters} == {"é" + "x" * 999, OMITTED_REASON}
 
     run_with_limit(scenario)

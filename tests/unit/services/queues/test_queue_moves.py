@@ -347,6 +347,32 @@ def test_assigned_node_has_no_replica_yet__the_command_goes_to_the_next_node() -
     run_with_filled_queue(scenario, replication_factor=1)
 
 
+def test_moves_in_progress__are_reported_with_source_target_and_state() -> None:
+    async def scenario(world: World) -> None:
+        async def moves() -> list:
+            rows = await world.nodes["queue-1"].queues.placement.detailed()
+            return [(row.partition, move) for row in rows for move in row.moves or ()]
+
+        async def are_all_reported() -> bool:
+            return len(await moves()) == len(plan.new_copies)
+
+        world.slow["queue-4"] = None
+        plan = await admin(world).add("queue-4", dry_run=False)
+        await until(lambda: learning(world))
+        await until(are_all_reported)
+        found = await moves()
+        assert {move.state for _, move in found} == {"copying", "waiting"}
+        for partition, move in found:
+            assert move.target == "queue-4"
+            assert move.source in group(world, partition).machines
+            assert move.source not in world.nodes["queue-4"].view.table[partition].nodes
+        del world.slow["queue-4"]
+        await until(lambda: settled(world))
+        assert await moves() == []
+
+    run_with_filled_queue(scenario)
+
+
 def test_node_receives_two_replicas_at_a_time__a_third_join_is_refused() -> None:
     async def scenario(world: World) -> None:
         world.slow["queue-4"] = None
@@ -673,16 +699,20 @@ def test_no_table_known_yet__nothing_is_missing() -> None:
     run_with_filled_queue(scenario, queues=3)
 
 
+def placement(world: World) -> list[dict]:
+    return msgspec.to_builtins(world.nodes["queue-1"].queues.placement.local())
+
+
 def test_unreachable_replica__is_missing_until_it_is_back() -> None:
     async def scenario(world: World) -> None:
-        placed = {row["partition"]: row for row in world.nodes["queue-1"].queues.placement()}
+        placed = {row["partition"]: row for row in placement(world)}
         led = [row for row in placed.values() if "voters" in row]
         assert led
         assert all(
             row["missing"] == [] and sorted(row["voters"]) == sorted(row["replicas"]) for row in led
         )
         world.link("queue-2", up=False)
-        away = world.nodes["queue-1"].queues.placement()
+        away = placement(world)
         assert [row["missing"] for row in away if "voters" in row] == [["queue-2"]] * len(led)
 
     run_with_filled_queue(scenario, queues=3)

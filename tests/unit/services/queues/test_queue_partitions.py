@@ -18,6 +18,7 @@ from dss.core.queueing.commands import Message, MessageWithOptions, QueueSetting
 from dss.core.queueing.receipts import receipt
 from dss.core.ring.ring import point
 from dss.services.queues import balancing, levels, maintenance
+from dss.services.queues.peek import PeekRequest
 
 OLDER_S = 2 * balancing.AGE_TOLERANCE_MS / 1_000
 
@@ -211,7 +212,12 @@ def test_dead_letters_from_other_partitions__are_found_oldest_first():
             await asyncio.sleep(OLDER_S)
         await one.send("dead", [message(3)])
         assert (await one.stats(["dead"]))["dead"]["ready"] == 4
-        assert [int(item.body) for item in await one.peek("dead", 9, False)] == [0, 1, 2, 3]
+        assert [int(item.body) for item in (await one.peek(PeekRequest("dead", 9)))[0]] == [
+            0,
+            1,
+            2,
+            3,
+        ]
         assert [await receive(one, "dead") for _ in range(2)] == [[0], [1]]
         assert await one.purge("dead") == 2
 

@@ -456,7 +456,7 @@ def test_wrong_leaders__leadership_is_transferred_to_the_preferred_ones(
     async def scenario(world: World, services: list[QueueService]) -> None:
         lead_all(world, "queue-1")
         await until(
-            lambda: all(row["leader"] == row["preferred_leader"] for row in services[0].placement())
+            lambda: all(row.leader == row.preferred_leader for row in services[0].placement.local())
         )
 
     run_with_services(scenario)
@@ -472,7 +472,7 @@ def test_preferred_leader_does_not_reach_all_voters__no_transfer_until_it_does(
     async def scenario(world: World, services: list[QueueService]) -> None:
         def led(preferred: str) -> dict[str | None, None]:
             """Return the current leaders of the partitions that `preferred` should lead."""
-            placed = services[0].placement()
+            placed = msgspec.to_builtins(services[0].placement.local())
             return {row["leader"]: None for row in placed if row["preferred_leader"] == preferred}
 
         def report_reach(peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:

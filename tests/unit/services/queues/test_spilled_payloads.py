@@ -13,6 +13,7 @@ from dss.base.ids import partition_group
 from dss.base.limits import MIB, RECEIVE_BYTES_MAX
 from dss.core.queueing.commands import Message, QueueSettings
 from dss.core.queueing.receipts import receipt
+from dss.services.queues.peek import PeekRequest
 
 MESSAGES = [Message(b"%d" % n, n == 1, {"n": str(n)}, "k") for n in range(3)]
 at_any_node = pytest.mark.parametrize("node", [0, 1], ids=["leader", "peer"])
@@ -151,7 +152,7 @@ def test_unreadable_payload_in_an_ordered_queue__becomes_a_dead_letter_and_unblo
     async def scenario(world, services, spilled):
         del spilled[1]
         assert contents(await services[0].receive("jobs", 9, 20_000, 100)) == [MESSAGES[1]]
-        [letter, *_], _ = await services[0].dead_letters("jobs", 1, (-1, 0))
+        [letter, *_], _ = await services[0].dead_letters(PeekRequest("jobs", 1, dead=True))
         assert (letter.sequence, letter.tries, letter.cause) == (1, 2, "expired")
         assert (letter.body, letter.headers) == (b"", {"dss-unreadable": "true"})
 
@@ -161,8 +162,8 @@ def test_unreadable_payload_in_an_ordered_queue__becomes_a_dead_letter_and_unblo
 @at_any_node
 def test_peek__shows_spilled_payloads(node):
     async def scenario(world, services, spilled):
-        assert contents(await services[node].peek("jobs", 2, False)) == MESSAGES[:2]
-        [newest] = await services[node].peek("jobs", 1, True)
+        assert contents((await services[node].peek(PeekRequest("jobs", 2)))[0]) == MESSAGES[:2]
+        [newest] = (await services[node].peek(PeekRequest("jobs", 1, newest=True)))[0]
         assert contents([newest]) == MESSAGES[2:]
 
     run_spilling(scenario)
@@ -182,7 +183,7 @@ def test_peek_at_large_messages__reads_only_what_fits_into_the_response():
             return found
 
         consensus.read_payloads = measured
-        assert len(await services[0].peek("jobs", 100, False)) == len(sizes) == 15
+        assert len((await services[0].peek(PeekRequest("jobs", 100)))[0]) == len(sizes) == 15
         assert sum(sizes) <= RECEIVE_BYTES_MAX
 
     run_spilling(scenario)
@@ -194,8 +195,10 @@ def test_dead_letters__are_paged_with_their_spilled_payloads(node):
         await services[0].reject(
             "jobs", receipts(await services[0].receive("jobs", 9, 0, None)), "r"
         )
-        first, cursor = await services[node].dead_letters("jobs", 2, (-1, 0))
-        second, end = await services[node].dead_letters("jobs", 2, cursor)
+        first, cursor = await services[node].dead_letters(PeekRequest("jobs", 2, dead=True))
+        second, end = await services[node].dead_letters(
+            PeekRequest("jobs", 2, dead=True, after=cursor)
+        )
         assert (contents(first + second), end) == (MESSAGES, None)
         assert {(one.cause, one.reason) for one in first + second} == {("rejected", "r")}
 
@@ -216,7 +219,7 @@ def test_dead_letter_queue__spilled_payloads_get_the_dead_letter_headers(node):
             "dss-dead-tries": "1",
         }
         expected = [Message(b"0", False, headers, "k")]
-        assert contents(await services[node].peek("failed", 9, False)) == expected
+        assert contents((await services[node].peek(PeekRequest("failed", 9)))[0]) == expected
         assert contents(await services[node].receive("failed", 9, 0, None)) == expected
 
     run_spilling(scenario, dead_letter_queue="failed")

@@ -1,0 +1,216 @@
+"""Dead letters in bulk: grouping them by reason, and selecting all that match a filter.
+
+Each partition is read on its leader, or on this node's replica if the leader does not respond or
+runs an older release.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Iterable
+from heapq import nlargest
+from itertools import islice
+from operator import attrgetter
+from typing import Final
+
+import msgspec
+
+from dss.base.limits import BATCH_ITEMS_MAX, DEAD_REASONS_MAX
+from dss.core.meta.commands import QueueEntry
+from dss.core.queueing.blocks import SEQUENCE
+from dss.core.queueing.failures import Death
+from dss.core.queueing.index import MessageIndex
+from dss.core.queueing.search import Filter, index_of
+from dss.services.queues.partitions import Partitions
+from dss.services.queues.peek import Search, require_partitions
+from dss.services.queues.peers import call_each, serve
+from dss.transport.ports import Transport
+
+REASONS: Final = "queue.reasons"
+SELECT: Final = "queue.select"
+GROUPS_READ_MAX: Final = 10_000
+"""How many groups of one index are compared. Later ones count as other reasons."""
+
+_count: Final = attrgetter("count")
+
+
+class Group(msgspec.Struct, array_like=True, gc=False):
+    """Dead letters that failed alike. See `FailureGroup`."""
+
+    id: int
+    example: Death
+    count: int
+    varies: bool
+
+
+class _Summary(msgspec.Struct, array_like=True):
+    """The largest groups of some partitions, and the number of all their dead letters."""
+
+    partitions: list[int]
+    groups: list[Group]
+    total: int
+
+
+class _Position(msgspec.Struct, frozen=True, array_like=True):
+    """How far a selection has come in one partition, and where it must stop."""
+
+    after: int
+    through: int
+    """The highest sequence number in the index when the selection began."""
+    began_ms: int
+
+
+class _SelectRequest(msgspec.Struct, frozen=True, array_like=True):
+    queue: str
+    wanted: Filter
+    positions: dict[int, _Position | None]
+    """The partitions to search. None begins the search."""
+
+
+_Selected = dict[int, tuple[tuple[int, ...], _Position | None]]
+"""Each partition's matching sequence numbers, and its position unless its search is complete."""
+
+_decode_summary = msgspec.msgpack.Decoder(_Summary).decode
+_decode_selected = msgspec.msgpack.Decoder(_Selected).decode
+
+
+class Letters:
+    """Summarizes and selects the dead letters of all partitions, for clients and peers."""
+
+    def __init__(self, transport: Transport, partitions: Partitions) -> None:
+        self._transport = transport
+        self._partitions = partitions
+
+    def start(self) -> None:
+        partitions = self._partitions
+        serve(
+            self._transport,
+            REASONS,
+            tuple[str, str | None],
+            lambda request: self._summarize(list(partitions.led), *request),
+        )
+        serve(
+            self._transport,
+            SELECT,
+            _SelectRequest,
+            lambda request: self._select_local(request, list(partitions.led)),
+        )
+
+    async def groups(
+        self, entry: QueueEntry, source: str | None, limit: int
+    ) -> tuple[list[Group], int]:
+        """Return the `limit` largest groups, and the number of dead letters in no returned group.
+
+        Messages that other queues have moved to this queue count too. If `source` is set, only the
+        messages from that queue count.
+        """
+        partitions, request = self._partitions, (entry.name, source)
+        responses, _ = await call_each(self._transport, partitions.leaders(), REASONS, request)
+        parts = list(map(_decode_summary, responses.values()))
+        covered = {partition for part in parts for partition in part.partitions}
+        local = [partition for partition in partitions.machines if partition not in covered]
+        parts.append(await self._summarize(local, *request))
+        required = partitions.layout(entry) if source is None else range(partitions.count)
+        require_partitions(required, {*covered, *parts[-1].partitions})
+        groups = _largest((group for part in parts for group in part.groups), limit)
+        return groups, sum(part.total for part in parts) - sum(map(_count, groups))
+
+    async def _summarize(self, partitions: list[int], name: str, source: str | None) -> _Summary:
+        summary = _Summary([], [], 0)
+        for partition in partitions:
+            machine = self._partitions.machines.get(partition)  # It may have moved meanwhile.
+            if machine is None:
+                continue
+            summary.partitions.append(partition)
+            queue = machine.queue(name)
+            if queue is None or not queue.held:
+                continue
+            origins = queue.messages.failures.origins.items()
+            summary.total += sum(
+                count for (origin, _), count in origins if source in (None, origin)
+            )
+            groups = _groups_of(queue.messages, source)
+            if source is None:
+                summary.total += len(queue.dead)
+                groups += _groups_of(queue.dead, None)
+            summary.groups = _largest(summary.groups + groups, DEAD_REASONS_MAX)
+            await asyncio.sleep(0)
+        return summary
+
+    async def select(self, queue: str, wanted: Filter) -> AsyncIterator[dict[int, tuple[int, ...]]]:
+        """Yield the sequence numbers of all matching dead letters, a batch per partition at a time.
+
+        Letters that die after the first batch was read are skipped, so the caller may redrive each
+        batch while consumers keep failing. A message in a dead-letter queue has no time of death,
+        and is skipped if it was sent after all that were in that queue then.
+
+        Raises:
+            Unavailable: a partition cannot be read.
+        """
+        partitions = self._partitions
+        positions: dict[int, _Position | None] = dict.fromkeys(range(partitions.count))
+        while positions:
+            request = _SelectRequest(queue, wanted, positions)
+            responses, _ = await call_each(self._transport, partitions.leaders(), SELECT, request)
+            found: _Selected = {}
+            for response in responses.values():
+                found.update(_decode_selected(response))
+            found |= await self._select_local(request, partitions.to_read(found))
+            require_partitions(positions, found)
+            yield {partition: some for partition, (some, _) in found.items() if some}
+            positions = {partition: at for partition, (_, at) in found.items() if at is not None}
+
+    async def _select_local(self, request: _SelectRequest, partitions: list[int]) -> _Selected:
+        # Fix the bounds of all partitions before the first search yields to the event loop.
+        positions = {
+            partition: request.positions[partition] or self._begin(request, partition)
+            for partition in partitions
+            if partition in request.positions and partition in self._partitions.machines
+        }
+        search = Search(self._partitions, request.queue, request.wanted, dead=True)
+        selected: _Selected = {}
+        for partition, position in positions.items():
+            records, after = await search.run(partition, position.after, BATCH_ITEMS_MAX)
+            if partition not in self._partitions.machines:
+                continue
+            is_moved = request.wanted.source is not None
+            sequences = tuple(
+                record.sequence
+                for record in records
+                if record.sequence <= position.through
+                and (is_moved or record.died_ms <= position.began_ms)
+            )
+            following = None
+            if after is not None and after < position.through:
+                following = _Position(after, position.through, position.began_ms)
+            selected[partition] = sequences, following
+        return selected
+
+    def _begin(self, request: _SelectRequest, partition: int) -> _Position:
+        queue = self._partitions.machines[partition].queue(request.queue)
+        blocks = index_of(queue, True, request.wanted).blocks if queue is not None else []
+        through = blocks[-1].columns[SEQUENCE][-1] if blocks else 0
+        return _Position(0, through, self._partitions.log_ms(partition))
+
+
+def _groups_of(index: MessageIndex, source: str | None) -> list[Group]:
+    """Return the largest groups of an index, from any source unless `source` is set."""
+    failures, found = index.failures, []
+    for one in sorted(islice(failures.groups.values(), GROUPS_READ_MAX), key=_count, reverse=True):
+        death = failures.death(one.example)
+        if death is not None and source in (None, death.source):
+            found.append(Group(one.id, death, one.count, one.varies))
+            if len(found) == DEAD_REASONS_MAX:
+                break
+    return found
+
+
+def _largest(groups: Iterable[Group], limit: int) -> list[Group]:
+    """Add up the parts of each group, and return the `limit` largest groups."""
+    merged: dict[int, Group] = {}
+    for group in groups:
+        first = merged.setdefault(group.id, group)
+        if first is not group:
+            first.count += group.count
+            first.varies |= group.varies or group.example != first.example
+    return nlargest(limit, merged.values(), key=attrgetter("count", "id"))

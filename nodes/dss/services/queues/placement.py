@@ -1,0 +1,150 @@
+"""Where the partitions are: their replicas, their leaders and the moves in progress."""
+
+from __future__ import annotations
+
+from itertools import zip_longest
+from typing import Final
+
+import msgspec
+from msgspec import UNSET, UnsetType
+
+from dss.base.ids import partition_group
+from dss.core.raft.progress import SNAPSHOT
+from dss.core.ring.placement import partition_point
+from dss.core.ring.ring import fraction
+from dss.engine.ports import Consensus
+from dss.services.metadata.calls import LED
+from dss.services.metadata.view import MetadataView
+from dss.services.queues.moves import Moves
+from dss.services.queues.partitions import Partitions
+from dss.services.queues.peers import call_each, serve
+from dss.transport.ports import Transport
+
+PLACEMENT: Final = "queue.placement"
+
+
+class ReplicaMove(msgspec.Struct):
+    """A replica that is being moved, added or removed."""
+
+    source: str | None
+    """The node that gives up its replica, or null if a replica is added or rebuilt."""
+    target: str | None
+    """The node that gets a replica, or null once only the removal of `source` remains."""
+    state: str
+    """`waiting` for its turn or for the target, `copying` data to the target, or `removing` the
+    source.
+    """
+    progress: float | None
+    """The fraction of the Raft log that the target has, from 0 to 1. Null while the target installs
+    a snapshot, because the leader does not know how far that has come.
+    """
+
+
+class PartitionView(msgspec.Struct):
+    """One partition of the queues."""
+
+    partition: int
+    """The partition's number."""
+    group: int
+    """The id of the partition's Raft group."""
+    replicas: tuple[str, ...]
+    """The nodes to which the partition is assigned."""
+    preferred_leader: str
+    """The node that leads the partition when all is well."""
+    leader: str | None
+    """The current leader, or null if none is known."""
+    voters: list[str] | UnsetType = UNSET
+    """The nodes that have a complete replica. Absent unless the leader has reported it."""
+    missing: list[str] | UnsetType = UNSET
+    """The assigned nodes that are unreachable or have no complete replica yet. Absent unless the
+    leader has reported it.
+    """
+    bytes: int | UnsetType = UNSET
+    """The size of the partition's message bodies. Absent unless the leader has reported it."""
+    position: float | UnsetType = UNSET
+    """The partition's position on the hash ring, from 0 to 1. Only with `detail`."""
+    moves: list[ReplicaMove] | UnsetType = UNSET
+    """The moves in progress. Only with `detail`, and absent unless the leader has reported it."""
+
+
+_decode_views = msgspec.msgpack.Decoder(list[PartitionView]).decode
+_decode_led = msgspec.msgpack.Decoder(dict[int, int]).decode
+
+
+class Placement:
+    """Describes the partitions as this node sees them, or as their leaders do."""
+
+    def __init__(
+        self,
+        consensus: Consensus,
+        transport: Transport,
+        view: MetadataView,
+        partitions: Partitions,
+        moves: Moves,
+    ) -> None:
+        self._consensus = consensus
+        self._transport = transport
+        self._view = view
+        self._partitions = partitions
+        self._moves = moves
+
+    def start(self) -> None:
+        serve(self._transport, PLACEMENT, None, self._led)
+
+    def local(self) -> list[PartitionView]:
+        """Return all partitions, with the leader's fields for those that this node leads."""
+        rows = []
+        for partition, assigned in enumerate(self._view.table):
+            nodes, leader = assigned.nodes, self._partitions.leader(partition)
+            row = PartitionView(partition, partition_group(partition), nodes, nodes[0], leader)
+            if partition in self._partitions.led:
+                row.voters = [one.node_id for one in self._partitions.members(partition).voters]
+                row.missing = self._moves.missing(partition)
+                row.bytes = self._partitions.machines[partition].bytes_held
+            rows.append(row)
+        return rows
+
+    async def detailed(self) -> list[PartitionView]:
+        """Return all partitions as their leaders report them, with positions and moves."""
+        transport, nodes = self._transport, self._partitions.leaders()
+        responses, refused = await call_each(transport, nodes, PLACEMENT, None)
+        older, _ = await call_each(transport, refused, LED, None)
+        leaders = {each: node for node, body in older.items() for each in _decode_led(body)}
+        parts = [*map(_decode_views, responses.values()), await self._led(None)]
+        reported = {row.partition: row for part in parts for row in part}
+        rows = [reported.get(row.partition, row) for row in self.local()]
+        for row in rows:
+            row.leader = leaders.get(row.partition, row.leader)
+            row.position = fraction(partition_point(row.partition))
+        return rows
+
+    async def _led(self, _: None) -> list[PartitionView]:
+        rows = [row for row in self.local() if row.voters is not UNSET]
+        for row in rows:
+            row.moves = self._moves_of(row.partition)
+        return rows
+
+    def _moves_of(self, partition: int) -> list[ReplicaMove]:
+        """Derive the moves of a partition that this node leads from its Raft configuration."""
+        desired, current = self._moves.desired(partition), self._partitions.members(partition)
+        assigned = [member.node_id for member in desired]
+        sources = [member.node_id for member in current.voters if member.node_id not in assigned]
+        targets = [member for member in desired if member not in current.voters]
+        moves = []
+        for source, target in zip_longest(sources, targets):
+            if target is None:
+                moves.append(ReplicaMove(source, None, "removing", 1.0))
+            elif target in current.learners:
+                progress = self._progress(partition, target.node_id)
+                moves.append(ReplicaMove(source, target.node_id, "copying", progress))
+            else:
+                moves.append(ReplicaMove(source, target.node_id, "waiting", 0.0))
+        return moves
+
+    def _progress(self, partition: int, learner: str) -> float | None:
+        for status in self._consensus.group_status():
+            peer = status["peers"].get(learner)
+            if status["group_id"] == partition_group(partition) and peer is not None:
+                done: float = peer["match"] / max(1, status["last_index"])
+                return None if peer["state"] == SNAPSHOT else round(done, 3)
+        return None
