@@ -7,7 +7,7 @@ import sys
 import time
 from typing import Any, Final
 
-from dss.base.errors import EXIT_FAILED
+from dss.base.errors import EXIT_FAILED, EXIT_USAGE
 from dss.base.limits import LIST_ITEMS_MAX, SWEEP_WAIT_MS
 from dss.cli.http import CliError, query
 from dss.cli.json_bodies import dumps
@@ -59,10 +59,9 @@ def show(args: argparse.Namespace) -> int:
 
 def peek(args: argparse.Namespace) -> int:
     """Print the oldest messages, the newest messages or the dead letters, without leasing them."""
-    if args.dead:
+    if args.dead or _match(args):
         return _peek_dead(args)
-    path = f"/messages{query(limit=args.max, newest='true' if args.newest else None)}"
-    found = QueueClient(args).request("GET", args.queue, path).json(exact=True)
+    found = _first_page(args, "/messages", newest="true" if args.newest else None, state=args.state)
     rows = [
         (
             message["id"],
@@ -75,20 +74,48 @@ def peek(args: argparse.Namespace) -> int:
         for message in found["items"]
     ]
     header = ("id", "state", "attempts", "age", "key", "body")
-    Output(args.json).table(found, header, rows, f'queue "{args.queue}" is empty')
+    empty = f"has no messages that are {args.state}" if args.state else "is empty"
+    Output(args.json).table(found, header, rows, f'queue "{args.queue}" {empty}')
     return 0
 
 
+def _first_page(args: argparse.Namespace, path: str, **filters: str | None) -> dict[str, Any]:
+    """Return the first page that has any items. A long search returns empty pages before that."""
+    client, cursor = QueueClient(args), None
+    while True:
+        target = path + query(limit=args.max, cursor=cursor, **filters)
+        page: dict[str, Any] = client.request("GET", args.queue, target).json(exact=True)
+        cursor = page.get("next")
+        if page["items"] or cursor is None:
+            return page
+
+
+def _match(args: argparse.Namespace) -> dict[str, str]:
+    """Return the conditions on dead letters that the command line gives."""
+    given = {name: getattr(args, name) for name in ("contains", "cause", "source")}
+    return {name: value for name, value in given.items() if value is not None}
+
+
+def _selection(args: argparse.Namespace) -> dict[str, Any]:
+    """Return the request fields for the dead letters that the command line selects, if any."""
+    match = _match(args)
+    if args.id and match:
+        raise CliError(f"give either ids or --{next(iter(match))}, not both", EXIT_USAGE)
+    return {"ids": args.id} if args.id else {"match": match} if match else {}
+
+
 def _peek_dead(args: argparse.Namespace) -> int:
-    path = f"/dead{query(limit=args.max)}"
-    found = QueueClient(args).request("GET", args.queue, path).json(exact=True)
+    if args.state:
+        raise CliError("--state does not apply to dead letters", EXIT_USAGE)
+    found = _first_page(args, "/dead", **_match(args))
     rows = [
         (message["id"], message.get("cause"), message.get("reason"), message["tries"],
          duration(message.get("dead_ms")), message.get("key"), _body(message))
         for message in found["items"]
     ]  # fmt: skip
     header = ("id", "cause", "reason", "attempts", "dead for", "key", "body")
-    Output(args.json).table(found, header, rows, f'queue "{args.queue}" has no dead letters')
+    empty = "has no dead letters that match" if _match(args) else "has no dead letters"
+    Output(args.json).table(found, header, rows, f'queue "{args.queue}" {empty}')
     return 0
 
 
@@ -127,8 +154,8 @@ def _print(args: argparse.Namespace, message: dict[str, Any]) -> None:
 
 
 def redrive(args: argparse.Namespace) -> int:
-    """Requeue the dead letters with the given ids, or all of them."""
-    body: dict[str, Any] = {"ids": args.id} if args.id else {"all": True}
+    """Requeue the dead letters with the given ids, those that match, or all of them."""
+    body = _selection(args) or {"all": True}
     if args.to is not None:
         body["to"] = args.to
     client = QueueClient(args)
@@ -171,8 +198,15 @@ def _orphan_hint(args: argparse.Namespace, client: QueueClient) -> str:
 
 
 def drop(args: argparse.Namespace) -> int:
-    """Delete the dead letters with the given ids."""
-    if _drop(args, {"ids": args.id}) < len(set(args.id)):
+    """Delete the dead letters with the given ids, or those that match."""
+    selection = _selection(args)
+    if not selection:
+        purge_all = command(args, "queue", "purge", args.queue, "--dead")
+        raise CliError(
+            f"give ids, --contains, --cause or --source. To delete all dead letters: {purge_all}",
+            EXIT_USAGE,
+        )
+    if _drop(args, selection) < len(set(args.id)):
         raise CliError(_NOT_DEAD, EXIT_FAILED)
     return 0
 

@@ -56,7 +56,7 @@ _COMMANDS = {
     "purge": ("queue_admin:purge", "delete all messages that are not leased",
               "Dead letters are kept. With --dead, only the dead letters are deleted."),
     "redrive": ("queue_admin:redrive", "requeue dead letters", ""),
-    "drop": ("queue_admin:drop", "delete dead letters by id",
+    "drop": ("queue_admin:drop", "delete dead letters by id or by reason",
              "To delete all dead letters, use `dss queue purge --dead`."),
 }  # fmt: skip
 """For each command: its `module:function` in `dss.cli`, its summary, and further help text."""
@@ -206,11 +206,22 @@ def _add_admin_arguments(parsers: Parsers) -> None:
         )  # fmt: skip
     peek.add_argument("--newest", action="store_true", help="show the newest messages instead")
     peek.add_argument("--dead", action="store_true", help="show the dead letters instead")
+    peek.add_argument("--state", choices=("ready", "leased", "delayed", "behind"),
+                      help="show only the messages in this state")  # fmt: skip
+    for parser in (peek, redrive, parsers["drop"]):
+        parser.add_argument("--contains", metavar="TEXT",
+                            help="only dead letters whose reason contains this text")  # fmt: skip
+        parser.add_argument("--cause", choices=("nacked", "rejected", "expired", "ttl"),
+                            help="only dead letters whose last attempt ended this way")  # fmt: skip
+        parser.add_argument(
+            "--source", metavar="OTHER",
+            help="in a dead-letter queue, the messages that failed in this other queue",
+        )  # fmt: skip
     tail.add_argument("--every", type=interval, default=1.0, metavar="SECONDS",
                       help="polling interval (default: 1)")  # fmt: skip
     parsers["withdraw"].add_argument("id", nargs="+", metavar="ID",
                                      help="message ids, from dss queue send or peek")  # fmt: skip
-    parsers["drop"].add_argument("id", nargs="+", metavar="ID",
+    parsers["drop"].add_argument("id", nargs="*", metavar="ID",
                                  help="dead letter ids, from dss queue peek --dead")  # fmt: skip
     redrive.add_argument("id", nargs="*", metavar="ID", help="dead letter ids (default: all)")
     redrive.add_argument(

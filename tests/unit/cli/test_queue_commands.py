@@ -66,6 +66,30 @@ def test_list__long_names_and_control_characters_do_not_break_the_table(
     with_dss(capsys, scenario)
 
 
+def test_conditions__select_what_to_peek_at_redrive_and_drop(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    async def scenario(dss: Dss, setting: Setting) -> None:
+        await dss("queue", "create", "jobs")
+        await dss("queue", "send", "jobs", "first", "second", "third")
+        first, second, _ = await receipts(dss, "jobs", 3)
+        await dss("queue", "reject", "jobs", first, "--reason", "timed out")
+        await dss("queue", "reject", "jobs", second, "--reason", "no mailbox")
+        for options, body in ((("--contains", "mail"), "second"), (("--state", "leased"), "third")):
+            _, out, _ = await dss("queue", "peek", "jobs", *options, "--json")
+            assert [item["body"] for item in json.loads(out)["items"]] == [body]
+        _, out, _ = await dss("queue", "peek", "jobs", "--cause", "ttl")
+        assert out == 'queue "jobs" has no dead letters that match\n'
+        assert (await dss("queue", "drop", "jobs"))[0] == 2
+        assert (await dss("queue", "drop", "jobs", "0-1", "--cause", "ttl"))[0] == 2
+        _, out, _ = await dss("queue", "redrive", "jobs", "--contains", "timed")
+        assert out == "1 dead letter requeued\n"
+        _, out, _ = await dss("queue", "drop", "jobs", "--cause", "rejected")
+        assert out == "1 dead letter deleted\n"
+
+    with_dss(capsys, scenario)
+
+
 def test_unknown_queue__suggests_a_runnable_create_command(
     capsys: pytest.CaptureFixture[str],
 ) -> None:

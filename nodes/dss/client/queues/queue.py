@@ -295,10 +295,21 @@ class Queue:
         """Return statistics, such as the `ready`, `leased`, `delayed` and `dead` message counts."""
         return dict(await self._call("queue.stats", {}))
 
-    async def peek(self, limit: int = 10, *, newest: bool = False) -> list[PeekedMessage]:
-        """Return the oldest messages, or the newest, without receiving them."""
-        body = await self._call("peek", {"limit": limit, "newest": newest})
-        return [peeked_of(one) for one in body["items"]]
+    async def peek(
+        self, limit: int = 10, *, newest: bool = False, state: str | None = None
+    ) -> list[PeekedMessage]:
+        """Return the oldest messages, or the newest, without receiving them.
+
+        Args:
+            state: return only messages that are "ready", "leased", "delayed" or "behind".
+        """
+        args = _given(limit=limit, newest=newest, state=state)
+        while True:  # A node that has searched many messages in vain returns an empty page.
+            page = await self._call("peek", args)
+            found = [peeked_of(one) for one in page["items"]]
+            if found or page.get("next") is None:
+                return found
+            args["cursor"] = page["next"]
 
     async def purge(self) -> int:
         """Delete all messages except leased ones and dead letters. Return how many were deleted."""
@@ -314,36 +325,61 @@ class Queue:
 
     # --- dead letters ---------------------------------------------------------------------
 
-    async def dead_letters(self) -> AsyncIterator[DeadLetter]:
-        """Yield all dead letters, fetching them one page at a time."""
-        cursor: dict[str, Any] = {}
+    async def dead_letters(self, **match: str) -> AsyncIterator[DeadLetter]:
+        """Yield all dead letters, or those that meet all conditions in `match`, page by page.
+
+        * `reason`: the exact reason.
+        * `contains`: a text that the reason contains.
+        * `cause`: "nacked", "rejected", "expired" or "ttl".
+        * `source`: select the messages that this other queue has moved to its `dead_letter_queue`.
+        """
         while True:
-            page = await self._call("dead.list", cursor)
+            page = await self._call("dead.list", match)
             for one in page["items"]:
                 yield dead_letter_of(one)
             if page.get("next") is None:
                 return
-            cursor = {"cursor": page["next"]}
+            match["cursor"] = page["next"]
 
     async def redrive(
-        self, letters: Iterable[DeadLetter | str] | None = None, *, to: str | None = None
+        self,
+        letters: Iterable[DeadLetter | str] | None = None,
+        *,
+        to: str | None = None,
+        **match: str,
     ) -> int:
         """Requeue the given dead letters (or ids), by default all, and return their number.
 
         Args:
             to: the destination queue, if not this one.
+            match: conditions as for `dead_letters`, instead of `letters`.
         """
-        return await self._dead("dead.redrive", letters, {"to": to} if to is not None else {})
+        return await self._dead("dead.redrive", letters, match, _given(to=to))
 
-    async def drop_dead(self, letters: Iterable[DeadLetter | str] | None = None) -> int:
-        """Delete the given dead letters (or ids), by default all, and return their number."""
-        return await self._dead("dead.drop", letters, {})
+    async def drop_dead(
+        self, letters: Iterable[DeadLetter | str] | None = None, **match: str
+    ) -> int:
+        """Delete the given dead letters (or ids), by default all, and return their number.
+
+        Args:
+            match: conditions as for `dead_letters`, instead of `letters`.
+        """
+        return await self._dead("dead.drop", letters, match, {})
 
     async def _dead(
-        self, op: str, letters: Iterable[DeadLetter | str] | None, more: dict[str, Any]
+        self,
+        op: str,
+        letters: Iterable[DeadLetter | str] | None,
+        match: dict[str, str],
+        more: dict[str, Any],
     ) -> int:
         if letters is None:
-            return int((await self._call(op, {"all": True, **more}))["count"])
+            selection = {"match": match} if match else {"all": True}
+            return int((await self._call(op, {**selection, **more}))["count"])
+        if match:
+            raise TypeError(
+                f"give either dead letters or conditions ({', '.join(match)}), not both"
+            )
         chosen = [letters] if isinstance(letters, DeadLetter | str) else letters
         ids = [_id(one) for one in chosen]
         return sum([(await self._call(op, {"ids": part, **more}))["count"] for part in slices(ids)])
@@ -353,6 +389,11 @@ class Queue:
     ) -> Any:
         args = {"queue": self.name, **args}
         return (await self._channel.call(op, args, on_late_response=on_late_response))[1]
+
+
+def _given(**args: Any) -> dict[str, Any]:
+    """Return the arguments that are not None. An older node refuses an unknown field."""
+    return {name: value for name, value in args.items() if value is not None}
 
 
 def _id(one: Message | DeadLetter | str) -> str:

@@ -121,9 +121,11 @@ class Queue(Wrapper[queues.Queue]):
         """Return statistics, such as the `ready`, `leased`, `delayed` and `dead` message counts."""
         return self._loop.run(self._inner.stats())
 
-    def peek(self, limit: int = 10, *, newest: bool = False) -> list[PeekedMessage]:
+    def peek(
+        self, limit: int = 10, *, newest: bool = False, state: str | None = None
+    ) -> list[PeekedMessage]:
         """Return the oldest messages, or the newest, without receiving them."""
-        return self._loop.run(self._inner.peek(limit, newest=newest))
+        return self._loop.run(self._inner.peek(limit, newest=newest, state=state))
 
     def purge(self) -> int:
         """Delete all messages except leased ones and dead letters. Return how many were deleted."""
@@ -133,19 +135,23 @@ class Queue(Wrapper[queues.Queue]):
         """Delete the queue with all its messages. Return False if it did not exist."""
         return self._loop.run(self._inner.delete())
 
-    def dead_letters(self) -> Iterator[DeadLetter]:
-        """Yield all dead letters, fetching them one page at a time."""
-        yield from self._loop.iterate(self._inner.dead_letters())
+    def dead_letters(self, **match: str) -> Iterator[DeadLetter]:
+        """Yield all dead letters, or those that meet all conditions in `match`, page by page."""
+        yield from self._loop.iterate(self._inner.dead_letters(**match))
 
     def redrive(
-        self, letters: Iterable[DeadLetter | str] | None = None, *, to: str | None = None
+        self,
+        letters: Iterable[DeadLetter | str] | None = None,
+        *,
+        to: str | None = None,
+        **match: str,
     ) -> int:
         """Requeue the given dead letters (or ids), by default all, and return their number."""
-        return self._loop.run(self._inner.redrive(_listed(letters), to=to))
+        return self._loop.run(self._inner.redrive(_listed(letters), to=to, **match))
 
-    def drop_dead(self, letters: Iterable[DeadLetter | str] | None = None) -> int:
+    def drop_dead(self, letters: Iterable[DeadLetter | str] | None = None, **match: str) -> int:
         """Delete the given dead letters (or ids), by default all, and return their number."""
-        return self._loop.run(self._inner.drop_dead(_listed(letters)))
+        return self._loop.run(self._inner.drop_dead(_listed(letters), **match))
 
 
 def _listed(letters: Iterable[DeadLetter | str] | None) -> list[DeadLetter | str] | None:

@@ -13,7 +13,7 @@ _FIELDS: Final = {
     "queue": frozenset(
         ("at_ms", "dedup_id", "dedup_window_ms", "dead_letter_queue", "expires_ms",
          "max_dead_letters", "ordered", "paused", "priority", "reason", "ttl_ms", "bodies_json",
-         "bodies_bytes", "max_bytes", "partitions")
+         "bodies_bytes", "max_bytes", "partitions", "state", "cause", "contains", "source", "match")
     ),
     "cache": frozenset(("claim", "tags", "ttl_from")),
 }  # fmt: skip

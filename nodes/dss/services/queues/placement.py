@@ -47,7 +47,7 @@ class PartitionView(msgspec.Struct):
     """The partition's number."""
     group: int
     """The id of the partition's Raft group."""
-    replicas: tuple[str, ...]
+    replicas: list[str]
     """The nodes to which the partition is assigned."""
     preferred_leader: str
     """The node that leads the partition when all is well."""

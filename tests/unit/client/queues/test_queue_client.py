@@ -161,6 +161,42 @@ def test_extend__can_lengthen_or_shorten_a_lease() -> None:
     with_queue(scenario)
 
 
+def test_conditions__select_dead_letters_and_messages(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("dss.core.queueing.index.BLOCK_ROWS", 2)
+    monkeypatch.setattr("dss.core.queueing.search.STEP_EFFORT", 1)
+    monkeypatch.setattr("dss.services.queues.peek.STEPS_MAX", 0)
+
+    async def scenario(queue: Queue) -> None:
+        await queue.send_many([*range(6), NewMessage("later", delay=LONG_S)])
+        for message in await take(queue, 6):
+            await queue.reject(message, reason="timed out" if message.body % 2 else "no mailbox")
+        assert [one.body async for one in queue.dead_letters(contains="timed")] == [1, 3, 5]
+        assert await queue.redrive(reason="timed out") == 3
+        assert [one.body for one in await queue.peek(state="delayed")] == ["later"]
+        with pytest.raises(TypeError):
+            await queue.drop_dead(["0-1"], cause="rejected")
+        with pytest.raises(Invalid):
+            await queue.drop_dead(contain="timed")
+        assert await queue.drop_dead(cause="nacked") == 0
+        assert await queue.drop_dead(cause="rejected") == 3
+
+    with_queue(scenario)
+
+
+def test_consumers__show_the_client_once_under_its_name() -> None:
+    async def main(setting: Setting) -> None:
+        async with connect(setting.urls, name="mailer-7") as client:
+            queue = client.queue("jobs")
+            await queue.create()
+            for number in range(5):
+                await queue.send(number)
+                await queue.ack(*await take(queue, 1))
+            [one] = (await setting.get("jobs/consumers"))[1]["items"]
+            assert (one["name"], one["protocol"], one["received"]) == ("mailer-7", "stream", 5)
+
+    run_with_queue_servers(main)
+
+
 def test_dead_letters__listed_with_reasons_redriven_and_dropped() -> None:
     async def scenario(queue: Queue) -> None:
         await queue.send_many([{"n": n} for n in range(105)])
