@@ -11,10 +11,10 @@ JOBS ?= auto
 # The tests start hundreds of Python processes. Without cached bytecode, each compiles DSS again.
 PYTEST := env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -m pytest
 PARALLEL := -n $(JOBS) --dist loadgroup
-OWN_TARGET := sim or fuzz or faults or compose or kube or lowest
+OWN_TARGET := sim or fuzz or faults or compose or kube or ui or lowest
 
 .DEFAULT_GOAL := help
-.PHONY: help up install test test-slow test-lowest test-all lint generate docs sim sim-long zoo fuzz faults bench bench-locks bench-queues bench-cache e2e-compose e2e-kube e2e-kube-full clean
+.PHONY: help up install test test-slow test-lowest test-all lint generate docs sim sim-long zoo fuzz faults bench bench-locks bench-queues bench-cache e2e-ui e2e-compose e2e-kube e2e-kube-full clean
 
 help:
 	@echo "make up            start a cluster on this machine: 3 lock, 3 queue, 2 cache nodes"
@@ -37,6 +37,7 @@ help:
 	@echo "make zoo           check that the simulator finds every deliberately injected bug"
 	@echo "make fuzz          send 20,000 requests generated from the OpenAPI documents"
 	@echo "make faults        test real nodes under network, process and disk faults"
+	@echo "make e2e-ui        end-to-end tests of the web console, in Chromium"
 	@echo "make e2e-compose   end-to-end tests of the Docker Compose stack"
 	@echo "make e2e-kube      end-to-end tests of the operator, on the cluster in your KUBECONFIG"
 	@echo "make e2e-kube-full e2e-kube plus the long tests, which kill the operator at every API call"
@@ -117,6 +118,10 @@ bench-queues: $(VENV)/.installed-bench
 bench-cache: $(VENV)/.installed-bench
 	$(BIN)/python -m bench.caches $(ARGS)
 
+# Uses the chromium on the PATH, or else the one from `playwright install chromium`.
+e2e-ui: $(VENV)/.installed-ui
+	$(PYTEST) -m ui tests/ui $(ARGS)
+
 e2e-compose: $(VENV)/.installed-dev
 	$(PYTEST) -m compose -s tests/compose $(ARGS)
 
@@ -150,13 +155,15 @@ if [ -z "$$py" ]; then \
 "$$py" tools/install.py $(VENV)
 endef
 
-.PHONY: $(VENV)/.installed $(VENV)/.installed-load $(VENV)/.installed-dev $(VENV)/.installed-docs $(VENV)/.installed-bench $(VENV)/.installed-kube
+.PHONY: $(VENV)/.installed $(VENV)/.installed-load $(VENV)/.installed-dev $(VENV)/.installed-docs $(VENV)/.installed-bench $(VENV)/.installed-ui $(VENV)/.installed-kube
 $(VENV)/.installed:
 	$(INSTALL)
 $(VENV)/.installed-load:
 	$(INSTALL) load
 $(VENV)/.installed-dev:
 	$(INSTALL) load dev
+$(VENV)/.installed-ui:
+	$(INSTALL) load dev ui
 $(VENV)/.installed-docs:
 	$(INSTALL) docs
 $(VENV)/.installed-bench:

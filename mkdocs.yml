@@ -50,6 +50,8 @@ nav:
       - guides/workers.md
       - guides/cache.md
       - guides/http.md
+      - guides/console.md
+      - guides/tracing.md
       - guides/testing.md
       - guides/guarantees.md
   - Running a cluster:
@@ -59,6 +61,8 @@ nav:
       - operations/kubernetes.md
       - operations/maintenance.md
       - operations/backup.md
+      - operations/monitoring.md
+      - operations/runbook.md
       - operations/troubleshooting.md
   - Reference:
       - Python API: reference/python.md

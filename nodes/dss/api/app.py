@@ -20,6 +20,7 @@ import msgspec
 from aiohttp import web
 from aiohttp.hdrs import AUTHORIZATION
 
+from dss.api import console, console_proxy
 from dss.api.auth import GUARDED_PREFIX, Guard, check_origin
 from dss.api.cache_keys import unsafe_path_error
 from dss.api.cluster import ClusterView, node_url
@@ -67,11 +68,6 @@ ROLE_OF_PREFIX: Final = {
 
 CLIENT_PREFIXES: Final = ("/v1/sessions", "/v1/locks", "/v1/queues", "/v1/cache")
 """The routes whose requests count as client traffic, unlike probes and cluster administration."""
-
-CONSOLE_HEADER: Final = "DSS-Console"
-"""Marks a request from the console. The metrics list these under the route `console`, so that an
-open console does not look like client traffic.
-"""
 
 DOCS_HEADERS: Final = {
     "Content-Type": "text/html; charset=utf-8",
@@ -198,8 +194,37 @@ def build_app(
         shutdown,
         _unmatched_access_check(guard, hosts),
     )
+    _add_console(app, cluster, guard, hosts, registry, shutdown, unmatched)
     app.router.add_route("*", "/{path:.*}", unmatched)
     return app
+
+
+def _add_console(
+    app: web.Application,
+    cluster: Callable[[], dict[str, Any]],
+    guard: Guard | None,
+    hosts: HostAllowlist,
+    registry: Registry,
+    shutdown: ShutdownFlag,
+    unmatched: Handler,
+) -> None:
+    """Add the routes of the web console. They are not part of the API."""
+    proxy = console_proxy.ConsoleProxy(cluster)
+    app.on_cleanup.append(proxy.close)
+    for method in console_proxy.METHODS:
+        # The destination cannot check the browser's Host and Origin, so this node does.
+        like = Route(method=method, path=GUARDED_PREFIX, handler=proxy.forward, summary="")
+        check = _access_check(guard, hosts, like)
+        handler = _instrumented(proxy.forward, "/ui/api", method, registry, shutdown, check)
+        app.router.add_route(method, console_proxy.PATH, handler)
+    files = _instrumented(console.ConsoleFiles().serve, "/ui", "GET", registry, shutdown)
+    app.router.add_get("/ui/{file:.*}", files)
+    app.router.add_get("/ui", console.redirect)
+
+    async def root(request: web.Request) -> web.StreamResponse:
+        return await (console.redirect if console.is_browser(request) else unmatched)(request)
+
+    app.router.add_get("/", root)
 
 
 def _openapi() -> Any:
@@ -371,7 +396,7 @@ def _instrumented(
             response.force_close()
         if status == 101:  # a stream's lifetime is not a request latency
             return response
-        if CONSOLE_HEADER in request.headers:
+        if console_proxy.CONSOLE_HEADER in request.headers:
             histogram = latency_histogram(registry, "console", method, status)
         else:
             histogram = histograms.get(status) or add_histogram(status)

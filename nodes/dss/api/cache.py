@@ -202,6 +202,7 @@ class _Handlers:
             "Content-Type": result.content_type or DEFAULT_CONTENT_TYPE,
             "ETag": f'"{result.version}"',
             "Cache-Control": "no-transform",  # a compressing proxy would remove the ETag
+            "Content-Security-Policy": "sandbox",  # cached HTML must not run beside the console
             "Server": "dss",
         }
         if result.ttl_left_ms:

@@ -38,6 +38,12 @@ STREAM_IN_FLIGHT_MAX: Final = 4_096
 """Each pending request on a stream uses memory on the node. Further requests get 429 until earlier
 ones complete.
 """
+CONSOLE_REQUESTS_MAX: Final = 100
+"""How many requests a node forwards for the web console at once. An open page has up to six."""
+CONSOLE_READ_MS_MAX: Final = 3_000
+"""How long a node waits for another node's response to a read of the web console. After that, the
+console shows the node as unreachable.
+"""
 
 # --- connections ---
 HEAD_MS_MAX: Final = 10_000

@@ -5,7 +5,7 @@ from lock_server import create, get, post, responses, server, session_of
 from machine_world import sid
 from waiting import run, until
 
-from dss.api.app import CONSOLE_HEADER
+from dss.api.console_proxy import CONSOLE_HEADER
 from dss.base.limits import STREAM_IN_FLIGHT_MAX
 from dss.observe.metrics import Registry
 from dss.observe.traffic import Traffic

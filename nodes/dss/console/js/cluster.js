@@ -1,0 +1,32 @@
+// The state of all nodes, which every page can read from `ClusterContext`.
+
+import { anyNode, fromEach } from "./api.js";
+import { createContext } from "./preact.js";
+
+export const HISTORY_MS = 15 * 60 * 1000;
+export const ROLES = ["lock", "queue", "cache"];
+
+/** Holds the result of `loadCluster`. */
+export const ClusterContext = createContext({ nodes: [] });
+
+/**
+ * Returns `{id, servedBy, caller, nodes}`. Each node has `data` (`GET /v1/node`) or `error`, and
+ * its traffic `samples`. Only the samples that `previous` lacks are requested.
+ */
+export async function loadCluster(previous) {
+  const view = await anyNode.get("cluster");
+  const known = (id) => previous?.nodes.find((node) => node.id === id)?.samples ?? [];
+  const nodes = await fromEach(view.nodes, (api, { id }) =>
+    api.get("node", { since_ms: known(id).at(-1)?.at_ms ?? 0 }),
+  );
+  for (const node of nodes) {
+    const samples = [...known(node.id), ...(node.data?.traffic.samples ?? [])];
+    node.samples = samples.filter(({ at_ms }) => at_ms > samples.at(-1).at_ms - HISTORY_MS);
+    node.isOlderRelease = node.error?.code === "unknown_route";
+    node.isDown = !node.data && !node.isOlderRelease;
+  }
+  const caller = nodes.find((node) => node.data?.caller)?.data.caller;
+  return { id: view.cluster_id, servedBy: view.node_id, caller, nodes };
+}
+
+export const withRole = (nodes, role) => nodes.filter((node) => node.role === role);

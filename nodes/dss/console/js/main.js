@@ -1,0 +1,144 @@
+// The console's frame: navigation, theme, sign-in, and the choice of page.
+
+import { ActionFeedback } from "./actions.js";
+import { events, POLL_MS, token, usePoll } from "./api.js";
+import { ClusterContext, loadCluster } from "./cluster.js";
+import { badge, code, Empty, Loaded } from "./components.js";
+import { plural, sentence } from "./format.js";
+import { CacheKey, CachePage } from "./pages/cache.js";
+import { Lock } from "./pages/lock.js";
+import { Locks } from "./pages/locks.js";
+import { Overview } from "./pages/overview.js";
+import { Queue } from "./pages/queue.js";
+import { Queues } from "./pages/queues.js";
+import { Raft } from "./pages/raft.js";
+import { html, render, useEffect, useRef, useState } from "./preact.js";
+import { nodeProblems } from "./problems.js";
+import { link, useRoute } from "./router.js";
+
+/** Each section's label, page, page for one named item, and icon. */
+const SECTIONS = new Map([
+  ["overview", ["Overview", Overview, null, "M3 12h4l3-8 4 16 3-8h4"]],
+  ["locks", ["Locks", Locks, Lock, "M5 11h14v9H5zM8 11V8a4 4 0 0 1 8 0v3"]],
+  ["queues", ["Queues", Queues, Queue, "M4 6h16M4 12h16M4 18h10"]],
+  ["cache", ["Cache", CachePage, CacheKey, "M13 3 5 13h6l-1 8 8-10h-6z"]],
+  ["raft", ["Raft", Raft, null, "M12 5 5 18h14zM12 3v4M3 19l4-2M21 19l-4-2"]],
+]);
+const THEMES = ["system", "light", "dark"];
+const THEME_KEY = "dss-theme";
+
+function ThemeButton() {
+  const [theme, setTheme] = useState(localStorage.getItem(THEME_KEY) ?? THEMES[0]);
+  document.documentElement.dataset.theme = theme;
+  function change() {
+    const next = THEMES[(THEMES.indexOf(theme) + 1) % THEMES.length];
+    localStorage.setItem(THEME_KEY, next);
+    setTheme(next);
+    events.dispatchEvent(new Event("refresh")); // Charts take the new colours when they redraw.
+  }
+  return html`<button type="button" onClick=${change}>Theme: ${theme}</button>`;
+}
+
+function Sidebar({ section, poll: { data: cluster, error }, onSignOut }) {
+  const item = ([id, [label, , , icon]]) =>
+    html`<a href=${link(id)} aria-current=${id === section && "page"}>
+      <svg viewBox="0 0 24 24" aria-hidden="true"><path d=${icon} /></svg>${label}
+    </a>`;
+  const caller = cluster?.caller;
+  return html`<aside class="sidebar">
+    <a class="brand" href=${link("overview")}><img src="icon.svg" alt="" />DSS</a>
+    <nav aria-label="Sections">${[...SECTIONS].map(item)}</nav>
+    <footer>
+      ${cluster && html`<a href=${link("overview")}>${health(cluster, error)}</a>`}
+      ${cluster && html`<p>Cluster <b>${cluster.id}</b>, through ${cluster.servedBy}</p>`}
+      ${caller && html`<p>Token <b>${caller.name}</b> (${caller.role})</p>`}
+      ${caller && html`<button type="button" onClick=${onSignOut}>Sign out</button>`}
+      <${ThemeButton} />
+    </footer>
+  </aside>`;
+}
+
+function health(cluster, error) {
+  if (error) return badge("Disconnected", "bad");
+  const problems = nodeProblems(cluster.nodes).filter(({ tone }) => tone !== "info");
+  if (!problems.length) return badge("All nodes healthy", "good");
+  return badge(plural(problems.length, "node problem"), problems[0].tone);
+}
+
+function Disconnected({ cluster, error }) {
+  const others = cluster.nodes.filter((node) => node.id !== cluster.servedBy && !node.isDown);
+  const other = ({ id, url }) => html` <a href="${url}/ui/${window.location.hash}">${id}</a>`;
+  return html`<p class="notice bad" role="alert">
+    <strong>The connection to ${cluster.servedBy} is lost.</strong> ${sentence(error.message)}${" "}
+    This page keeps retrying. The other nodes serve the console too:${others.map(other)}
+  </p>`;
+}
+
+function Console({ onSignOut }) {
+  const { section, name, parameters } = useRoute();
+  const poll = usePoll(loadCluster, [], section === "overview" ? POLL_MS : 2 * POLL_MS);
+  const main = useRef();
+  useEffect(() => window.scrollTo(0, 0), [section, name]);
+  const Page = SECTIONS.get(section)?.[name ? 2 : 1] ?? UnknownPage;
+  const page = (cluster) =>
+    html`<${ClusterContext.Provider} value=${cluster}>
+      ${poll.error && html`<${Disconnected} cluster=${cluster} error=${poll.error} />`}
+      <${Page} key="${section}/${name}" name=${name} parameters=${parameters} />
+    <//>`;
+  return html`
+    <button type="button" class="skip" onClick=${() => main.current.focus()}>Skip to content</button>
+    <${Sidebar} section=${section} poll=${poll} onSignOut=${onSignOut} />
+    <main ref=${main} tabindex="-1">
+      <${Loaded} poll=${poll.data ? { data: poll.data } : poll}>${page}<//>
+    </main>`;
+}
+
+function UnknownPage() {
+  return html`<${Empty} title="There is no such page">
+    <a href=${link("overview")}>Go to the overview</a>
+  <//>`;
+}
+
+function SignIn({ wasRejected, onSignIn }) {
+  function submit(event) {
+    event.preventDefault();
+    onSignIn(event.target.querySelector("input").value.trim());
+  }
+  // The field has no name, so that no form submission can put the token into a URL.
+  return html`<main class="sign-in"><form class="card" onSubmit=${submit}>
+    <h1 class="brand"><img src="icon.svg" alt="" />Sign in to DSS</h1>
+    <label>Token<input type="password" required autofocus pattern=" *[!-~]+ *" /></label>
+    ${wasRejected && html`<p class="notice bad" role="alert">The cluster rejected the token.</p>`}
+    <button type="submit" class="primary">Sign in</button>
+    <p class="muted">
+      Use the same token as in ${code("DSS_TOKEN")}, or a read-only ${code("viewer")} token. It is
+      kept until you close this tab.
+    </p>
+  </form></main>`;
+}
+
+function App() {
+  const [signIn, setSignIn] = useState(null);
+  function signOut(wasRejected) {
+    token.clear();
+    setSignIn((shown) => shown ?? { wasRejected });
+  }
+  useEffect(() => events.addEventListener("unauthenticated", () => signOut(!!token.get())), []);
+  function onSignIn(value) {
+    token.set(value);
+    setSignIn(null);
+  }
+  const page = signIn
+    ? html`<${SignIn} ...${signIn} onSignIn=${onSignIn} />`
+    : html`<${Console} onSignOut=${() => signOut(false)} />`;
+  return html`${page}<${ActionFeedback} />`;
+}
+
+document.addEventListener("keydown", (event) => {
+  const search = document.querySelector("input[type=search]");
+  if (event.key === "/" && search && !event.target.matches("input, textarea")) {
+    event.preventDefault();
+    search.focus();
+  }
+});
+render(html`<${App} />`, document.getElementById("app"));

@@ -1,0 +1,156 @@
+// The cache: its counters, its keys, and one key's state on each node.
+
+import { Action } from "../actions.js";
+import { cache, fromEach, parseJson, usePoll } from "../api.js";
+import { ClusterContext, withRole } from "../cluster.js";
+import {
+  badge,
+  Card,
+  code,
+  Empty,
+  Facts,
+  Header,
+  Loaded,
+  muted,
+  nameLink,
+  Pager,
+  Search,
+  Stats,
+  Table,
+} from "../components.js";
+import { bytes, list, number, percent, plural, shorten, sum } from "../format.js";
+import { html, useContext } from "../preact.js";
+
+const PAGE_SIZE = 50;
+const REQUESTS_PER_PAGE = 20;
+/** Keys and values come from the backing store, so they are read less often. */
+const STORE_POLL_MS = 15000;
+const VALUE_CHARACTERS_MAX = 20000;
+const MESI = {
+  M: ["Modified", "warn", "This node wrote the value, and has the only copy."],
+  E: ["Exclusive", "info", "This node has the only copy."],
+  S: ["Shared", "good", "This node has a copy, and others may too."],
+  I: ["Invalid", "", "This node has no valid copy."],
+};
+
+const hitRatio = ({ hits, misses }) => percent(hits + misses ? hits / (hits + misses) : null);
+
+/** Returns a page of keys. The API may return empty pages before the end, which this skips. */
+async function loadKeys(prefix, cursor) {
+  let page = { keys: [], next: cursor };
+  for (let requests = 0; requests < REQUESTS_PER_PAGE; requests++) {
+    page = await cache.get("cache:keys", { prefix, after: page.next, limit: PAGE_SIZE });
+    if (page.keys.length || !page.next) break;
+  }
+  return page;
+}
+
+function deleteKey(key) {
+  const confirm = {
+    title: `Delete ${key}?`,
+    text: "The value is deleted from the backing store too.",
+  };
+  const run = () => cache.delete("cache:value", { key }).then(() => `Deleted ${key}`);
+  return html`<${Action} label="Delete" tone="danger" confirm=${confirm} run=${run} />`;
+}
+
+async function deletePrefix(prefix, showProgress) {
+  let [count, after] = [0, ""];
+  do {
+    const page = await cache.post("cache:delete-prefix", { prefix, after });
+    [count, after] = [count + page.deleted, page.next];
+    showProgress(`Deleted ${plural(count, "key")} so far…`);
+  } while (after);
+  return `Deleted ${plural(count, "key")}`;
+}
+
+export function CachePage({ parameters: { prefix, cursor } }) {
+  const nodes = withRole(useContext(ClusterContext).nodes, "cache");
+  const total = (name) => sum(nodes, (node) => node.data?.counts[name]);
+  const [hits, misses] = [total("hits"), total("misses")];
+  const stats = [
+    ["Hit ratio", hitRatio({ hits, misses }), "since the nodes started"],
+    ["Hits", number(hits), `and ${number(misses)} misses`],
+    ["Evictions", number(total("evictions"))],
+    ["In memory", bytes(total("bytes")), plural(total("keys"), "cache line")],
+  ];
+  const counted = (cell) => (node) => (node.data ? cell(node.data.counts) : muted("–"));
+  const nodeColumns = [
+    ["Node", ({ id, isDown }) => [id, " ", isDown && badge("Unreachable", "bad")]],
+    ["Hit ratio", counted(hitRatio), "number"],
+    ["Evictions", counted(({ evictions }) => number(evictions)), "number"],
+    ["Cache lines", counted(({ keys }) => number(keys)), "number"],
+    ["Size", counted((counts) => bytes(counts.bytes)), "number wide"],
+  ];
+  const poll = usePoll(() => loadKeys(prefix, cursor), [prefix, cursor], STORE_POLL_MS);
+  const confirm = {
+    title: `Delete all keys that start with “${prefix}”?`,
+    text: "This includes the keys on other pages. The values are deleted from the backing store too.",
+  };
+  const actions = html`
+    <${Search} label="Search by prefix" parameter="prefix" value=${prefix} />
+    <${Action} label="Delete by prefix" tone="danger" disabled=${!prefix} confirm=${confirm}
+      run=${(_, showProgress) => deletePrefix(prefix, showProgress)} />`;
+  const empty = html`<${Empty} title=${prefix ? "No key matches" : "The cache is empty"}>
+    Store a value with ${code("dss cache set KEY VALUE")}, or run ${code("dss demo")}.
+  <//>`;
+  const keyColumns = [
+    ["Key", (key) => nameLink("cache", key)],
+    ["Action", deleteKey, "number"],
+  ];
+  const page = ({ keys, next }) => html`
+    <${Table} columns=${keyColumns} rows=${[...keys].sort()} rowKey=${String} empty=${empty} />
+    <${Pager} cursor=${cursor} next=${next} />`;
+  return html`
+    <${Header} title="Cache" />
+    <${Stats} items=${stats} />
+    <${Card} title="Cache nodes"><${Table} columns=${nodeColumns} rows=${nodes} /><//>
+    <${Card} title="Keys" actions=${actions}><${Loaded} poll=${poll}>${page}<//><//>`;
+}
+
+async function loadValue(key) {
+  const response = await cache.raw("cache:value", { key, peek: true }).catch((error) => {
+    if (error.code !== "not_found") throw error;
+  });
+  if (!response) return {};
+  const type = response.headers.get("Content-Type");
+  const data = await response.arrayBuffer();
+  let text = "This value is binary.";
+  try {
+    text = new TextDecoder("utf-8", { fatal: true }).decode(data);
+    text = JSON.stringify(parseJson(text), null, 2);
+  } catch {
+    // The value is not JSON, or not text.
+  }
+  return { type, size: data.byteLength, text: shorten(text, VALUE_CHARACTERS_MAX) };
+}
+
+const mesi = ({ data }) =>
+  data ? (MESI[data.state] ?? ["In transition", "", "A request is in progress."]) : null;
+const LINES = [
+  ["Node", ({ id, data }) => [id, " ", data?.home === id && badge("Home")]],
+  ["State", (node) => badge(...(mesi(node) ?? ["Unreachable", "bad"]))],
+  ["Meaning", (node) => muted(mesi(node)?.[2] ?? node.error.message), "wide"],
+  ["Version", ({ data }) => data?.version || muted("–"), "number"],
+];
+
+export function CacheKey({ name: key }) {
+  const nodes = withRole(useContext(ClusterContext).nodes, "cache");
+  const lines = usePoll(() => fromEach(nodes, (api) => api.get("cache:line", { key })), [key]);
+  const value = usePoll(() => loadValue(key), [key], STORE_POLL_MS);
+  const states = (rows) => {
+    const { owner, sharers } = rows.find(({ id, data }) => data?.home === id)?.data ?? {};
+    return html`<${Table} columns=${LINES} rows=${rows} />
+      <${Facts} items=${[["Owner", owner || null], ["Sharers", list(sharers ?? []) || null]]} />`;
+  };
+  const content = ({ type, size, text }) =>
+    text === undefined
+      ? html`<${Empty} title="The key has no value">It was never set, has expired or was deleted.<//>`
+      : html`<${Facts} items=${[["Content type", type], ["Size", bytes(size)]]} /><pre>${text}</pre>`;
+  return html`
+    <${Header} title=${key} parent=${["cache", "Cache"]}>${deleteKey(key)}<//>
+    <${Card} title="MESI state on each node" note="Viewing a key does not change its state.">
+      <${Loaded} poll=${lines}>${states}<//>
+    <//>
+    <${Card} title="Value"><${Loaded} poll=${value}>${content}<//><//>`;
+}

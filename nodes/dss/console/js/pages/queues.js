@@ -1,0 +1,89 @@
+// The list of queues, and the tab with the hash ring.
+
+import { queues, usePoll } from "../api.js";
+import {
+  badge,
+  Card,
+  Choice,
+  code,
+  Empty,
+  Header,
+  Loaded,
+  muted,
+  nameLink,
+  Pager,
+  Search,
+  Table,
+  Tabs,
+} from "../components.js";
+import { duration, number, plural, rate } from "../format.js";
+import { html } from "../preact.js";
+import { link } from "../router.js";
+import { Ring } from "./ring.js";
+
+const PAGE_SIZE = 50;
+const SORTS = [
+  [null, "Name"],
+  ["ready", "Depth"],
+  ["age", "Oldest"],
+  ["dead", "Dead letters"],
+];
+const count = (value) => (value ? number(value) : muted(0));
+const deadLink = ({ name, dead }) =>
+  html`<a href=${link("queues", name, { tab: "dead" })}>${badge(number(dead), "bad")}</a>`;
+const COLUMNS = [
+  [
+    "Queue",
+    ({ name, paused }) => [nameLink("queues", name), " ", paused && badge("Paused", "warn")],
+  ],
+  ["Ready", ({ ready }) => count(ready), "number"],
+  ["In flight", ({ leased }) => count(leased), "number wide"],
+  ["Delayed", ({ delayed }) => count(delayed), "number wide"],
+  ["Dead", (queue) => (queue.dead ? deadLink(queue) : muted(0)), "number"],
+  ["Sent", ({ sentRate }) => rate(sentRate), "number wide"],
+  ["Acked", ({ ackRate }) => rate(ackRate), "number wide"],
+  ["Oldest ready", ({ oldest_ready_age_ms }) => duration(oldest_ready_age_ms), "number wide"],
+  ["Consumers", ({ consumers }) => count(consumers), "number"],
+];
+
+/** Adds `sentRate` and `ackRate` to a queue's counters, by comparison with the `previous` ones. */
+export function withRates(queue, previous) {
+  const at = Date.now();
+  const perSecond = (field) =>
+    previous && Math.max(0, ((queue[field] - previous[field]) * 1000) / (at - previous.at));
+  return { ...queue, at, sentRate: perSecond("sent"), ackRate: perSecond("acked") };
+}
+
+export function Queues({ parameters }) {
+  const tabs = [
+    [null, "Queues"],
+    ["ring", "Hash ring"],
+  ];
+  return html`
+    <${Header} title="Queues" />
+    <${Tabs} section="queues" value=${parameters.tab} tabs=${tabs} />
+    <${parameters.tab === "ring" ? Ring : QueueList} ...${parameters} />`;
+}
+
+function QueueList({ prefix, sort, cursor }) {
+  const query = { prefix, sort, cursor, limit: PAGE_SIZE };
+  async function load(previous) {
+    const page = await queues.get("queues", query);
+    const earlier = new Map(previous?.items.map((queue) => [queue.name, queue]));
+    return { ...page, items: page.items.map((queue) => withRates(queue, earlier.get(queue.name))) };
+  }
+  const poll = usePoll(load, [query]);
+  const filters = html`
+    <${Search} label="Search by prefix" parameter="prefix" value=${prefix} />
+    <${Choice} label="Sort by" parameter="sort" value=${sort} options=${SORTS} />`;
+  const empty = html`<${Empty} title=${prefix ? "No queue matches" : "There are no queues yet"}>
+    Create one with ${code("dss queue create NAME")}, or run ${code("dss demo")}.
+  <//>`;
+  const page = ({ items, next }) => html`
+    <${Table} columns=${COLUMNS} rows=${items} rowKey=${(queue) => queue.name} empty=${empty} />
+    <${Pager} cursor=${cursor} next=${next} />`;
+  const note = poll.data?.total > 0 && plural(poll.data.total, "queue");
+  return html`<${Card} title="All queues" note=${note} actions=${filters}>
+    <${Loaded} poll=${poll}>${page}<//>
+  <//>`;
+}

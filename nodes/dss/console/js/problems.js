@@ -1,0 +1,125 @@
+// Turns the cluster's state into problems: `{tone, title, next, href}`, the most severe first.
+
+import { ROLES, withRole } from "./cluster.js";
+import { bytes, duration, list, number, percent, plural, sum } from "./format.js";
+import { link } from "./router.js";
+
+const FULL = 0.8;
+const LAG_ENTRIES = 10000;
+const OLD_MS = 60000;
+const LONG_WAIT_MS = 30000;
+const ERROR_SHARE = 0.01;
+const LAST_MINUTE_SAMPLES = 12;
+const TONES = ["bad", "warn", "info"];
+
+const problem = (tone, title, next, href) => ({ tone, title, next, href });
+export const bySeverity = (problems) =>
+  problems.sort((a, b) => TONES.indexOf(a.tone) - TONES.indexOf(b.tone));
+
+export function nodeProblems(nodes) {
+  const down = nodes.filter((node) => node.isDown).map((node) => node.id);
+  return bySeverity([
+    ...nodes.flatMap((node) => [...ofNode(node, down)]),
+    ...ROLES.flatMap((role) => [...ofRole(role, withRole(nodes, role))]),
+  ]);
+}
+
+function* ofNode({ id, role, data, error, isDown, isOlderRelease }, down) {
+  if (isDown) {
+    const next = `${error.message}. Check its process or pod, and read its log.`;
+    yield problem("bad", `${id} is unreachable`, next);
+  }
+  if (isOlderRelease) {
+    const next = "Finish the rolling upgrade to see its status here.";
+    yield problem("info", `${id} runs an older release`, next);
+  }
+  if (!data) return;
+  if (!data.ready) {
+    const next = `It reports: ${data.not_ready_reason}. If this lasts, read its log.`;
+    yield problem("warn", `${id} is not ready`, next);
+  }
+  const cut = data.links_down.filter((peer) => !down.includes(peer));
+  if (cut.length) {
+    const next = "Check the network between their peer ports, and their CLUSTER_SECRET.";
+    yield problem("warn", `${id} is not connected to ${list(cut)}`, next);
+  }
+  // A cache node is normally full, because it evicts.
+  for (const [resource, share] of Object.entries((role === "queue" && data.capacity) || {})) {
+    if (share < FULL) continue;
+    const title = `${id} has used ${percent(share)} of its ${resource} for messages`;
+    const next = `A full node refuses sends. Drain or purge the largest queues, or add ${resource}.`;
+    yield problem(
+      share < 0.95 ? "warn" : "bad",
+      title,
+      next,
+      link("queues", "", { sort: "ready" }),
+    );
+  }
+  if (role === "lock" && data.disk && data.disk.free_bytes < 2 ** 28) {
+    const next = "A lock node stops when its disk is full. Free some space, or enlarge the volume.";
+    yield problem("warn", `${id} has only ${bytes(data.disk.free_bytes)} of disk space left`, next);
+  }
+  for (const [peer, lag] of Object.entries(data.peer_lag)) {
+    if (lag < LAG_ENTRIES || down.includes(peer)) continue;
+    const next = "It may be catching up after a restart. Otherwise check its disk and CPU.";
+    yield problem("warn", `${peer} is ${number(lag)} log entries behind ${id}`, next);
+  }
+}
+
+function* ofRole(role, nodes) {
+  const reports = nodes.flatMap((node) => node.data ?? []);
+  // A group has lost its leader only if none of the reachable nodes knows one.
+  const leaderless = (reports[0]?.groups.leaderless ?? []).filter((group) =>
+    reports.every(({ groups }) => groups.leaderless.includes(group)),
+  );
+  if (leaderless.length) {
+    const isLock = role === "lock";
+    const what = isLock ? "The lock nodes" : plural(leaderless.length, "queue partition");
+    const fix = isLock ? "If they all run, use “dss doctor” to check for a split vote." : "";
+    const next = `Their requests fail until a majority of the replicas elects one. ${fix}`;
+    const href = link("raft", "", { group: leaderless[0] });
+    yield problem("bad", `${what}: no leader`, next, href);
+  }
+  const short = sum(reports, ({ groups }) => groups.under_replicated);
+  if (short && role === "queue") {
+    const next = "Another failure may stop them. Restart or replace the missing queue node.";
+    const href = link("queues", "", { tab: "ring" });
+    yield problem("warn", `${plural(short, "partition")} with a missing replica`, next, href);
+  }
+  const recent = nodes.flatMap((node) =>
+    node.data ? node.samples.slice(-LAST_MINUTE_SAMPLES) : [],
+  );
+  const share = sum(recent, (one) => one.errors) / sum(recent, (one) => one.requests);
+  if (share > ERROR_SHARE) {
+    const title = `${percent(share)} of the ${role} requests failed in the last minute`;
+    yield problem("warn", title, "Look for a node that is down, full or overloaded.");
+  }
+}
+
+/** Returns the problems of the queues with the most dead letters and with the oldest messages. */
+export function* queueProblems(mostDead, oldest) {
+  for (const { name, oldest_ready_age_ms: age, ready, consumers, paused } of oldest) {
+    if (!(age >= OLD_MS)) continue;
+    const title = `${name}: ${plural(ready, "message")} waiting, the oldest for ${duration(age)}`;
+    const running = consumers ? "Its consumers are not keeping up. Add more." : null;
+    const next = paused
+      ? "The queue is paused. Resume it to deliver them."
+      : (running ?? "The queue has no consumer. Start one.");
+    yield problem(paused ? "info" : "warn", title, next, link("queues", name));
+  }
+  for (const { name, dead } of mostDead.filter((queue) => queue.dead)) {
+    const next = "See why they failed, fix the cause, and redrive them.";
+    const href = link("queues", name, { tab: "dead" });
+    yield problem("warn", `${name}: ${plural(dead, "dead letter")}`, next, href);
+  }
+}
+
+/** Returns the longest wait among the edges of the wait-for graph, if it is a problem. */
+export function* lockProblems(edges) {
+  const [edge] = [...edges].sort((a, b) => b.waiting_ms - a.waiting_ms);
+  if (edge?.waiting_ms >= LONG_WAIT_MS) {
+    const title = `${edge.waiter} has waited ${duration(edge.waiting_ms)} for ${edge.lock}`;
+    const next = `It is blocked by ${edge.holder}. Check whether that client is stuck.`;
+    yield problem("warn", title, next, link("locks", edge.lock));
+  }
+}

@@ -1,0 +1,69 @@
+"""Chromium, a cluster with one token for each role, and a page that is signed in to it."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from hashlib import sha256
+
+import pytest
+from cluster_process import Cluster
+from console_page import TOKENS, Console
+
+from dss.client.sync import connect
+
+
+@pytest.fixture(scope="session")
+def browser():
+    from playwright.sync_api import expect, sync_playwright
+
+    expect.set_options(timeout=30_000)
+    with sync_playwright() as playwright:
+        chromium = playwright.chromium.launch(executable_path=shutil.which("chromium"))
+        yield chromium
+        chromium.close()
+
+
+@pytest.fixture(scope="session")
+def cluster(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("console")
+    tokens = [
+        {"name": f"{role}-1", "role": role, "sha256": sha256(token.encode()).hexdigest()}
+        for role, token in TOKENS.items()
+    ]
+    (folder / "tokens.json").write_text(json.dumps(tokens))
+    env = {"AUTH_TOKENS_FILE": str(folder / "tokens.json"), "DSS_TOKEN": TOKENS["admin"]}
+    started = Cluster(folder / "data", env=env)
+    try:
+        started.start()
+        yield started
+    finally:
+        started.stop()
+
+
+@pytest.fixture
+def new_client(cluster):
+    clients = []
+
+    def create(name):
+        clients.append(connect(cluster.endpoints(), token=TOKENS["client"], name=name))
+        return clients[-1]
+
+    yield create
+    for client in clients:
+        client.close()
+
+
+@pytest.fixture
+def client(new_client):
+    return new_client("shop")
+
+
+@pytest.fixture
+def console(browser, cluster):
+    """A console on a cache node. The test fails if the page breaks a rule of `Console.check`."""
+    context = browser.new_context()
+    opened = Console(context.new_page(), cluster.url("cache-1"))
+    yield opened
+    opened.check()
+    context.close()

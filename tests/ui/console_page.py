@@ -1,0 +1,54 @@
+"""The console in a browser tab, with the steps that many tests share."""
+
+from __future__ import annotations
+
+TOKENS = {role: f"{role}-0123456789abcdef0123456789" for role in ("viewer", "client", "admin")}
+HTML = "<img src=x onerror=alert(1)>&amp;\"'#?%"
+
+
+class Console:
+    def __init__(self, page, url):
+        self.page = page
+        self.url = url
+        self._errors = []
+        self._requested = []
+        page.on("pageerror", lambda error: self._errors.append(error.stack))
+        page.on("console", self._on_log)
+        page.on("request", lambda request: self._requested.append(request.url))
+
+    def _on_log(self, message):
+        if message.type == "error" and not message.text.startswith("Failed to load resource"):
+            self._errors.append(message.text)
+
+    def open(self, route="", role="admin"):
+        self.page.goto(f"{self.url}/ui/#/{route}")
+        if role:
+            self.sign_in(TOKENS[role])
+        return self.page
+
+    def sign_in(self, token):
+        self.page.get_by_label("Token").fill(token)
+        self.page.keyboard.press("Enter")
+
+    def card(self, title):
+        return self.page.get_by_role("region", name=title, exact=True)
+
+    def button(self, name, within=None):
+        return (within or self.page).get_by_role("button", name=name, exact=True)
+
+    def confirm(self, name, within=None, text=None):
+        """Click a button, type `text` into its dialog, and confirm."""
+        self.button(name, within).click()
+        dialog = self.page.get_by_role("dialog")
+        if text is not None:
+            dialog.get_by_role("textbox").fill(text)
+        self.button(name, dialog).click()
+        dialog.wait_for(state="detached")
+
+    def check(self):
+        """Check for script errors, CSP violations, tokens in URLs and HTML from user text."""
+        assert self._errors == []
+        assert self.page.locator("img[src=x]").count() == 0
+        for url in self._requested:
+            assert url.startswith(self.url)
+            assert not any(token in url for token in TOKENS.values())
