@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 import pytest
+from cluster_process import request
 from fault_backlog import MESSAGES_PER_MIB, Backlog
 from fault_cluster import FaultCluster
 from fault_disk import payload_bytes
@@ -104,4 +105,56 @@ def test_upgrade_rollback_and_level_raise__payloads_move_to_files_and_keep_their
             cluster.kill(name)
         cluster.start()
         backlog.drain()
+    assert not any("Traceback" in line for lines in cluster.logs.values() for line in lines)
+
+
+def test_one_upgraded_node__browses_for_itself_and_for_the_released_ones(
+    released: Path, tmp_path: Path
+) -> None:
+    old = {"PYTHONPATH": str(released), "FEATURE_LEVEL_MAX": "newest"}
+    cluster = FaultCluster(tmp_path / "data", 3, role="queue", env=old | {"PARTITIONS": "6"})
+
+    def call(node: int, path: str, body: object = None, method: str = "") -> dict:
+        url = f"{cluster.urls('queue')[node]}/v1/{path}"
+        reply = request(method or ("GET" if body is None else "POST"), url, body)
+        assert reply.status < 300, reply.body
+        return reply.body
+
+    def leaders() -> set[str]:
+        return {row["leader"] for row in call(0, "partitions?detail=true")["items"]}
+
+    with contextlib.ExitStack() as stack:
+        stack.callback(cluster.stop)
+        cluster.start()
+        cluster.until(lambda: levels(cluster) == {RELEASED_LEVEL}, "the feature level rises")
+        upgraded, *older = cluster.names("queue")
+        cluster.kill(upgraded)
+        cluster.env_of(upgraded)["PYTHONPATH"] = str(ROOT / "nodes")
+        cluster.start_node(upgraded)
+        cluster.wait_ready()
+        cluster.until(lambda: leaders() == {upgraded, *older}, "every node leads a partition", 60)
+        call(0, "queues/jobs", {}, "PUT")
+        call(
+            0, "queues/jobs/messages", {"messages": [{"body": n, "key": str(n)} for n in range(30)]}
+        )
+        for number in range(20):
+            [taken] = call(0, "queues/jobs/receive", {"wait_ms": 20_000})["messages"]
+            reason = f"order {number} not found"
+            call(0, "queues/jobs/reject", {"receipt": taken["receipt"], "reason": reason})
+        for node in range(3):
+            assert len(call(node, "queues/jobs/dead")["items"]) == 20
+            assert len(call(node, "queues/jobs/messages?limit=99")["items"]) == 10
+            assert call(node, "queues/jobs/stats")["dead"] == 20
+        [item] = call(0, "queues?sort=age&limit=5")["items"]
+        assert (item["ready"], item["oldest_ready_age_ms"] is None) == (10, False)
+        assert call(0, "queues/jobs/consumers")["missing_nodes"] == older
+
+        def whole_group() -> list[dict]:  # The upgraded node reads some partitions as a follower.
+            groups = call(0, "queues/jobs/dead/reasons")["items"]
+            return [group for group in groups if group["count"] == 20]
+
+        cluster.until(whole_group, "the upgraded node has all dead letters")
+        assert call(0, "queues/jobs/dead/redrive", {"match": whole_group()[0]["match"]}) == {
+            "count": 20
+        }
     assert not any("Traceback" in line for lines in cluster.logs.values() for line in lines)

@@ -34,10 +34,9 @@ def counts(queue: Queue) -> dict[str, int]:
 
 
 def stats(queue: Queue) -> dict[str, int]:
-    """Return the queue's message counts and counters, plus two times if they apply.
+    """Return the queue's message counts, plus `oldest_ms`: when its oldest message was sent.
 
-    `oldest_ms` is when its oldest message was sent. `ready_since_ms` is since when its oldest
-    visible message has waited.
+    `oldest_ms` is omitted if the queue is empty.
     """
     counters = queue.counters
     found = {field: getattr(counters, field) for field in Counters.__struct_fields__}
@@ -45,8 +44,6 @@ def stats(queue: Queue) -> dict[str, int]:
     oldest = next(queue.messages.in_order(), None)
     if oldest is not None:
         found["oldest_ms"] = oldest.sent_ms
-        if (since_ms := queue.ready_since_ms()) is not None:
-            found["ready_since_ms"] = since_ms
     return found
 
 

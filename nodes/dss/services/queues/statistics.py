@@ -26,8 +26,7 @@ _Figures = dict[int, dict[str, int]]
 """One statistic, by partition and queue. A queue without messages is omitted."""
 
 _SUMMED: Final = (*STATES, "bytes", *Counters.__struct_fields__)
-_AGES: Final = {"oldest_age_ms": "oldest_ms", "oldest_ready_age_ms": "ready_since_ms"}
-"""Each statistic that is an age, with the time from which a partition measures it."""
+_AGES: Final = ("oldest_age_ms", "oldest_ready_age_ms")
 _encode = msgspec.msgpack.Encoder().encode
 _decode_names = msgspec.msgpack.Decoder(list[str]).decode
 _decode_stats = msgspec.msgpack.Decoder(_ByPartition).decode
@@ -88,8 +87,9 @@ class Statistics:
             machine, part = self._partitions.machines[partition], found.setdefault(partition, {})
             for name in filter(machine.was_used, names):
                 stats = part[name] = machine.stats(name) or {}
-                for age, time in _AGES.items():
-                    if (since_ms := stats.pop(time, None)) is not None:
+                times_ms = stats.pop("oldest_ms", None), machine.ready_since_ms(name)
+                for age, since_ms in zip(_AGES, times_ms, strict=True):
+                    if since_ms is not None:
                         stats[age] = max(0, self._partitions.log_ms(partition) - since_ms)
         return found
 
