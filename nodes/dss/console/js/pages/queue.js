@@ -24,6 +24,10 @@ import { DeadLetters } from "./dead_letters.js";
 import { Messages } from "./messages.js";
 import { withRates } from "./queues.js";
 
+const TABS = new Map([
+  ["messages", Messages],
+  ["dead", DeadLetters],
+]);
 const CONSUMERS = [
   ["Client", ({ name }) => name || muted("unnamed")],
   ["Address", ({ address }) => address, "wide"],
@@ -51,7 +55,7 @@ export function Queue({ name, parameters }) {
     settings?.ordered && badge("Ordered"),
   ];
   const page = (queue) => {
-    const Tab = { messages: Messages, dead: DeadLetters }[parameters.tab] ?? Summary;
+    const Tab = TABS.get(parameters.tab) ?? Summary;
     const tabs = [
       [null, "Summary"],
       ["messages", "Messages"],
