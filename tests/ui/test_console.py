@@ -147,7 +147,13 @@ def test_dead_letter_queue__is_shown_and_redriven_from_the_original_queue(consol
     console.open("queues/moved?tab=dead")
     expect(console.card("Dead letters")).to_contain_text("no such user")
     console.button("Redrive").click()
-    assert [message.body for message in queue.receive(wait=30)] == [1]
+    (message,) = queue.receive(wait=30)
+    assert message.body == 1
+    expect(console.card("Dead letters")).to_contain_text("No dead letters")
+    queue.reject(message)
+    console.page.get_by_role("checkbox").check()
+    console.confirm("Delete selected")
+    assert client.queue("graveyard").peek() == []
 
 
 def test_queue__is_sent_to_browsed_paused_and_purged(console, client):

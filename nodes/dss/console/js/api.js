@@ -4,6 +4,7 @@ import { useEffect, useState } from "./preact.js";
 
 export const POLL_MS = 3000;
 const READ_TIMEOUT_MS = 12000;
+const EMPTY_PAGES_MAX = 20;
 const TOKEN_KEY = "dss-token";
 
 /** Emits `refresh` when the data may have changed, and `unauthenticated` for a 401 response. */
@@ -86,6 +87,18 @@ export const locks = client("roles/lock");
 export const queues = client("roles/queue");
 export const cache = client("roles/cache");
 export const node = (id) => client(path`nodes/${id}`);
+
+/**
+ * Returns the first page from `cursor` on whose list `field` is not empty. A filtered listing
+ * searches in bounded steps, so it can return empty pages before its end.
+ */
+export async function firstFilledPage(load, cursor, field = "items") {
+  let page = await load(cursor);
+  for (let more = EMPTY_PAGES_MAX; more && page.next && !page[field].length; more--) {
+    page = await load(page.next);
+  }
+  return page;
+}
 
 /** Calls `load` for each node, and returns `{...node, data, error}` for each. */
 export function fromEach(nodes, load) {

@@ -119,7 +119,7 @@ def _matching(failures: Failures, block: Block, wanted: Filter) -> tuple[Sequenc
     if not block.has(FAILURE):
         return range(len(block) if wanted.accepts(failures, 0) else 0), 1
     column = block.transient_column(FAILURE)
-    distinct = set(column)
+    distinct = dict.fromkeys(column)
     accepted = {each for each in distinct if wanted.accepts(failures, each)}
     rows = compress(range(len(block)), map(accepted.__contains__, column)) if accepted else ()
     return list(rows), UNPACK_EFFORT + len(distinct)

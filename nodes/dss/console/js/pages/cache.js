@@ -1,7 +1,7 @@
 // The cache: its counters, its keys, and one key's state on each node.
 
 import { Action } from "../actions.js";
-import { cache, fromEach, parseJson, usePoll } from "../api.js";
+import { cache, firstFilledPage, fromEach, parseJson, usePoll } from "../api.js";
 import { ClusterContext, withRole } from "../cluster.js";
 import {
   badge,
@@ -22,7 +22,6 @@ import { bytes, list, number, percent, plural, shorten, sum } from "../format.js
 import { html, useContext } from "../preact.js";
 
 const PAGE_SIZE = 50;
-const REQUESTS_PER_PAGE = 20;
 /** Keys and values come from the backing store, so they are read less often. */
 const STORE_POLL_MS = 15000;
 const VALUE_CHARACTERS_MAX = 20000;
@@ -35,14 +34,9 @@ const MESI = {
 
 const hitRatio = ({ hits, misses }) => percent(hits + misses ? hits / (hits + misses) : null);
 
-/** Returns a page of keys. The API may return empty pages before the end, which this skips. */
-async function loadKeys(prefix, cursor) {
-  let page = { keys: [], next: cursor };
-  for (let requests = 0; requests < REQUESTS_PER_PAGE; requests++) {
-    page = await cache.get("cache:keys", { prefix, after: page.next, limit: PAGE_SIZE });
-    if (page.keys.length || !page.next) break;
-  }
-  return page;
+function loadKeys(prefix, cursor) {
+  const load = (after) => cache.get("cache:keys", { prefix, after, limit: PAGE_SIZE });
+  return firstFilledPage(load, cursor, "keys");
 }
 
 function deleteKey(key) {

@@ -1,7 +1,7 @@
 // A queue's dead letters: grouped by reason, and listed for redrive or deletion.
 
 import { Action } from "../actions.js";
-import { path, queues, usePoll } from "../api.js";
+import { firstFilledPage, path, queues, usePoll } from "../api.js";
 import {
   badge,
   Card,
@@ -39,12 +39,19 @@ export function DeadLetters({
   const isFiltered = [reason, cause, contains, group].some((value) => value != null);
   const groups = usePoll(() => queues.get(`${route}/dead/reasons`, scope), [route, scope]);
   const query = { ...match, cursor, ...PAGE };
-  const poll = usePoll(() => queues.get(`${route}/dead`, query), [route, query]);
+  const load = (from) => queues.get(`${route}/dead`, { ...query, cursor: from });
+  const poll = usePoll(() => firstFilledPage(load, cursor), [route, query]);
   const [selected, setSelected] = useState([]);
   const ids = selected.filter((id) => poll.data?.items.some((letter) => letter.id === id));
 
   const run = (operation, body) => async () => {
-    const { count } = await queues.post(`${route}/dead/${operation}`, body);
+    // In a dead-letter queue they are ordinary messages, which are deleted by id with `withdraw`.
+    const withdraws = operation === "drop" && body.ids && scope.source;
+    const result = await queues.post(
+      `${route}/${withdraws ? "withdraw" : `dead/${operation}`}`,
+      body,
+    );
+    const count = result.count ?? result.results.filter(({ ok }) => ok).length;
     return `${operation === "drop" ? "Deleted" : "Redrove"} ${plural(count, "dead letter")}`;
   };
   const redrive = (label, what, body) => {

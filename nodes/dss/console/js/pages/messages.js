@@ -1,6 +1,6 @@
 // Browses a queue's messages without receiving them.
 
-import { queues, usePoll } from "../api.js";
+import { firstFilledPage, queues, usePoll } from "../api.js";
 import { badge, Card, Choice, Empty, Facts, Loaded, Pager, Table } from "../components.js";
 import { ago, bytes, duration, shorten } from "../format.js";
 import { html, useState } from "../preact.js";
@@ -46,7 +46,8 @@ export function MessageTable({ items, before = [], after, empty }) {
 
 export function Messages({ queue: { route }, parameters: { state, cursor } }) {
   const query = { state, cursor, ...PAGE };
-  const poll = usePoll(() => queues.get(`${route}/messages`, query), [query]);
+  const load = (from) => queues.get(`${route}/messages`, { ...query, cursor: from });
+  const poll = usePoll(() => firstFilledPage(load, cursor), [query]);
   const columns = [
     ["State", (one) => (one.gone ? badge("Gone") : badge(STATES[one.state], "info"))],
     ["Attempts", ({ tries }) => tries, "number wide"],
