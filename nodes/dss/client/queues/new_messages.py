@@ -49,7 +49,10 @@ class NewMessage(_Body, frozen=True, kw_only=True):
 
     def arguments(self) -> dict[str, Any]:
         """Return the message as request arguments. Raise what `Queue.send` raises for bad input."""
-        return message_arguments(*msgspec.structs.astuple(self))
+        return message_arguments(
+            self.body, self.key, self.delay, self.at, self.ttl, self.priority, self.dedup_id,
+            self.headers,
+        )  # fmt: skip
 
 
 _NOT_JSON: Final = (*_BYTES, NewMessage)
