@@ -170,6 +170,7 @@ class _Cluster:
             self._screen.success(f"all nodes stopped  {time.monotonic() - began:.1f} s")
 
     async def _watch_stop_requests(self) -> None:
+        # `dss down` writes a file from another process, so there is no event to wait for.
         while not self._data.stop_requested():  # noqa: ASYNC110
             await asyncio.sleep(_STOP_POLL_INTERVAL_S)
         self._stop.set()

@@ -43,7 +43,7 @@ export function Lock({ name }) {
   const confirm = {
     title: `Force-release ${name}?`,
     text:
-      "Whoever holds the lock at that moment loses it, and the next waiter gets it. The holder " +
+      "The current holder loses the lock, and the next waiter gets it. The former holder " +
       "may still be working: only a fencing token keeps it from writing.",
     fields: field("Reason, for the lock's history", "reason", { required: true, maxlength: 200 }),
   };
