@@ -8,6 +8,7 @@ request by the viewer's own token.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -26,6 +27,14 @@ CONSOLE_HEADER: Final = "DSS-Console"
 open console does not look like client traffic.
 """
 
+_FORWARDED: Final = re.compile(
+    r"(locks|queues|cache)(/.*|:(?!stream$|events$)[a-z-]+)?"
+    r"|cluster|node|ring|partitions|raft/events",
+    re.DOTALL,
+)
+"""The routes under `/v1/` that the console uses. An Ingress that exposes `/ui` must not expose
+membership changes and backups with it.
+"""
 _CONNECT_S: Final = 1.0
 _READ_TIMEOUT: Final = aiohttp.ClientTimeout(
     connect=_CONNECT_S, sock_read=CONSOLE_READ_MS_MAX / 1_000
@@ -60,8 +69,10 @@ class ConsoleProxy:
         self._in_flight = 0
 
     async def forward(self, request: web.Request) -> web.StreamResponse:
-        if request.match_info["rest"].endswith((":stream", ":events")):
-            raise Invalid("the console's proxy does not forward streams: connect to the node")
+        if not _FORWARDED.fullmatch(request.match_info["rest"]):
+            raise Invalid(
+                "the console does not forward streams or administration routes: connect to the node"
+            )
         members = self._members(request.match_info["kind"], request.match_info["target"])
         if self._in_flight >= CONSOLE_REQUESTS_MAX:
             raise Overloaded(

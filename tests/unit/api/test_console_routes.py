@@ -108,9 +108,13 @@ def test_request__keeps_its_path_body_and_token_but_no_other_credentials():
         ("GET", "nodes/127.0.0.1/v1/node", 404),
         ("GET", "nodes/queue-2/metrics", 404),
         ("GET", "nodes/queue-2/v1/queues:stream", 422),
+        ("GET", "nodes/queue-2/v1/queues/audit:events", 200),
+        ("GET", "nodes/queue-2/v1/raft/groups/1/state", 422),
+        ("POST", "nodes/queue-2/v1/raft/members", 422),
+        ("POST", "nodes/queue-2/v1/queue-nodes", 422),
     ],
 )
-def test_only_members_are_reached__and_only_reads_are_retried(method, path, status):
+def test_forwarding__has_fixed_routes_and_members_and_retries_only_reads(method, path, status):
     async def scenario():
         async with node(disconnect, echo) as http:
             assert (await http.request(method, f"/ui/api/{path}")).status == status

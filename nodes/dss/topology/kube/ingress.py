@@ -1,8 +1,7 @@
 """Render the Ingress that exposes the lock, queue and cache APIs under one host name.
 
 The prefix `/v1/locks` does not match `/v1/locks:stream`, so each route with a colon needs its own
-path. Per-node admin routes (/v1/raft/…) are not listed: they are reachable only through the
-console, which forwards a request to a named node.
+path. Per-node admin routes (/v1/raft/…) are not listed.
 """
 
 from __future__ import annotations
