@@ -8,6 +8,7 @@ Run with `python -m bench` or `python -m bench.<module>`:
 * `caches`: the cache beside redis-py, memcached and cachebox (`make bench-cache`)
 * `streams`: the raw stream protocol beside HTTP, for queues and the cache
 * `cache_memory`: the resident memory of full cache nodes
+* `console`: the CPU cost and the load times of the web console
 * `queue_membership`: message latency while queue nodes are added, removed and replaced
 
 Supporting modules:

@@ -134,7 +134,7 @@ async def _dss(
     cluster = Cluster(folder)
     stack.callback(cluster.stop)
     with console.status("starting dss up"):
-        await cluster.ready(only)
+        await cluster.ready()
     idle_pids["dss"] = cluster.nodes()
     workloads: list[Workload] = []
     if "locks" in only:

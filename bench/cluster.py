@@ -51,13 +51,9 @@ class Cluster:
             folder / "dss-up.log",
         )
 
-    async def ready(self, only: list[str]) -> None:
-        """Wait until the nodes needed by the benchmarks in `only` are ready."""
-        urls = list(self.lock)
-        if {"queues", "idle"} & set(only):
-            urls += self.queue
-        if {"cache", "idle"} & set(only):
-            urls += self.cache
+    async def ready(self) -> None:
+        """Wait for all nodes, since even an unused one skews the results if it keeps restarting."""
+        urls = [*self.lock, *self.queue, *self.cache]
         await wait_ready([f"{url}/readyz" for url in urls], self.up)
 
     def nodes(self) -> dict[str, int]:

@@ -28,7 +28,7 @@ class Servers:
         return ",".join(self._cluster.queue)
 
     async def ready(self) -> None:
-        await self._cluster.ready(["queues"])
+        await self._cluster.ready()
 
     async def create(self, load: Load) -> None:
         async with connect(self.address) as client:

@@ -97,7 +97,7 @@ async def run(seconds: float, rounds: int) -> None:
         cluster = Cluster(folder)
         stack.callback(cluster.stop)
         with console.status("starting dss up"):
-            await cluster.ready(["queues", "cache"])
+            await cluster.ready()
         queues, cache = HttpQueues(http, cluster.queue, 1), HttpCache(http, cluster.cache[0])
         stream_queues, stream_cache = StreamQueues(cluster.queue), StreamCache(cluster.cache[0])
         stack.push_async_callback(stream_queues.close)
