@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import logging
 import os
+import subprocess
 from collections.abc import Generator, Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-PROCESSES = Path(__file__).parent / "processes"
+ROOT = Path(__file__).parents[1]
+PROCESSES = ROOT / "tests/processes"
+RELEASED = "5f3ce5a"
 WORKERS_MAX = 8
 """Each worker collects all tests and reserves a block of ports, so more workers gain nothing."""
 
@@ -66,3 +69,13 @@ def restore_log_levels() -> Iterator[None]:
     yield
     for logger, level in levels.items():
         logger.setLevel(level)
+
+
+@pytest.fixture
+def released(tmp_path: Path) -> Path:
+    """Return a directory with the released `dss` package, taken from the repository's history."""
+    packed = subprocess.run(["git", "-C", ROOT, "archive", RELEASED, "nodes"], capture_output=True)
+    if packed.returncode:
+        pytest.skip(f"the repository has no commit {RELEASED}: fetch its whole history")
+    subprocess.run(["tar", "-x", "-C", tmp_path], input=packed.stdout, check=True)
+    return tmp_path / "nodes"

@@ -28,6 +28,7 @@ from compose_stack import (
     services,
     taken_ports,
 )
+from console_check import check_console
 from grafana_schema import check_grafana_files
 from http_requests import http
 from waiting import wait_until
@@ -198,6 +199,11 @@ def test_cached_value__written_on_one_node_read_on_the_other_from_redis(stack: S
         "exec", "-T", "redis", "sh", "-c", 'REDISCLI_AUTH="$REDIS_PASSWORD" redis-cli dbsize'
     )
     assert int(count) > 0
+
+
+@pytest.mark.smoke
+def test_console__one_published_port_reaches_every_node(stack: Stack) -> None:
+    check_console(lambda path: http("GET", CACHE[0] + path))
 
 
 @pytest.mark.smoke

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import signal
-import subprocess
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -21,23 +20,12 @@ from dss.base.limits import MIB
 pytestmark = pytest.mark.faults
 
 ROOT = Path(__file__).parents[2]
-RELEASED = "5f3ce5a"
 RELEASED_LEVEL = 3
 PARTITIONS = 6
 BACKLOG_MIB = 150
 """The release keeps all payloads in memory, and a default cluster of it holds about 200 MB."""
 STEP = 2 * MESSAGES_PER_MIB
 """How many messages are sent and consumed while a node is down, and again after its restart."""
-
-
-@pytest.fixture
-def released(tmp_path: Path) -> Path:
-    """Return a directory with the released `dss` package, taken from the repository's history."""
-    packed = subprocess.run(["git", "-C", ROOT, "archive", RELEASED, "nodes"], capture_output=True)
-    if packed.returncode:
-        pytest.skip(f"the repository has no commit {RELEASED}: fetch its whole history")
-    subprocess.run(["tar", "-x", "-C", tmp_path], input=packed.stdout, check=True)
-    return tmp_path / "nodes"
 
 
 def roll_out(cluster: FaultCluster, backlog: Backlog, env: Mapping[str, str]) -> None:

@@ -60,10 +60,21 @@ def client(new_client):
 
 
 @pytest.fixture
-def console(browser, cluster):
-    """A console on a cache node. The test fails if the page breaks a rule of `Console.check`."""
+def new_console(browser):
+    """Creates a console for a node's URL. The test fails if a page fails `Console.check`."""
     context = browser.new_context()
-    opened = Console(context.new_page(), cluster.url("cache-1"))
-    yield opened
-    opened.check()
+    consoles = []
+
+    def create(url):
+        consoles.append(Console(context.new_page(), url))
+        return consoles[-1]
+
+    yield create
+    for console in consoles:
+        console.check()
     context.close()
+
+
+@pytest.fixture
+def console(new_console, cluster):
+    return new_console(cluster.url("cache-1"))

@@ -6,6 +6,12 @@ TOKENS = {role: f"{role}-0123456789abcdef0123456789" for role in ("viewer", "cli
 HTML = "<img src=x onerror=alert(1)>&amp;\"'#?%"
 
 
+def expect(locator):
+    from playwright import sync_api  # `make test` collects this file without the ui extra.
+
+    return sync_api.expect(locator)
+
+
 class Console:
     def __init__(self, page, url):
         self.page = page

@@ -11,16 +11,10 @@ from urllib.parse import quote
 
 import pytest
 from cluster_process import Cluster, request
-from console_page import HTML, TOKENS
+from console_page import HTML, TOKENS, expect
 from waiting import wait_until
 
 pytestmark = pytest.mark.ui
-
-
-def expect(locator):
-    from playwright import sync_api  # `make test` collects this file without the ui extra.
-
-    return sync_api.expect(locator)
 
 
 def queue_with_dead_letters(client, name, reasons):
@@ -244,12 +238,12 @@ def test_serving_node_that_is_killed__is_reported_until_it_is_back(console, clus
     expect(page.get_by_text("All nodes healthy")).to_be_visible()
 
 
-def test_split_vote__is_visible_on_the_timeline(console, tmp_path):
+def test_split_vote__is_visible_on_the_timeline(new_console, tmp_path):
     env = {"ALLOW_TEST_MODE": "1", "TEST_MODE": "split-vote"}
     split = Cluster(tmp_path, (3, 1, 1), env)
     try:
         split.start(wait=False)
-        console.url = split.url("lock-1")
+        console = new_console(split.url("lock-1"))
         wait_until("the node is up", lambda: request("GET", f"{console.url}/healthz")[0], 90)
         page = console.open("raft", None)
         expect(page.get_by_role("alert")).to_contain_text("The vote is split")

@@ -17,6 +17,7 @@ from typing import Any
 import aiohttp
 import msgspec
 import pytest
+from console_check import check_console
 from e2e_dss import HOST, NAMESPACE, Cluster, retry_until_ok
 from e2e_faults import require_env
 from e2e_kubectl import ROOT, log
@@ -76,6 +77,12 @@ def test_paths__internal_routes_are_not_exposed(ingress: str) -> None:
     for path in ("/metrics", "/v1/raft/status", "/v1/raft/backoff"):
         assert http("GET", ingress + path, host=HOST).status == 404, path
     assert http("GET", f"{ingress}/v1/locks", host=HOST).status == 401
+
+
+@pytest.mark.smoke
+def test_console__reaches_every_node(demo: Cluster, ingress: str) -> None:
+    token = demo.token("client")
+    check_console(lambda path: http("GET", ingress + path, host=HOST, token=token))
 
 
 def test_long_polls_and_idle_streams__outlive_the_controllers_timeouts(

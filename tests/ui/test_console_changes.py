@@ -1,0 +1,55 @@
+"""The web console while a cluster is scaled or upgraded."""
+
+from __future__ import annotations
+
+import pytest
+from console_page import expect
+from fault_cluster import FaultCluster
+from fault_growing_cluster import GrowingCluster
+
+from dss.client.sync import connect
+
+pytestmark = pytest.mark.ui
+
+
+def test_new_queue_node__its_moves_are_shown_until_they_finish(new_console, tmp_path, request):
+    cluster = GrowingCluster(tmp_path, {})
+    request.addfinalizer(cluster.stop)
+    cluster.start()
+    cluster.grow(4)
+    cluster.isolate(["queue-4"])  # so that the moves cannot finish
+    cluster.members("add", "queue-4", "--wait", "0", expect=75)
+    console = new_console(cluster.url("queue-1"))
+    page = console.open("queues?tab=ring", None)
+    expect(console.card("Moves in progress")).to_contain_text("queue-4")
+    expect(page.locator(".ring .moving").first).to_be_visible()
+    cluster.heal()
+    cluster.until(cluster.settled, "all replicas are in place", 60)
+    expect(console.card("Moves in progress")).to_contain_text("No partition is moving")
+    expect(page.locator(".ring .tokens")).to_have_count(4)
+
+
+def test_one_upgraded_node__names_the_older_ones_and_shows_their_data(
+    new_console, released, tmp_path, request
+):
+    old = {"PYTHONPATH": str(released), "PARTITIONS": "6"}
+    cluster = FaultCluster(tmp_path / "data", 3, role="queue", env=old)
+    request.addfinalizer(cluster.stop)
+    del cluster.env_of("queue-3")["PYTHONPATH"]
+    cluster.start()
+    console = new_console(cluster.url("queue-3"))
+    with connect(cluster.endpoints(), name="importer") as client, client.lock("orders"):
+        client.queue("mails").create()
+        client.queue("mails").send("hello")
+        console.open("overview", None)
+        expect(console.card("Nodes").get_by_text("Older release")).to_have_count(3)
+        for route, card, text in (
+            ("locks", "Held locks", "importer"),
+            ("locks/orders", "Holders", "importer"),
+            ("queues", "All queues", "mails"),
+            ("queues/mails?tab=messages", "Messages", "hello"),
+            ("queues?tab=ring", "Partitions", "queue-1"),
+            ("raft?group=16", "Timeline", "queue-3"),
+        ):
+            console.open(route, None)
+            expect(console.card(card)).to_contain_text(text)
