@@ -7,6 +7,7 @@ repeat the action.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final
@@ -108,6 +109,7 @@ class Remediator:
         self._emit = emit
         self._count = count
         self._window = SampleWindow(Policy().window_ms)
+        self._members: list[str] = []
         self._idle_reason = ""
         self.record = Record()
         self.record_error = ""
@@ -141,7 +143,7 @@ class Remediator:
 
         `volatile` holds the members that have no PVC, and so would lose their data in a restart.
         """
-        members = sorted(statuses)
+        members = self._members = sorted(statuses)
         if self._window.window_ms != policy.window_ms:
             self._window = SampleWindow(policy.window_ms)
         self._window.retain(members)
@@ -193,6 +195,9 @@ class Remediator:
         if reached is not None:
             outcome = await self._execute(action, reached)
             self.record = self.record.finish(outcome)
+            if action.kind == "restart" and outcome == DONE:
+                peers = [target(member) for member in self._members if member != action.member]
+                await asyncio.gather(*(self._report_restart(action, p) for p in peers if p))
             await self._store(self.record)
             if outcome != DONE:
                 reason = REASONS[action.kind] + "Failed"
@@ -225,6 +230,17 @@ class Remediator:
         except NodeError as error:
             return f"backoff failed: {error}"
         return DONE
+
+    async def _report_restart(self, action: Action, peer: Target) -> None:
+        """Add a restart to a peer's Raft events, which the console shows.
+
+        A failure is only logged. A node of an older release lacks the route.
+        """
+        body = action.restart_report("dss-operator")
+        try:
+            await self._nodes.post(peer.address, "/v1/raft/events", peer.token, body)
+        except NodeError as error:
+            log.info("%s: %s did not record the restart: %s", self._cluster, peer.pod, error)
 
     async def _restart(self, target: Target) -> str:
         """Restart the target pod. Return `DONE`, or why it was not restarted.

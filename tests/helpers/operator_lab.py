@@ -59,6 +59,9 @@ class FakeNodes:
         self.post_fault = ""
         self.tokens: set[str] = set()
         self.on_post: Callable[[], None] = lambda: None
+        self.reports: list[tuple[str, str, dict[str, Any]]] = []
+        """The recorded restarts, each with the peer's host and the operator's token."""
+        self.on_report: Callable[[str], None] = lambda host: None
         self.empty: set[str] = set()
         """Members with a new, empty disk."""
         self.removed: set[str] = set()
@@ -124,6 +127,10 @@ class FakeNodes:
         }  # fmt: skip
 
     async def post(self, host: str, path: str, token: str, body: dict[str, Any]) -> None:
+        if path == "/v1/raft/events":
+            self.on_report(host)
+            self.reports.append((host, token, body))
+            return
         self.posts.append((host, body))
         self.on_post()
         if self.post_fault:

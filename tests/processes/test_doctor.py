@@ -237,6 +237,13 @@ def test_split_vote_that_survives_backoff__dss_up_restarts_one_process(
     after = splitting.pids()
     assert {name for name in before if before[name] != after[name]} == {restarted}
     assert all(after.values())
+    for peer in set(splitting.names("lock")) - {restarted}:
+        items = request("GET", f"{splitting.url(peer)}/v1/raft/events").body["items"]
+        restarts = [each for each in items if each["kind"] == "restart"]
+        assert sorted((e["group_id"], e["member"], e["by"], e["caller"]) for e in restarts) == [
+            (group, restarted, "dss doctor --fix", "127.0.0.1") for group in (0, 1)
+        ]
+        assert "split vote" in restarts[0]["reason"]
 
 
 class UnsupervisedNodes:

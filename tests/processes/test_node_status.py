@@ -10,6 +10,7 @@ from waiting import wait_until
 
 from dss.api.cluster import RaftEventList
 from dss.api.node_status import NodeStatus
+from dss.base.limits import RESTART_REASON_CHARS_MAX
 
 pytestmark = pytest.mark.processes
 
@@ -67,3 +68,22 @@ def test_raft_events__are_filtered_by_group_and_time(cluster: Cluster) -> None:
     assert request("GET", f"{url}?group_id=999").body["items"] == []
     refused = request("GET", f"{url}?since_ms=-1")
     assert (refused.status, refused.body["field"]) == (422, "since_ms")
+
+
+def test_restart_report__is_recorded_only_if_it_is_bounded_and_names_a_peer(
+    cluster: Cluster,
+) -> None:
+    url = f"{cluster.url('lock-1')}/v1/raft/events"
+    since_ms = request("GET", url).body["now_ms"]
+    report = {"member": "lock-2", "boot_id": "b1", "by": "a script", "reason": "stuck"}
+    for change, status in (
+        ({"member": "lock-1"}, 404),
+        ({"member": "queue-1"}, 404),
+        ({"reason": "x" * (RESTART_REASON_CHARS_MAX + 1)}, 422),
+        ({"caller": "another token"}, 422),
+        ({}, 200),
+    ):
+        assert request("POST", url, report | change).status == status, change
+    items = request("GET", f"{url}?since_ms={since_ms}&group_id=1").body["items"]
+    [event] = [each for each in items if each["kind"] == "restart"]
+    assert event.items() >= (report | {"caller": "127.0.0.1"}).items()

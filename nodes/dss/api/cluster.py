@@ -9,10 +9,15 @@ import msgspec
 from aiohttp import web
 
 from dss.api.problem import path_name, query_number, read_json, result_response
-from dss.api.routes import Route
+from dss.api.routes import Route, caller_of
 from dss.base.errors import WrongRole
 from dss.base.levels import BASE_LEVEL
-from dss.base.limits import BACKOFF_MS_MAX, NAME_BYTES_MAX
+from dss.base.limits import (
+    BACKOFF_MS_MAX,
+    LABEL_CHARS_MAX,
+    NAME_BYTES_MAX,
+    RESTART_REASON_CHARS_MAX,
+)
 from dss.consensus.admin import RaftAdmin
 from dss.consensus.events import RaftEvent
 from dss.consensus.members import RaftMembers
@@ -99,6 +104,26 @@ class RaftEventList(msgspec.Struct):
     """The Unix time at which the node's process started, in ms."""
     items: list[RaftEvent]
     """The events, oldest first."""
+
+
+class RestartReport(msgspec.Struct, forbid_unknown_fields=True):
+    """A report that a peer of the receiving node has been restarted to end a stuck election."""
+
+    member: Annotated[str, msgspec.Meta(min_length=1, max_length=NAME_BYTES_MAX)]
+    """The id of the restarted node."""
+    boot_id: Annotated[str, msgspec.Meta(min_length=1, max_length=LABEL_CHARS_MAX)]
+    """The `boot_id` of the stopped process, from `GET /v1/raft/status`."""
+    by: Annotated[str, msgspec.Meta(min_length=1, max_length=LABEL_CHARS_MAX)]
+    """The program that restarted the node."""
+    reason: Annotated[str, msgspec.Meta(max_length=RESTART_REASON_CHARS_MAX)]
+    """Why the program restarted the node."""
+
+
+class RestartRecorded(msgspec.Struct):
+    """Confirms that the node has recorded a peer's restart."""
+
+    group_ids: list[int]
+    """The Raft groups that have a new `restart` event: those in which the peer votes."""
 
 
 GroupId = Annotated[int, msgspec.Meta(ge=0)]
@@ -296,6 +321,11 @@ def event_routes(admin: RaftAdmin) -> list[Route]:
         group, since_ms = query_number(request, "group_id"), query_number(request, "since_ms")
         return result_response(200, admin.events(group, since_ms or 0))
 
+    async def record_restart(request: web.Request) -> web.Response:
+        report = await read_json(request, RestartReport)
+        groups = admin.record_restart(**msgspec.structs.asdict(report), caller=caller_of(request))
+        return result_response(200, RestartRecorded(groups))
+
     return [
         Route(
             method="GET", path="/v1/raft/events", handler=events, response=RaftEventList,
@@ -303,7 +333,12 @@ def event_routes(admin: RaftAdmin) -> list[Route]:
                 "group_id": "Only list the events of this Raft group.",
                 "since_ms": "Only list the events after this Unix time, in ms.",
             },
-            summary="List this node's recent role changes, votes, backoffs and starts",
+            summary="List this node's recent role changes, votes, backoffs and restarts",
+        ),
+        Route(
+            method="POST", path="/v1/raft/events", handler=record_restart, errors=(404,),
+            admin=True, request=RestartReport, response=RestartRecorded,
+            summary="Record that a remediation has restarted one of this node's peers",
         ),
     ]  # fmt: skip
 

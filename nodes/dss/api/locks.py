@@ -19,7 +19,7 @@ from dss.api import lock_schemas as schemas
 from dss.api.lock_schemas import read_command
 from dss.api.lock_stream import LockStream
 from dss.api.problem import is_disconnected, path_name, result_response
-from dss.api.routes import CALLER, IS_ADMIN, Route
+from dss.api.routes import IS_ADMIN, Route, caller_of
 from dss.api.stream import session_handler
 from dss.base.errors import Invalid
 from dss.base.limits import LABEL_CHARS_MAX
@@ -170,7 +170,7 @@ class _Handlers:
         The node's log and the lock's history record which caller forced the release.
         """
         name = path_name(request)
-        by = str(request.get(CALLER) or request.remote or "unknown")[:LABEL_CHARS_MAX]
+        by = caller_of(request)
         reason = request.query.get("reason", "")
         if len(reason) > LABEL_CHARS_MAX:
             raise Invalid(f"reason has at most {LABEL_CHARS_MAX} characters")

@@ -8,6 +8,8 @@ from typing import Any, Final
 import msgspec
 from aiohttp import web
 
+from dss.base.limits import LABEL_CHARS_MAX
+
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 CALLER: Final[Any] = web.RequestKey("caller", str) if hasattr(web, "RequestKey") else "caller"
@@ -22,6 +24,11 @@ IS_ADMIN: Final[Any] = web.RequestKey("admin", bool) if hasattr(web, "RequestKey
 """The key under which an aiohttp request stores whether the caller has an admin token. The entry is
 absent if authentication is disabled.
 """
+
+
+def caller_of(request: web.Request) -> str:
+    """Return who sent a request, for an audit record: the token's name, or else the address."""
+    return str(request.get(CALLER) or request.remote or "unknown")[:LABEL_CHARS_MAX]
 
 
 class Route(msgspec.Struct, frozen=True, kw_only=True):

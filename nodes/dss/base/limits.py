@@ -171,6 +171,8 @@ PARTITION_EVENTS_MAX: Final = 32
 """For each Raft group, a node keeps this many changes of leader, and as many candidacies and votes.
 A queue partition keeps fewer, because a node can host hundreds of partitions.
 """
+RESTART_REASON_CHARS_MAX: Final = 512
+"""The reason for a remediation restart is long enough for the diagnosis of a split vote."""
 
 # --- storage ---
 WAL_SEGMENT_BYTES: Final = 16 * MIB

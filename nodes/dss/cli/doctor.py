@@ -213,8 +213,9 @@ class _Doctor:
         self._record = self._record.begin(action, now)
         self._reporter.emit("action", self._describe_action(action), **msgspec.to_builtins(action))
         if action.kind in DISRUPTIVE and not action.dry_run:
-            url = self._nodes.urls[action.member]
-            outcome = self._remediator.execute(action, url)
+            peers = dict(self._nodes.urls)
+            url = peers.pop(action.member)
+            outcome = self._remediator.execute(action, url, list(peers.values()))
             self._record = self._record.finish(outcome)
             self._reporter.emit("outcome", f"{action.kind} of {action.member}: {outcome}")
         return action

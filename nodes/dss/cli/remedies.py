@@ -10,12 +10,14 @@ Compose container that publishes the port.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import shutil
 import signal
 import subprocess
+import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
@@ -71,8 +73,11 @@ class Remediator:
         self._report = report
         self._proc = proc
 
-    def execute(self, action: Action, url: str) -> str:
+    def execute(self, action: Action, url: str, peer_urls: Sequence[str]) -> str:
         """Apply the repair `action` to the node at `url`. Return "done" or the failure's reason.
+
+        Args:
+            peer_urls: the other lock nodes, which record a restart in their Raft events.
 
         Raises:
             Problem: the user's token lacks permission. This is not returned like other failures,
@@ -82,7 +87,7 @@ class Remediator:
             if action.kind == "backoff":
                 self._backoff(action, url)
             else:
-                self._restart(action, url)
+                self._restart(action, url, peer_urls)
         except (_ActionFailed, CliError) as error:
             if isinstance(error, Problem) and error.status in (401, 403):
                 raise
@@ -94,7 +99,7 @@ class Remediator:
         if self._client.post_to(url, "/v1/raft/backoff", body) is None:
             raise _ActionFailed(f"{action.member} is not responding")
 
-    def _restart(self, action: Action, url: str) -> None:
+    def _restart(self, action: Action, url: str, peer_urls: Sequence[str]) -> None:
         member, parts = action.member, urlsplit(url)
         if parts.hostname not in _LOOPBACK or parts.port is None:
             raise _ActionFailed(f"{member} at {url} is not on this machine: restart it manually")
@@ -110,11 +115,29 @@ class Remediator:
         if boot_id != action.boot_id:
             raise _ActionFailed(f"{member} has been restarted since it was diagnosed")
         if process is not None:
-            self._restart_process(member, url, process)
+            self._terminate(member, process)
+            self._notify_peers(action, peer_urls)
+            self._start_after_exit(member, url, process)
         else:
             self._report(f"docker restart {container} ({member})")
             _docker("restart", str(container))
+            self._notify_peers(action, peer_urls)
         self._wait_for_restart(member, url, boot_id)
+
+    def _notify_peers(self, action: Action, peer_urls: Sequence[str]) -> None:
+        """Add a restart to the peers' Raft events, which the console shows.
+
+        The requests run in the background, so that a slow peer cannot delay the restart. Failures
+        are ignored. A node of an older release lacks the route.
+        """
+
+        def notify(url: str) -> None:
+            with contextlib.suppress(CliError):
+                body = action.restart_report("dss doctor --fix")
+                self._client.post_to(url, "/v1/raft/events", body)
+
+        for url in peer_urls:
+            threading.Thread(target=notify, args=(url,), daemon=True).start()
 
     def _boot_id(self, url: str) -> str:
         """Return the id that the node picks at each start, or "" if the node does not respond."""
@@ -165,12 +188,15 @@ class Remediator:
             return False
         return "up" in argv and any("dss" in word for word in argv)
 
-    def _restart_process(self, member: str, url: str, process: _Process) -> None:
+    def _terminate(self, member: str, process: _Process) -> None:
         self._report(f"sending SIGTERM to {member} (pid {process.pid})")
         try:
             os.kill(process.pid, signal.SIGTERM)
         except OSError as error:
             raise _ActionFailed(f"{member} (pid {process.pid}): {error.strerror}") from None
+
+    def _start_after_exit(self, member: str, url: str, process: _Process) -> None:
+        """Wait for a terminated node to exit, and start it unless a supervisor does."""
         deadline = time.monotonic() + _STOP_TIMEOUT_S
         while self._is_running(process.pid):
             if time.monotonic() >= deadline:

@@ -87,6 +87,31 @@ class RaftAdmin:
             "items": items,
         }
 
+    def record_restart(
+        self, member: str, *, boot_id: str, by: str, caller: str, reason: str
+    ) -> list[int]:
+        """Record a peer's remediation restart in each group that it votes in. Return their ids.
+
+        The restart interrupts all of these groups, not only the one whose election was stuck.
+
+        Raises:
+            NotFound: `member` is not another voter in any of this node's groups.
+        """
+        host = self._host
+        assert host is not None, "only lock and queue nodes have this route"
+        shared = [g for g in host.engine.groups.values() if member in g.raft.membership.voters]
+        if member == self._node_id or not shared:
+            raise NotFound(
+                f"{member!r} is not another voter in a Raft group of {self._node_id}: report the "
+                "restart to the restarted node's peers"
+            )
+        for group in shared:
+            host.events.peer_restarted(
+                group.gid, group.raft.term,
+                member=member, boot_id=boot_id, by=by, caller=caller, reason=reason,
+            )  # fmt: skip
+        return sorted(group.gid for group in shared)
+
     def backoff(self, group: int, wait_ms: int | None, boot_id: str | None) -> dict[str, Any]:
         """Make this node abandon its candidacy in `group` and not campaign for `wait_ms`.
 

@@ -3,6 +3,8 @@
 Each Raft group has its own buffers, so a noisy group cannot evict the events of another. Within a
 group, the rounds of an election have their own buffer too. A long split vote therefore evicts only
 its own early rounds, and not the leaders before it or the attempts to resolve it.
+
+A restart erases these buffers, so a remediation restart is recorded by the restarted node's peers.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ from dss.base.limits import PARTITION_EVENTS_MAX, RAFT_EVENTS_MAX
 
 
 class RaftEvent(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
-    """Something that happened to this node's member of one Raft group."""
+    """Something that happened to this node's member of one Raft group, or a peer's restart."""
 
     at_ms: int
     """The Unix time of the event, in ms, by this node's clock."""
@@ -28,7 +30,8 @@ class RaftEvent(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """The id of the Raft group."""
     kind: str
     """`role`: the member's role, term or leader changed. `vote`: it voted for another member.
-    `backoff`: it was asked to stop campaigning. `started`: the node's process started.
+    `backoff`: it was asked to stop campaigning. `started`: the node's process started. `restart`:
+    the operator or `dss doctor --fix` restarted another member.
     """
     term: int
     """The member's Raft term after the event."""
@@ -40,6 +43,14 @@ class RaftEvent(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """The cause of the event, such as `election timeout`."""
     voted_for: str | None = None
     """The candidate that received the member's vote. A candidate votes for itself."""
+    member: str | None = None
+    """For `restart`: the id of the restarted node."""
+    boot_id: str | None = None
+    """For `restart`: the boot id of the stopped process. It is the same in every peer's event."""
+    by: str | None = None
+    """For `restart`: the program that restarted the node."""
+    caller: str | None = None
+    """For `restart`: the name of that program's token or, without tokens, its address."""
 
 
 _Numbered = tuple[int, RaftEvent]
@@ -65,7 +76,7 @@ def _unix_ms() -> int:
 
 
 class RaftEvents:
-    """Records the role changes, votes and backoffs of this node's Raft members.
+    """Records the role changes, votes and backoffs of this node's Raft members, and peer restarts.
 
     Args:
         terms: the term of each Raft group that the node found on disk at its start.
@@ -104,6 +115,16 @@ class RaftEvents:
         """Record that a member was asked not to campaign for `wait_ms`."""
         reason = f"asked not to campaign for {wait_ms} ms"
         event = RaftEvent(self._event_ms(), group, "backoff", term, reason=reason)
+        self._append(self._of(group).milestones, event)
+
+    def peer_restarted(
+        self, group: int, term: int, *, member: str, boot_id: str, by: str, caller: str, reason: str
+    ) -> None:
+        """Record that a remediation has restarted another member of the group."""
+        event = RaftEvent(
+            self._event_ms(), group, "restart", term,
+            reason=reason, member=member, boot_id=boot_id, by=by, caller=caller,
+        )  # fmt: skip
         self._append(self._of(group).milestones, event)
 
     def read(self, groups: Iterable[int], since_ms: int) -> tuple[int, list[RaftEvent]]:

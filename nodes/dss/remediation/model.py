@@ -9,6 +9,8 @@ from typing import Final, Literal
 
 import msgspec
 
+from dss.base.limits import RESTART_REASON_CHARS_MAX
+
 
 class GroupSample(msgspec.Struct, frozen=True, kw_only=True):
     """One member's view of one Raft group, from `GET /v1/raft/status`."""
@@ -125,6 +127,15 @@ class Action(msgspec.Struct, frozen=True, kw_only=True):
     dry_run: bool = False
     message: str = ""
     """A human-readable explanation of the decision."""
+
+    def restart_report(self, by: str) -> dict[str, str]:
+        """Return the body of `POST /v1/raft/events`, which reports this restart to a peer.
+
+        Args:
+            by: the name of the program that has restarted the member.
+        """
+        reason = self.message[:RESTART_REASON_CHARS_MAX]
+        return {"member": self.member, "boot_id": self.boot_id, "by": by, "reason": reason}
 
 
 HISTORY_MAX: Final = 10

@@ -333,6 +333,10 @@ def test_backoff_has_no_effect__candidate_is_evicted_and_history_survives_an_ope
     changed = {name for name, uid in identities(stubborn).items() if pods.get(name) != uid}
     evicted = {f"stubborn-{row['member']}" for row in history if row["action"] == "restart"}
     assert changed == evicted, "exactly the evicted pods are new"
+    for pod in set(pods) - evicted:
+        events = stubborn.forwards("GET", "/v1/raft/events?group_id=1", pod=pod).json["items"]
+        recorded = {(f"stubborn-{e['member']}", e["by"]) for e in events if e["kind"] == "restart"}
+        assert recorded == {(name, "dss-operator") for name in evicted}
     assert remediation_status(stubborn)["restarts"] == len(
         [r for r in history if r["action"] == "restart"]
     )

@@ -6,10 +6,14 @@ import copy
 import json
 from typing import Any
 
+import msgspec
 import pytest
 from fake_api import Killed
 from operator_lab import Lab
 from waiting import run
+
+from dss.api.cluster import RestartReport
+from dss_operator.node_client import NodeError
 
 
 def _stuck(lab: Lab) -> None:
@@ -88,6 +92,33 @@ def test_backoff_does_not_help__eviction_of_that_pod_then_alert_then_nothing() -
     run(scenario())
 
 
+@pytest.mark.parametrize("older", [(), ("lock-1",), ("lock-1", "lock-2")])
+def test_restart__reported_afterwards_to_the_peers_that_have_the_route(older: tuple[str]) -> None:
+    async def scenario() -> None:
+        lab = await _formed()
+
+        def on_report(host: str) -> None:
+            assert lab.api.evictions, "a report must not delay the restart"
+            if host.endswith(older):
+                raise NodeError("answered 404 unknown_route")
+
+        lab.nodes.on_report = on_report
+        _stuck(lab)
+        await _watch(lab, 120, until="RemediationRestart")
+        assert _history(lab)[-1] == ("restart", "lock-3", "done")
+        assert [host for host, _, _ in lab.nodes.reports] == [
+            f"pod:demo-{peer}" for peer in ("lock-1", "lock-2") if peer not in older
+        ]
+        for _, token, body in lab.nodes.reports:
+            report = msgspec.convert(body, RestartReport)
+            assert {token} == lab.nodes.tokens
+            assert (report.member, report.boot_id) == ("lock-3", "lock-3/1")
+            assert report.by == "dss-operator"
+            assert report.reason.startswith("group 0: split vote: ")
+
+    run(scenario())
+
+
 def test_unready_candidate__deleted_with_its_uid_instead_of_evicted() -> None:
     async def scenario() -> None:
         lab = await _formed()
@@ -134,6 +165,7 @@ def test_budget_refuses_the_eviction__recorded_and_not_tried_again() -> None:
         assert "429" in refused[0][2]
         assert sum(call.sub == "eviction" for call in lab.api.calls) == len(refused)
         assert "RemediationRestartFailed" in lab.api.reasons()
+        assert lab.nodes.reports == []
 
     run(scenario())
 

@@ -5,9 +5,10 @@ from __future__ import annotations
 import json
 import os
 import signal
+import socket
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 
 import pytest
 from marks import linux_only
@@ -94,9 +95,12 @@ def no_docker(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, ...]]:
     return asked
 
 
-def carry_out(kind: str, url: str, boot_id: str = "b1", token: str = "t") -> str:
+def carry_out(
+    kind: str, url: str, boot_id: str = "b1", token: str = "t", peers: Sequence[str] = ()
+) -> str:
     action = Action(kind=kind, group_id=1, member="lock-1", boot_id=boot_id)  # type: ignore[arg-type]
-    return Remediator(HttpClient([url], token=token), lambda text: None).execute(action, url)
+    remediator = Remediator(HttpClient([url], token=token), lambda text: None)
+    return remediator.execute(action, url, peers)
 
 
 def test_backoff__is_sent_to_the_diagnosed_process_with_the_token(
@@ -183,6 +187,25 @@ def test_restart_of_the_node__ended_and_started_as_before(
     assert not process.supervised
 
 
+@linux_only
+def test_restart__is_reported_to_a_peer_without_waiting_for_one_that_hangs(
+    stub: Callable[..., Stub], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(remedies, "_OTHER_SUPERVISOR_S", 0)
+    monkeypatch.setattr(remedies, "_RESTART_TIMEOUT_S", 0)
+    monkeypatch.setattr(remedies, "_start", lambda process: None)
+    monkeypatch.setattr("dss.cli.http._DEFAULT_TIMEOUT_S", None)
+    node, peer = stub(), stub("lock-2")
+    with socket.create_server(("127.0.0.1", 0)) as hung:
+        hung_url = f"http://127.0.0.1:{hung.getsockname()[1]}"
+        carry_out("restart", node.url, peers=[hung_url, peer.url])
+    assert node.process.wait(1) == -signal.SIGTERM
+    assert json.loads(peer.stdout.readline()) == {
+        "member": "lock-1", "boot_id": "b1", "by": "dss doctor --fix", "reason": "",
+        "token": "Bearer t",
+    }  # fmt: skip
+
+
 def test_restart_of_one_container__that_one(
     stub: Callable[..., Stub], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -196,7 +219,9 @@ def test_restart_of_one_container__that_one(
 
     monkeypatch.setattr(remedies, "_docker", docker)
     monkeypatch.setattr(remedies, "_RESTART_TIMEOUT_S", 0.1)
-    carry_out("restart", proxy.url)
+    peer = stub("lock-2")
+    carry_out("restart", proxy.url, peers=[peer.url])
+    assert json.loads(peer.stdout.readline())["member"] == "lock-1"
     assert done[-1] == ("restart", "dss-lock-1-1")
     assert proxy.process.poll() is None
 

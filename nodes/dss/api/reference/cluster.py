@@ -155,6 +155,18 @@ OPERATIONS: Final = {
             )
         },
     ),
+    "POST /v1/raft/events": OperationDoc(
+        "A restart erases a node's own events, so the operator and `dss doctor --fix` report it to "
+        "the node's peers. This request restarts nothing.",
+        {200: Reply("The node has recorded the restart.", {"group_ids": [0, 1]})},
+        request={
+            "member": "lock-3",
+            "boot_id": _BOOT_ID,
+            "by": "dss-operator",
+            "reason": "group 1: split vote",
+        },
+        errors={404: "`not_found`: `member` is not another voter in a group of this node."},
+    ),
     "GET /v1/raft/status": OperationDoc(
         "The node responds from its own state, so this also works without a quorum.",
         {

@@ -18,6 +18,12 @@ const RANGES = [
   ["10", "10 s"],
 ];
 const KEY = ["leader", "follower", "candidate", "started", "backoff"];
+const RESTART = "restart series-4";
+const LEGEND = [
+  ...KEY.map((name) => [name, name]),
+  [RESTART, "remediation restart"],
+  ["split", "split vote"],
+];
 
 /** Adds each node's new events to the `previous` ones, which a restarted node has lost. */
 async function loadLanes(nodes, group, previous) {
@@ -46,6 +52,22 @@ function elections(lanes) {
   return terms.filter((one) => one.leader || one.candidates.length).sort((a, b) => b.term - a.term);
 }
 
+/** Returns the remediation restarts, newest first. Each peer of the restarted node reports one. */
+function remediationRestarts(lanes) {
+  const reports = lanes.flatMap(({ events }) => events.filter(({ kind }) => kind === "restart"));
+  const byProcess = Map.groupBy(reports, ({ member, boot_id }) => `${member} ${boot_id}`);
+  return [...byProcess.values()].map(([first]) => first).sort((a, b) => b.at_ms - a.at_ms);
+}
+
+const RESTARTS = [
+  ["Time", ({ at_ms }) => clock(at_ms)],
+  ["Node", ({ member }) => member],
+  ["Restarted by", ({ by, caller }) => html`${by} ${muted(`(${caller})`)}`],
+];
+
+const whyNoEvents = ({ status, message }) =>
+  status === 404 ? "it runs an older release, which records none." : message;
+
 const isSplit = ({ leader, candidates }) => !leader && candidates.length > 1;
 const TERMS = [
   ["Term", ({ term }) => term],
@@ -65,7 +87,7 @@ const TERMS = [
   ],
 ];
 
-function Timeline({ lanes, terms, rangeS }) {
+function Timeline({ lanes, terms, restarts, rangeS }) {
   const end = Math.max(...lanes.map((lane) => lane.until));
   const first = Math.min(end - 10000, ...lanes.flatMap((lane) => lane.events[0]?.at_ms ?? []));
   const start = rangeS > 0 ? end - rangeS * 1000 : first;
@@ -90,8 +112,15 @@ function Timeline({ lanes, terms, rangeS }) {
         <path d=${what === "candidate" ? `M${x(at_ms)} ${y + 5}l6 7-6 7-6-7z` : `M${x(at_ms)} ${y}l-6-10h12z`} />
       </g>`;
     };
+    const restart = ({ at_ms, member, by }) =>
+      member === id &&
+      at_ms >= start &&
+      html`<g class="mark ${RESTART}">
+        <title>restarted by ${by}, at ${clock(at_ms)}</title>
+        <path d="M${x(at_ms) - 3} ${y - 4}h6v32h-6z" />
+      </g>`;
     return html`<text class=${error ? "down" : ""} x="0" y=${y + 16}>${id}</text>
-      ${changes.map(span)}${events.map(mark)}`;
+      ${changes.map(span)}${events.map(mark)}${restarts.map(restart)}`;
   };
   const split = ({ at }) =>
     html`<rect class="split" x=${x(at) - 7} y="0" width="14" height=${height} />`;
@@ -99,14 +128,13 @@ function Timeline({ lanes, terms, rangeS }) {
     const ms = start + share * (end - start);
     return html`<text class="time" x=${x(ms)} y=${height + 14}>${clock(ms)}</text>`;
   };
-  const entry = (name) =>
-    html`<li><i class="swatch ${name}" />${name === "split" ? "split vote" : name}</li>`;
+  const entry = ([ink, text]) => html`<li><i class="swatch ${ink}" />${text}</li>`;
   return html`<div class="scroll diagram">
     <svg class="timeline" viewBox="0 0 1010 ${height + 20}" role="img" aria-label="Roles over time">
       ${terms.filter((one) => isSplit(one) && one.at >= start).map(split)}
       ${lanes.map(lane)}${[0, 0.25, 0.5, 0.75, 1].map(tick)}
     </svg>
-    <ul class="legend">${[...KEY, "split"].map(entry)}</ul>
+    <ul class="legend">${LEGEND.map(entry)}</ul>
   </div>`;
 }
 
@@ -122,6 +150,7 @@ export function Raft({ parameters: { group = "1", range } }) {
   ];
   const page = (lanes) => {
     const terms = elections(lanes);
+    const restarts = remediationRestarts(lanes);
     const down = lanes.filter((lane) => lane.error);
     const stuck = terms.length > 1 && !terms[0].leader && terms.slice(0, 2).some(isSplit);
     const ranges = html`<${Choice} label="Time range" parameter="range" value=${range} options=${RANGES} />`;
@@ -133,10 +162,16 @@ export function Raft({ parameters: { group = "1", range } }) {
         On Kubernetes, the operator resolves it.
       </p>`
       }
-      ${down.map(({ id, error }) => html`<p class="notice">No new events from ${id}: ${error.message}</p>`)}
+      ${down.map(({ id, error }) => html`<p class="notice">No new events from ${id}: ${whyNoEvents(error)}</p>`)}
       <${Card} title="Timeline" note="Each node remembers its events since it started." actions=${ranges}>
-        ${lanes.some((lane) => lane.until) && html`<${Timeline} lanes=${lanes} terms=${terms} rangeS=${Number(range)} />`}
+        ${lanes.some((lane) => lane.until) && html`<${Timeline} lanes=${lanes} terms=${terms} restarts=${restarts} rangeS=${Number(range)} />`}
       <//>
+      ${
+        restarts.length > 0 &&
+        html`<${Card} title="Remediation restarts">
+        <${Table} columns=${RESTARTS} rows=${restarts} detail=${({ reason }) => reason} />
+      <//>`
+      }
       <${Card} title="Elections">
         <${Table} columns=${TERMS} rows=${terms.slice(0, TERMS_SHOWN)} empty=${html`<${Empty} title="No election is recorded" />`} />
       <//>`;
