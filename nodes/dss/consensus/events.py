@@ -92,7 +92,10 @@ class RaftEvents:
         self.started_at_ms = clock_ms()
         self._groups: dict[int, _GroupEvents] = {}
         self._count = 0
+        self._newest_ms = self.started_at_ms
+        """The time of the newest event."""
         self._read_at_ms = 0
+        """The latest time that `read` has returned."""
 
     def role_changed(
         self, group: int, role: str, term: int, leader: str | None, reason: str
@@ -130,9 +133,10 @@ class RaftEvents:
     def read(self, groups: Iterable[int], since_ms: int) -> tuple[int, list[RaftEvent]]:
         """Return the current Unix time, and the events of `groups` after `since_ms`, oldest first.
 
-        A caller that passes the returned time to its next call misses no event.
+        A caller that passes the returned time to its next call gets each event exactly once. If the
+        clock is set back, the returned time pauses until the clock has caught up.
         """
-        self._read_at_ms = self._clock_ms()
+        self._read_at_ms = max(self._clock_ms(), self._newest_ms, self._read_at_ms)
         found: list[_Numbered] = []
         for group in groups:
             events = self._of(group)
@@ -144,9 +148,9 @@ class RaftEvents:
         return self._read_at_ms, [event for _, event in sorted(found, key=itemgetter(0))]
 
     def _event_ms(self) -> int:
-        now_ms = self._clock_ms()
-        # A reader may be about to ask for the events after this very millisecond.
-        return now_ms + 1 if now_ms == self._read_at_ms else now_ms
+        # A reader's next request asks only for the events after `_read_at_ms`.
+        self._newest_ms = max(self._clock_ms(), self._newest_ms, self._read_at_ms + 1)
+        return self._newest_ms
 
     def _of(self, group: int) -> _GroupEvents:
         if group not in self._groups:

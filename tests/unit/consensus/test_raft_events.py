@@ -69,3 +69,17 @@ def test_polling__returns_each_event_once_even_within_one_millisecond():
     events.voted(1, 2, "n3")
     assert [each.kind for each in first] == ["started", "vote", "role"]
     assert [each.voted_for for each in events.read([1], now_ms)[1]] == ["n3"]
+
+
+def test_polling__returns_each_event_once_after_the_clock_is_set_back():
+    now_ms = 5_000
+    events = RaftEvents("n1", {}, lambda: now_ms)
+    events.voted(1, 1, "n2")
+    since_ms, found = 0, []
+    for term in (2, 3, 4):
+        now_ms = 1_000 * term - 1_000
+        for _ in range(2):
+            since_ms, new = events.read([1], since_ms)
+            found += new
+        events.voted(1, term, "n2")
+    assert [each.term for each in found] == [0, 1, 2, 3]
