@@ -8,6 +8,7 @@ clients see.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import heapq
 from collections.abc import Callable, Iterable
 from typing import Any, Final
@@ -36,6 +37,7 @@ from dss.transport.ports import Peer
 LINE_CALL: Final = "cache.line"
 LINE_TIMEOUT_MS: Final = 1_000
 PEEK_CALL: Final = "cache.peek"
+PEEK_COPY_CALL: Final = "cache.peek_copy"
 PEEK_TIMEOUT_MS: Final = 3_000
 COPIES_CALL: Final = "cache.copies"
 COPIES_TIMEOUT_MS: Final = 3_000
@@ -56,6 +58,7 @@ class CacheService(CacheProcess):
         self._transport.on_call(LINE_CALL, self._on_line_call)
         self._transport.on_call(COPIES_CALL, self._on_copies_call)
         self._transport.on_call(PEEK_CALL, self._on_peek_call)
+        self._transport.on_call(PEEK_COPY_CALL, self._on_peek_copy_call)
         await super().start()
 
     def readiness(self) -> str | None:
@@ -217,16 +220,16 @@ class CacheService(CacheProcess):
         )
 
     async def peek(self, key: str) -> CacheResult:
-        """Read `key` from this node's copy or else the backing store, without caching or counting.
+        """Read `key` without caching it or counting a hit or a miss.
 
-        Only the node that serves a key may read it from the backing store.
+        The value comes from this node's copy, the backing store or another node's copy, in that
+        order. Only the node that serves a key may read it from the backing store.
 
         Raises:
             DssError: that node or the backing store is unavailable.
         """
-        now_ms = self._clock_ms()
-        if (line := self._agent.peek(key, now_ms)) is not None:
-            return self._result_at(line, now_ms)
+        if (copy := self._peek_copy(key)) is not None:
+            return copy
         node = self._agent.routes.node_of(self._ring.home(key))
         if node == self.node_id:
             stored = await self._read_store(key)
@@ -236,12 +239,14 @@ class CacheService(CacheProcess):
                     node, PEEK_CALL, key.encode(), PEEK_TIMEOUT_MS
                 )
             except DssError as error:
-                reason = f"{node} serves this key, and could not peek at it: {error.message}"
-                raise Unavailable(reason) from error
+                raise Unavailable(
+                    f"{node} serves this key, and could not peek at it: {error.message}. Retry, or "
+                    f"read the key without peek if {node} runs an older release"
+                ) from error
             stored = msgspec.msgpack.decode(response, type=Stored | None)
         now_ms = self.memory.unix_ms()
         if stored is None or 0 < stored.expires_unix_ms <= now_ms:
-            return CacheResult(0, 404, "not_found", "no such key")
+            return await self._peek_at_peers(key) or CacheResult(0, 404, "not_found", "no such key")
         left_ms = max(0, stored.expires_unix_ms - now_ms)
         return CacheResult(
             0, 200, "", "", stored.version, stored.value, stored.content_type, ttl_left_ms=left_ms
@@ -316,6 +321,31 @@ class CacheService(CacheProcess):
 
     def _on_line_call(self, peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
         reply(200, _encode(self._home_view(bytes(body).decode())))
+
+    def _peek_copy(self, key: str) -> CacheResult | None:
+        now_ms = self._clock_ms()
+        line = self._agent.peek(key, now_ms)
+        return None if line is None else self._result_at(line, now_ms)
+
+    async def _peek_at_peers(self, key: str) -> CacheResult | None:
+        """Return another node's copy of `key`, or None if no node responds with one.
+
+        Cache hits never reach the backing store, so it can evict a value that is still being read.
+        """
+        for node in [node for node in self._peers if node != self.node_id]:
+            with contextlib.suppress(DssError):
+                body = await self._transport.call(
+                    node, PEEK_COPY_CALL, key.encode(), LINE_TIMEOUT_MS
+                )
+                copy: CacheResult | None = msgspec.msgpack.decode(body, type=CacheResult | None)
+                if copy is not None:
+                    return copy
+        return None
+
+    def _on_peek_copy_call(
+        self, peer: Peer, body: bytes, reply: Callable[[int, bytes], None]
+    ) -> None:
+        reply(200, _encode(self._peek_copy(bytes(body).decode())))
 
     def _on_peek_call(self, peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
         def respond(read: asyncio.Future[Stored | None]) -> None:

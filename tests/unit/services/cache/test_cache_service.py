@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import sqlite3
 import time
@@ -240,6 +241,28 @@ def test_values_exceed_the_capacity__are_evicted_and_still_read_correctly(tmp_pa
             await made.stop(name)
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("holder", ["cache-1", "cache-2"])
+def test_peek_at_a_value_that_the_store_evicted__finds_another_nodes_copy(
+    tmp_path: Path, holder: str
+) -> None:
+    async def main() -> None:
+        async with cluster(tmp_path, 3) as made:
+            service, key = made.nodes[holder].service, made.key_at("cache-1")
+            # On a busy machine, a copy's lease can expire during an attempt.
+            while True:
+                await put(service, key, b"hot")
+                with contextlib.closing(sqlite3.connect(tmp_path / "memory.db")) as store, store:
+                    assert store.execute("DELETE FROM lines").rowcount == 1
+                had_copy = service.lookup(key) is not None
+                peeks = [await node.service.peek(key) for node in made.nodes.values()]
+                if had_copy and service.lookup(key) is not None:
+                    break
+            assert [(each.status, each.value) for each in peeks] == [(200, b"hot")] * 3
+            assert sorted(await states(made, key)) == ["I", "I", "M"]
+
+    run(main())
 
 
 def test_concurrent_reads_of_a_missing_key__share_one_request(tmp_path: Path) -> None:
