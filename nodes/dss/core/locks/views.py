@@ -138,7 +138,8 @@ def list_in_steps(
 def wait_edges(state: LockState, log_ms: int) -> dict[str, Any]:
     """Return `{edges, truncated}`, with an edge from each waiter to each holder of its locks.
 
-    One lock contributes at most WAITERS_SHOWN_MAX edges, so that it does not hide the others.
+    One lock contributes at most WAITERS_SHOWN_MAX edges, to leave room for the others. Only the
+    oldest WAIT_EDGES_STEPS_MAX waits are considered.
     """
 
     @cache

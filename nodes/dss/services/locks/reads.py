@@ -118,6 +118,24 @@ class LockReads:
         leader = self._consensus.leader_of(LOCK_GROUP)
         if leader is None:
             raise self._no_quorum()
+        results = await self._forward(leader, reads, left_s)
+        if results is not None:
+            return results
+        # An older leader fails the whole batch, so forward the reads that it supports again.
+        supported = [read for read in reads if not _needs_newer_leader(read)]
+        results = await self._forward(leader, supported, left_s) if supported else []
+        if results is None:
+            raise _older_leader(leader)
+        refusal, served = _older_leader(leader), iter(results)
+        return [
+            (refusal.status, refusal.body()) if _needs_newer_leader(read) else next(served)
+            for read in reads
+        ]
+
+    async def _forward(
+        self, leader: str, reads: Sequence[Read], left_s: float
+    ) -> list[Result] | None:
+        """Execute reads on the leader. Return None if its release does not support one of them."""
         body = join_items(len(reads), [CLIENT_CODEC.encode_item(0, read) for read in reads])
         timeout_ms = max(1, int(left_s * 1_000))
         try:
@@ -127,12 +145,11 @@ class LockReads:
             if error.code == NoQuorum.code:
                 raise self._no_quorum() from error
             if error.code == Invalid.code:  # This node has accepted the same fields.
-                raise _older_leader(leader) from error
+                return None
             raise
         results = _results.decode(reply_body)
-        if len(results) != len(reads):  # The leader has skipped an op that it does not know.
-            raise _older_leader(leader)
-        return results
+        # The leader skips an op that it does not know.
+        return results if len(results) == len(reads) else None
 
     async def _execute(self, reads: Sequence[Read]) -> list[Result]:
         machine: LockMachine = self._consensus.machine(LOCK_GROUP)
@@ -194,6 +211,11 @@ class LockReads:
             "nothing was done",
             retry_after_ms=self._timeout_ms,
         )
+
+
+def _needs_newer_leader(read: Read) -> bool:
+    """Return True if the releases up to feature level 3 do not support `read`."""
+    return isinstance(read, ListWaits) or (isinstance(read, ListLocks) and read.waiting)
 
 
 def _older_leader(leader: str) -> Conflict:

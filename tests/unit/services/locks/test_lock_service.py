@@ -1,9 +1,11 @@
 import asyncio
 
+import msgspec
 import pytest
 from lock_fakes import FakeConsensus, FakeTransport, ListSink
 from machine_world import sid
 from packed_commands import acquire, create, pack
+from waiting import until
 
 from dss.base.errors import Invalid, NoQuorum
 from dss.core.locks.commands import (
@@ -18,6 +20,7 @@ from dss.core.locks.commands import (
 )
 from dss.observe.metrics import Registry
 from dss.services.locks import disconnects as disconnects_module
+from dss.services.locks.reads import READ_METHOD
 from dss.services.locks.service import LockService, register_metrics
 
 
@@ -151,6 +154,32 @@ def test_read_on_a_follower__is_forwarded_to_the_leader():
         assert status == 200
         assert found["holders"][0]["label"] == "me"
         assert leader.reads == 1
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("newer", [["waits", {}], ["list", {"waiting": True}]])
+def test_query_that_an_older_leader_lacks__fails_without_the_rest_of_its_batch(newer):
+    async def scenario():
+        _, _, at_leader, at_follower, transport = pair()
+        await at_leader.start()
+        handlers = transport.nodes["other"].handlers
+        serve = handlers[READ_METHOD]
+
+        def serve_like_level_3(peer, body, reply):
+            items = msgspec.msgpack.decode(body)
+            if any("waiting" in args for _, _, args in items):
+                raise Invalid("list: Object contains unknown field `waiting`")
+            serve(peer, pack([item for item in items if item[1] != "waits"]), reply)
+
+        handlers[READ_METHOD] = serve_like_level_3
+        sink = ListSink()
+        requests = [[1, "get", {"name": "a"}], [2, *newer], [3, "list", {}]]
+        at_follower.submit_stream(sink, pack(requests))
+        await until(lambda: len(sink.responses) == 3)
+        assert sink.responses[1][1]["state"] == "free"
+        assert (sink.responses[2][0], sink.responses[2][1]["code"]) == (409, "feature_level")
+        assert sink.responses[3] == (200, {"items": [], "next": None})
 
     asyncio.run(scenario())
 
