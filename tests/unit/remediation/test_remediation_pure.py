@@ -13,8 +13,8 @@ import dss.remediation
 
 FOLDER = Path(dss.remediation.__file__).parent
 ALLOWED = {
-    "__future__", "collections", "collections.abc", "datetime", "dss.base.ids", "itertools",
-    "msgspec", "re", "typing",
+    "__future__", "collections", "collections.abc", "datetime", "dss.base.ids", "dss.base.limits",
+    "itertools", "msgspec", "re", "typing",
 }  # fmt: skip
 
 

@@ -2,7 +2,7 @@
 
 import { fromEach, usePoll } from "../api.js";
 import { ClusterContext, withRole } from "../cluster.js";
-import { badge, Card, Choice, Empty, Header, Loaded, muted, Table } from "../components.js";
+import { badge, Card, Choice, Empty, Facts, Header, Loaded, muted, Table } from "../components.js";
 import { clock, list } from "../format.js";
 import { html, useContext } from "../preact.js";
 import { link } from "../router.js";
@@ -65,6 +65,7 @@ const RESTARTS = [
   ["Restarted by", ({ by, caller }) => html`${by} ${muted(`(${caller})`)}`],
 ];
 
+const restartReason = ({ reason }) => html`<${Facts} items=${[["Reason", reason]]} />`;
 const whyNoEvents = ({ status, message }) =>
   status === 404 ? "it runs an older release, which records none." : message;
 
@@ -169,7 +170,7 @@ export function Raft({ parameters: { group = "1", range } }) {
       ${
         restarts.length > 0 &&
         html`<${Card} title="Remediation restarts">
-        <${Table} columns=${RESTARTS} rows=${restarts} detail=${({ reason }) => reason} />
+        <${Table} columns=${RESTARTS} rows=${restarts} detail=${restartReason} />
       <//>`
       }
       <${Card} title="Elections">
