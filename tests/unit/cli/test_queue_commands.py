@@ -90,6 +90,21 @@ def test_conditions__select_what_to_peek_at_redrive_and_drop(
     with_dss(capsys, scenario)
 
 
+@pytest.mark.parametrize("command", ["drop", "redrive"])
+def test_dead_letter_ids__may_follow_an_option(
+    capsys: pytest.CaptureFixture[str], command: str
+) -> None:
+    async def scenario(dss: Dss, setting: Setting) -> None:
+        await dss("queue", "create", "jobs")
+        await dss("queue", "send", "jobs", "first", "second")
+        taken = await receipts(dss, "jobs", 2)
+        await dss("queue", "reject", "jobs", *taken)
+        code, out, _ = await dss("queue", command, "jobs", "--json", taken[0].removesuffix("-1"))
+        assert (code, json.loads(out)) == (0, {"count": 1})
+
+    with_dss(capsys, scenario)
+
+
 def test_unknown_queue__suggests_a_runnable_create_command(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
