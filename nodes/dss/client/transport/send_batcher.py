@@ -25,7 +25,7 @@ from dss.client.transport.stream import Stream
 BYTES_MAX: Final = BODY_BYTES_MAX // 2
 """The limit on a batch's size. It leaves space in the request for the framing."""
 DISABLED_S: Final = 10.0
-"""How long batching stays off after a node has rejected a batch, as older releases do."""
+"""How long batching stays off after a node of an older release has refused a batch's format."""
 _PLURAL: Final = {"body_json": "bodies_json", "body_bytes": "bodies_bytes"}
 
 _encode: Final = msgspec.msgpack.Encoder().encode
@@ -97,7 +97,7 @@ class SendBatcher:
             _fail(sends, error)
             return
         status, body = batch.result()
-        if status == Invalid.status:
+        if status == Invalid.status and body.get("field") in _PLURAL.values():
             self._disabled_until_s = clock_s() + DISABLED_S
         refused = []
         for send, response in zip(sends, _split_response(status, body, len(sends)), strict=True):

@@ -148,6 +148,19 @@ def test_older_node__batching_is_disabled_for_a_while(monkeypatch: pytest.Monkey
     connected(scenario)
 
 
+def test_one_send_is_invalid__the_next_sends_are_still_batched() -> None:
+    async def scenario(node: FakeNode, queue: Queue) -> None:
+        invalid = (422, {"code": "invalid", "message": "above 9", "field": "messages[9].priority"})
+        node.responses = [invalid, *SINGLE_RESPONSES[:9], invalid, BATCH_RESPONSE]
+        sends = [*map(queue.send, TEN[:9]), queue.send(TEN[9], priority=99)]
+        *ids, error = await asyncio.gather(*sends, return_exceptions=True)
+        assert (ids, type(error)) == (IDS[:9], Invalid)
+        assert await send_all(queue) == IDS
+        assert len(node.requests) == 12
+
+    connected(scenario)
+
+
 @pytest.mark.parametrize(("iterations", "sent"), [(1, TEN[1:]), (2, TEN)])
 def test_one_send_is_cancelled__is_omitted_if_possible_and_the_others_proceed(
     iterations, sent
