@@ -18,6 +18,7 @@ The data structures:
 * `index.py`: the rows of a queue's messages or dead letters, in sequence order.
 * `blocks.py`: a few hundred rows, stored in columns and compressed.
 * `timers.py`: the earliest deadlines of all queues.
+* `ready_clock.py`: how long the oldest ready message has waited.
 * `keys.py`: the per-key order of an ordered queue.
 * `dedup.py`: the remembered deduplication ids.
 * `failures.py`: the failure details of dead letters, and their groups.

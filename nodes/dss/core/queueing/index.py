@@ -233,15 +233,23 @@ class MessageIndex:
         self._ready_from[code] = blocks[number].first
         return number, start
 
-    def oldest_ready_ms(self) -> int | None:
-        """Return when the oldest visible message of any priority was sent, or None."""
-        oldest_ms = None
+    def oldest_ready(self) -> tuple[int, int] | None:
+        """Return (sequence number, time of sending) of the oldest visible message, or None."""
+        oldest = None
         for code in compress(range(READY_CODE, CODES), self.counts[READY_CODE:]):
             number, position = self._first_ready(code)
-            sent = self.blocks[number].columns[SENT]
-            sent_ms = sent[position] if sent else 0
-            oldest_ms = sent_ms if oldest_ms is None else min(oldest_ms, sent_ms)
-        return oldest_ms
+            columns = self.blocks[number].columns
+            first = columns[SEQUENCE][position], columns[SENT][position] if columns[SENT] else 0
+            oldest = min(oldest or first, first)
+        return oldest
+
+    def newest_ready(self) -> int:
+        """Return the highest sequence number of any visible message, or 0."""
+        codes = list(compress(range(READY_CODE, CODES), self.counts[READY_CODE:]))
+        for block in reversed(self.blocks):
+            if (position := max(map(block.states.rfind, codes), default=-1)) >= 0:
+                return block.columns[SEQUENCE][position]
+        return 0
 
     # --- adding --------------------------------------------------------------------------
 

@@ -63,7 +63,7 @@ SNAPSHOT_BUFFER_BYTES: Final = MIB
 """About the most buffered payloads that a snapshot holds, because a spill precedes it."""
 _UNUSED: Final = Counters()
 _REPLACED: Final = (
-    "level", "payloads", "_sequence", "_token", "_queues", "_totals", "_timers",
+    "level", "payloads", "_sequence", "_token", "_queues", "_in_use", "_totals", "_timers",
     "_expire_proposed_ms", "_became_ready", "_dedup_sweep_ms",
 )  # fmt: skip
 """The attributes that are replaced when a snapshot is restored."""
@@ -191,6 +191,8 @@ class QueueMachine(Sends, Receives, Settlements):
                 legacy_snapshots.load_queue(queue, saved, payloads)
             queue.restore_keys()
             self._schedule_ids(queue)
+            if not queue.is_empty:
+                self._in_use[queue.name] = queue
         if isinstance(state, snapshots.PartitionState):
             spilled, payloads = state.spilled, snapshots.load_payloads(state)
         else:
@@ -249,6 +251,7 @@ class QueueMachine(Sends, Receives, Settlements):
         context = f"partition {self.partition} at sequence {self._sequence}: {totals}"
         assert buffered == len(self.payloads), context
         assert self.can_spill or not self.payloads.spilled, context
+        assert all(queue.is_empty or queue.name in self._in_use for queue in queues), context
         assert totals.messages == sum(queue.held for queue in queues), context
         assert totals.bytes == sum(queue.bytes for queue in queues), context
         assert totals.bytes + totals.metadata_bytes == sum(queue.size for queue in queues), context
@@ -315,7 +318,7 @@ class QueueMachine(Sends, Receives, Settlements):
 
     def queues_in_use(self) -> list[str]:
         """Return the names of the queues that hold any message, dead letter or dedup id."""
-        return [queue.name for queue in self._queues.values() if queue.held or queue.dedup_ids]
+        return [queue.name for queue in self._in_use.values() if not queue.is_empty]
 
     def size(self, queue: str) -> int:
         """Return the bytes of bodies, keys and headers that `queue` stores in this partition.
@@ -345,9 +348,9 @@ class QueueMachine(Sends, Receives, Settlements):
     def shrink(self) -> None:
         """Free memory that is not needed at the moment. Replicated state is unchanged."""
         self.payloads.shrink()
-        for queue in self._queues.values():
-            if queue.held or queue.counters.sent or queue.counters.received:
-                queue.shrink()
+        for queue in self._in_use.values():
+            queue.shrink()
+        self._in_use = {name: queue for name, queue in self._in_use.items() if not queue.is_empty}
 
     def length(self, queue: str) -> int:
         """Return the number of messages of `queue` in this partition, excluding dead letters."""
@@ -410,7 +413,7 @@ class QueueMachine(Sends, Receives, Settlements):
     def ready_since_ms(self, queue: str) -> int | None:
         """Return since when the oldest visible message of `queue` has waited, or None."""
         found = self._queues.get(queue)
-        return found.ready_since_ms() if found is not None and found.messages.blocks else None
+        return found.ready_clock.since_ms() if found is not None and found.messages.blocks else None
 
     def queue(self, name: str) -> Queue | None:
         """Return a queue's state for reading only, or None if the queue is unknown here."""
@@ -418,8 +421,7 @@ class QueueMachine(Sends, Receives, Settlements):
 
     def occupied_queues(self) -> list[Queue]:
         """Return the queues that hold any message or dead letter, for reading only."""
-        queues = self._queues.values() if self._totals.messages else ()
-        return [queue for queue in queues if queue.messages.blocks or queue.dead.blocks]
+        return [queue for queue in self._in_use.values() if queue.held]
 
     def letters(self, queue: str, after: int = 0) -> Iterator[Record]:
         """Iterate over the dead letters of `queue` above sequence number `after`, in that order."""
@@ -480,4 +482,5 @@ class QueueMachine(Sends, Receives, Settlements):
                 self.payloads.drop(block.columns[SEQUENCE])
         queue.clear()
         del self._queues[queue.name]
+        self._in_use.pop(queue.name, None)
         self._became_ready.pop(queue.name, None)

@@ -48,6 +48,10 @@ class Partition:
         self._token = 0
         """The newest delivery's fencing token. All queues of the partition share this counter."""
         self._queues: dict[str, Queue] = {}
+        self._in_use: dict[str, Queue] = {}
+        """The queues that hold anything, and those that were emptied since the last `shrink`.
+        Every partition has every queue, so periodic work visits only these. Not replicated.
+        """
         self._totals = Totals()
         self._timers = Timers()
         self._dedup_sweep_ms = NEVER_MS
@@ -85,7 +89,7 @@ class Partition:
     def _make_ready(self, queue: Queue, record: Record) -> None:
         """Make `record` visible, and start its TTL timer if it has a TTL."""
         if record.sent_ms < self._log_ms:
-            queue.before_late_ready(self._log_ms)
+            queue.ready_clock.observe(self._log_ms)
         record.state, record.due_ms = READY, record.expires_ms
         self._became_ready[queue.name] = None
 
@@ -123,6 +127,7 @@ class Partition:
                 keys.set_head(record.key, record.sequence)
             self._make_ready(queue, record)
         queue.messages.add(record)
+        self._in_use[queue.name] = queue
 
     def _demote_head(self, queue: Queue, head: Record) -> None:
         """Block a key's next message, because an older message with that key was redriven.

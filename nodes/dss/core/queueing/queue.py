@@ -7,6 +7,7 @@ from dss.core.queueing.commands import QueueSettings
 from dss.core.queueing.dedup import DedupIds
 from dss.core.queueing.index import MessageIndex
 from dss.core.queueing.keys import KeyOrder
+from dss.core.queueing.ready_clock import ReadyClock
 from dss.core.queueing.records import BACKLOG_LEVEL, BEHIND, Counters
 from dss.core.queueing.sizes import Totals
 from dss.core.queueing.timers import Timers
@@ -20,8 +21,6 @@ class Queue:
     """
 
     __slots__ = (
-        "_ready_floor_ms",
-        "_ready_floor_set_ms",
         "counters",
         "dead",
         "dedup_ids",
@@ -29,6 +28,7 @@ class Queue:
         "keys",
         "messages",
         "name",
+        "ready_clock",
         "settings",
         "version",
     )  # fmt: skip
@@ -52,25 +52,12 @@ class Queue:
         self.dead = MessageIndex(name, partition, None, track_arrival=level < BACKLOG_LEVEL)
         self.keys = KeyOrder(partition) if settings.ordered else None
         self.dedup_ids = DedupIds(partition)
-        self._ready_floor_ms = 0
-        """No visible message has been visible since before this time. Not replicated."""
-        self._ready_floor_set_ms = 0
+        self.ready_clock = ReadyClock(self.messages)
 
-    def ready_since_ms(self) -> int | None:
-        """Return since when the oldest visible message has waited, or None if none is visible.
-
-        A row does not store when its message became visible, so the result may be too early while
-        such messages (delayed, retried or redriven ones) keep the queue from ever being drained. It
-        is never too late.
-        """
-        sent_ms = self.messages.oldest_ready_ms()
-        return None if sent_ms is None else max(sent_ms, self._ready_floor_ms)
-
-    def before_late_ready(self, now_ms: int) -> None:
-        """Call this before an old message becomes visible, so that its age is not a wait."""
-        if self._ready_floor_set_ms != now_ms:
-            self._ready_floor_set_ms = now_ms
-            self._ready_floor_ms = self.ready_since_ms() or now_ms
+    @property
+    def is_empty(self) -> bool:
+        """True if the queue has no message, dead letter or dedup id."""
+        return not (self.held or self.dedup_ids)
 
     @property
     def held(self) -> int:

@@ -129,6 +129,7 @@ class Sends(Partition):
         self.payloads.add(sequences, encode_payloads(messages))
         self._sequence += count
         queue.counters.sent += count
+        self._in_use[queue.name] = queue
 
     def _initial_states(self, queue: Queue, columns: _Columns) -> bytes:
         """Return the state bytes of new rows, and add the rows' deadlines to `columns`."""

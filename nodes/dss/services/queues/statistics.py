@@ -138,7 +138,7 @@ class Statistics:
 
 def _figure(queue: Queue, figure: str, log_ms: int) -> int | None:
     if figure in _AGES:
-        since_ms = queue.ready_since_ms()
+        since_ms = queue.ready_clock.since_ms()
         return None if since_ms is None else max(0, log_ms - since_ms)
     return (queue.messages.ready if figure == "ready" else len(queue.dead)) or None
 

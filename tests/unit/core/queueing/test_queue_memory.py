@@ -15,6 +15,7 @@ from dss.core.queueing import commands as c
 from dss.core.queueing import sends
 from dss.core.queueing.blocks import Block
 from dss.core.queueing.machine import QueueMachine
+from dss.core.queueing.queue import Queue
 
 COUNT = 3_000
 BODY = b"x" * 100
@@ -181,6 +182,18 @@ def test_emptied_queue__frees_its_memory(allocated, emptied_by):
     machine.shrink()
     assert machine.memory_bytes == 0
     assert allocated() < 20 * COUNT
+
+
+def test_shrink__visits_an_emptied_queue_once_and_never_an_unused_one(monkeypatch):
+    machine, visited = machine_with(), []
+    monkeypatch.setattr(Queue, "shrink", lambda queue: visited.append(queue.name))
+    for name in ("emptied", "full"):
+        apply(machine, c.Configure(name, 2, 2, c.QueueSettings()))
+        apply(machine, c.Send(name, 2, (c.Message(BODY),)))
+    apply(machine, c.Purge("emptied"))
+    machine.shrink()
+    machine.shrink()
+    assert visited == ["emptied", "full", "full"]
 
 
 def test_deleted_queue__frees_its_bodies_although_other_timers_are_pending(allocated):
