@@ -168,6 +168,13 @@ def copy_with_a_crash(cluster: MeasuredCluster, backlog: Backlog, verb: str, nam
     # On slow links the copy takes long enough that the kill cannot come too late.
     cluster.proxy.change(permutations(cluster.others(), 2), PASS, 40)
     assert cluster.members(verb, name, "--wait", "0", expect=75)
+
+    def reports_progress() -> bool:
+        url = f"{cluster.url(cluster.others(name)[0])}/v1/partitions?detail=true"
+        moves = [move for row in request("GET", url).body["items"] for move in row.get("moves", ())]
+        return any(0 < (move["progress"] or 0) < 0.9 for move in moves)
+
+    cluster.until(reports_progress, "a move reports its progress", COPY_S)
     cluster.until(lambda: len(cluster.files_of(name)) >= 2, f"{name} fetches payloads", COPY_S)
     cluster.kill(name)
     fetched = cluster.files_of(name)

@@ -195,6 +195,18 @@ class GroupViews:
         local = self.engine.groups.get(group)
         return local.waits.local() if local is not None else []
 
+    def copied_bytes(self, group: int) -> int:
+        local, files = self.engine.groups.get(group), self.engine.payloads.groups.get(group)
+        if local is None:
+            return 0
+        if local.receiver is not None:
+            snapshot_bytes = local.receiver.received
+        elif local.incoming is not None:
+            snapshot_bytes = local.incoming.chunk.size
+        else:
+            snapshot_bytes = local.raft.log.snapshot.size if local.raft.log.snapshot else 0
+        return snapshot_bytes + (files.size if files is not None else 0)
+
     def group_status(self) -> list[dict[str, Any]]:
         return [
             group.raft.status()

@@ -199,6 +199,13 @@ class Consensus(Protocol):
         """Return the memory that the logs of all groups occupy."""
         ...
 
+    def copied_bytes(self, group: int) -> int:
+        """Return the size of this node's snapshot and payload files of `group`, or 0 without any.
+
+        A snapshot that is still arriving counts, so the size shows how far a catch-up has come.
+        """
+        ...
+
     def group_status(self) -> list[dict[str, Any]]:
         """Return the `groups` list of `GET /v1/raft/status`."""
         ...

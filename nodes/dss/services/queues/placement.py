@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 from itertools import zip_longest
 from typing import Final
 
 import msgspec
 from msgspec import UNSET, UnsetType
 
+from dss.base.errors import DssError
 from dss.base.ids import partition_group
 from dss.core.raft.progress import SNAPSHOT
 from dss.core.ring.placement import partition_point
@@ -21,6 +23,9 @@ from dss.services.queues.peers import call_each, serve
 from dss.transport.ports import Transport
 
 PLACEMENT: Final = "queue.placement"
+COPIED: Final = "queue.copied"
+COPIED_TIMEOUT_MS: Final = 1_000
+"""Shorter than the timeout of PLACEMENT, so that a slow target does not hide its leader's report."""
 
 
 class ReplicaMove(msgspec.Struct):
@@ -35,8 +40,8 @@ class ReplicaMove(msgspec.Struct):
     source.
     """
     progress: float | None
-    """The fraction of the Raft log that the target has, from 0 to 1. Null while the target installs
-    a snapshot, because the leader does not know how far that has come.
+    """About what fraction of the partition's data the target has, from 0 to 1. Null if the target
+    does not respond or runs an older release.
     """
 
 
@@ -67,6 +72,8 @@ class PartitionView(msgspec.Struct):
     """The moves in progress. Only with `detail`, and absent unless the leader has reported it."""
 
 
+_encode = msgspec.msgpack.Encoder().encode
+_decode_size = msgspec.msgpack.Decoder(int).decode
 _decode_views = msgspec.msgpack.Decoder(list[PartitionView]).decode
 _decode_led = msgspec.msgpack.Decoder(dict[int, int]).decode
 
@@ -90,6 +97,7 @@ class Placement:
 
     def start(self) -> None:
         serve(self._transport, PLACEMENT, None, self._led)
+        serve(self._transport, COPIED, int, self._copied_bytes)
 
     def local(self) -> list[PartitionView]:
         """Return all partitions, with the leader's fields for those that this node leads."""
@@ -122,6 +130,14 @@ class Placement:
         rows = [row for row in self.local() if row.voters is not UNSET]
         for row in rows:
             row.moves = self._moves_of(row.partition)
+        await asyncio.gather(
+            *(
+                self._measure(partition_group(row.partition), move)
+                for row in rows
+                for move in row.moves or ()
+                if move.state == "copying"
+            )
+        )
         return rows
 
     def _moves_of(self, partition: int) -> list[ReplicaMove]:
@@ -135,16 +151,31 @@ class Placement:
             if target is None:
                 moves.append(ReplicaMove(source, None, "removing", 1.0))
             elif target in current.learners:
-                progress = self._progress(partition, target.node_id)
-                moves.append(ReplicaMove(source, target.node_id, "copying", progress))
+                moves.append(ReplicaMove(source, target.node_id, "copying", None))
             else:
                 moves.append(ReplicaMove(source, target.node_id, "waiting", 0.0))
         return moves
 
-    def _progress(self, partition: int, learner: str) -> float | None:
-        for status in self._consensus.group_status():
-            peer = status["peers"].get(learner)
-            if status["group_id"] == partition_group(partition) and peer is not None:
-                done: float = peer["match"] / max(1, status["last_index"])
-                return None if peer["state"] == SNAPSHOT else round(done, 3)
-        return None
+    async def _measure(self, group: int, move: ReplicaMove) -> None:
+        """Set the progress of a move whose target is a learner of a group that this node leads."""
+        assert move.target is not None
+        status = next(
+            (one for one in self._consensus.group_status() if one["group_id"] == group), {}
+        )
+        peer = status.get("peers", {}).get(move.target)
+        if peer is None:
+            return
+        done, total = peer["match"], status["last_index"]
+        if peer["state"] == SNAPSHOT:
+            # The target fetches payloads from any replica, so only it knows how many it has.
+            try:
+                response = await self._transport.call(
+                    move.target, COPIED, _encode(group), COPIED_TIMEOUT_MS
+                )
+            except DssError:
+                return
+            done, total = _decode_size(response), self._consensus.copied_bytes(group)
+        move.progress = round(min(1.0, done / max(1, total)), 3)
+
+    async def _copied_bytes(self, group: int) -> int:
+        return self._consensus.copied_bytes(group)
