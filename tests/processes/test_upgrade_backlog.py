@@ -142,7 +142,13 @@ def test_one_upgraded_node__browses_for_itself_and_for_the_released_ones(
             return [group for group in groups if group["count"] == 20]
 
         cluster.until(whole_group, "the upgraded node has all dead letters")
-        assert call(0, "queues/jobs/dead/redrive", {"match": whole_group()[0]["match"]}) == {
-            "count": 20
-        }
+        match = {"match": whole_group()[0]["match"]}
+        for url, status in zip(cluster.urls("queue"), (503, 422, 422), strict=True):
+            assert request("POST", f"{url}/v1/queues/jobs/dead/drop", match).status == status
+        for name in older:
+            cluster.kill(name)
+            cluster.env_of(name)["PYTHONPATH"] = str(ROOT / "nodes")
+            cluster.start_node(name)
+            cluster.wait_ready()
+        assert call(0, "queues/jobs/dead/redrive", match) == {"count": 20}
     assert not any("Traceback" in line for lines in cluster.logs.values() for line in lines)

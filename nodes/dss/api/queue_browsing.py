@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Annotated, Any, ClassVar, Literal
 
 import msgspec
+from msgspec import UNSET, UnsetType
 
 from dss.api.queue_schemas import ReceivedMessage
 from dss.base.errors import Invalid
@@ -49,23 +50,29 @@ class PeekRequest(msgspec.Struct, forbid_unknown_fields=True):
 class DeadMatch(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
     """Selects the dead letters that meet all of the given conditions."""
 
-    reason: Reason | None = None
+    # Null is refused. A caller that passes on a letter's missing reason must not select any reason.
+    reason: Reason | UnsetType = UNSET
     """The exact reason. An empty text selects the dead letters without a reason."""
-    cause: Literal["nacked", "expired", "rejected", "ttl"] | None = None
+    cause: Literal["nacked", "expired", "rejected", "ttl"] | UnsetType = UNSET
     """How the last delivery attempt ended."""
-    contains: Reason | None = None
+    contains: Reason | UnsetType = UNSET
     """A text that the reason contains. Case matters."""
-    group: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{16}$")] | None = None
+    group: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{16}$")] | UnsetType = UNSET
     """The id of a group in the summary of reasons."""
-    source: Name | None = None
+    source: Name | UnsetType = UNSET
     """Selects the messages that this other queue has moved to its `dead_letter_queue`, instead of
     the dead letters of the queue in the path.
     """
 
     def to_filter(self, sequence: int | None = None) -> Filter:
-        group = None if self.group is None else int(self.group, 16)
-        contains = self.contains or None
-        return Filter(sequence, None, self.reason, self.cause, contains, group, self.source)
+        return Filter(
+            sequence,
+            reason=None if self.reason is UNSET else self.reason,
+            cause=self.cause or None,
+            contains=self.contains or None,
+            group=int(self.group, 16) if self.group else None,
+            source=self.source or None,
+        )
 
 
 class DeadPageRequest(DeadMatch, forbid_unknown_fields=True):
@@ -306,7 +313,7 @@ def _selection(args: DropDeadRequest) -> Selection:
 
 def _render_group(group: Group) -> DeadReason:
     cause, reason, source = group.example
-    match = DeadMatch(group=f"{group.id:016x}", source=source)
+    match = DeadMatch(group=f"{group.id:016x}", source=source or UNSET)
     if group.varies:
         return DeadReason(cause, pattern_of(reason), reason, source, group.count, match)
     return DeadReason(cause, reason or None, None, source, group.count, match)

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import itertools
 from urllib.parse import urlencode
 
 import pytest
 from queue_servers import LONG_MS, run_with_queue_servers
 
+from dss.base.ids import partition_group
 from dss.core.queueing import index, search
 from dss.core.queueing.commands import Message, QueueSettings
-from dss.core.queueing.receipts import receipt
+from dss.core.queueing.machine import QueueMachine
+from dss.core.queueing.receipts import parse_id, receipt
 from dss.services.queues import letters, peek
 
 REASONS = ["order 1 not found", "timeout", "order 22 not found", "", "order 333 not found"] * 3
@@ -24,6 +27,7 @@ def short_steps(monkeypatch):
     monkeypatch.setattr(search, "STEP_EFFORT", 1)
     monkeypatch.setattr(peek, "STEPS_MAX", 1)
     monkeypatch.setattr(letters, "BATCH_ITEMS_MAX", 2)
+    monkeypatch.setattr(letters, "LEADER_RETRY_S", 0.001)
 
 
 async def get(setting, path, **query):
@@ -214,13 +218,73 @@ def test_leaders_of_an_older_release__are_replaced_by_the_local_replicas():
         assert await bodies(setting, "jobs/dead", limit=4) == list(range(15))
         assert await bodies(setting, "jobs/dead", contains="order") == numbers("order")
         assert (await get(setting, "jobs/dead/reasons"))["items"][0]["count"] == 9
-        match = {"match": {"contains": "order"}}
-        assert await setting.post("jobs/dead/redrive", match, node=2) == (200, {"count": 9})
 
     run_with_queue_servers(scenario)
 
 
-def test_older_leader_and_no_local_replica__refuses_only_the_filters():
+@pytest.mark.parametrize("leader", ["older", "deposed"])
+def test_stale_replica__never_selects_what_to_drop(monkeypatch, leader):
+    monkeypatch.setattr(letters, "LEADER_WAIT_S", 0)
+
+    async def scenario(setting):
+        await send(setting, 2)
+        await reject_ready(setting)
+        [letter] = (await get(setting, "jobs/dead", reason="timeout"))["items"]
+        partition, _ = parse_id(letter["id"])
+        setting.world.lead(partition_group(partition), "queue-1")
+        partitions = setting.services[1].partitions
+        stale = QueueMachine(partition)
+        stale.restore(partitions.machines[partition].snapshot())
+        await setting.post("jobs/dead/redrive", {"ids": [letter["id"]]})
+        [taken] = (await setting.post("jobs/receive", {}))[1]["messages"]
+        await setting.post("jobs/reject", {"receipt": taken["receipt"], "reason": "keep this"})
+        partitions.machines[partition] = stale
+        if leader == "older":
+            make_older(setting, "queue-1")
+        else:
+            partitions.led.append(partition)
+        result = await setting.post("jobs/dead/drop", {"match": {"reason": "timeout"}}, node=2)
+        assert (await setting.get("jobs/stats"))[1]["dead"] == 2
+        assert result == (200, {"count": 0}) if leader == "deposed" else result[0] == 503
+
+    run_with_queue_servers(scenario)
+
+
+@in_each_layout
+def test_election_during_a_drop_of_spilled_letters__drops_exactly_the_matches(
+    monkeypatch, replicas, partitions
+):
+    async def scenario(setting):
+        world, service = setting.world, setting.services[0]
+        world.spills = True
+        await send(setting, 15, partitions=partitions)
+        await reject_ready(setting)
+        run_on_batch, turns = service._run_on_batch, itertools.count()
+
+        def elect():
+            turn = next(turns)
+            for number in world.queue_groups():
+                members = list(world.groups[number].machines)
+                world.lead(number, members[turn % len(members)])
+
+        async def lose_leaders_afterwards(batch, command):
+            count = await run_on_batch(batch, command)
+            world.outage()
+            world.loop.call_later(0.01, elect)
+            return count
+
+        monkeypatch.setattr(service, "_run_on_batch", lose_leaders_afterwards)
+        dropped = await setting.post("jobs/dead/drop", {"match": {"contains": "order"}})
+        assert dropped == (200, {"count": 9})
+        elect()
+        assert await bodies(setting, "jobs/dead") == [1, 3, 6, 8, 11, 13]
+
+    run_with_queue_servers(scenario, replication_factor=replicas)
+
+
+def test_older_leader_and_no_local_replica__refuses_only_the_filters(monkeypatch):
+    monkeypatch.setattr(letters, "LEADER_WAIT_S", 0)
+
     async def scenario(setting):
         await send(setting, 15, partitions=8)
         await reject_ready(setting)
@@ -255,6 +319,7 @@ def test_bad_filters__are_refused_with_the_field():
         for body, field in (
             ({"match": {}}, "match"),
             ({"match": {"contains": ""}}, "match"),
+            ({"match": {"reason": None, "cause": "rejected"}}, "match.reason"),
             ({"match": {"reasons": "x"}}, "match.reasons"),
             ({"match": {"reason": "x"}, "all": True}, "ids"),
         ):

@@ -328,7 +328,7 @@ class Queue:
     async def dead_letters(self, **match: str) -> AsyncIterator[DeadLetter]:
         """Yield all dead letters, or those that meet all conditions in `match`, page by page.
 
-        * `reason`: the exact reason.
+        * `reason`: the exact reason, or "" for none.
         * `contains`: a text that the reason contains.
         * `cause`: "nacked", "rejected", "expired" or "ttl".
         * `source`: select the messages that this other queue has moved to its `dead_letter_queue`.

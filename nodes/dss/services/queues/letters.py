@@ -1,7 +1,11 @@
 """Dead letters in bulk: grouping them by reason, and selecting all that match a filter.
 
-Each partition is read on its leader, or on this node's replica if the leader does not respond or
-runs an older release.
+Groups are counted on each partition's leader, or on this node's replica if the leader does not
+respond or runs an older release.
+
+A selection is read only on a leader that has confirmed its leadership. A stale replica could still
+list a letter that has since been redriven and has died for another reason, and a drop would then
+delete a letter that does not match.
 """
 
 from __future__ import annotations
@@ -9,12 +13,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Iterable
 from heapq import nlargest
-from itertools import islice
+from itertools import compress, islice
 from operator import attrgetter
 from typing import Final
 
 import msgspec
 
+from dss.base.errors import Unavailable
 from dss.base.limits import BATCH_ITEMS_MAX, DEAD_REASONS_MAX
 from dss.core.meta.commands import QueueEntry
 from dss.core.queueing.blocks import SEQUENCE
@@ -30,6 +35,9 @@ REASONS: Final = "queue.reasons"
 SELECT: Final = "queue.select"
 GROUPS_READ_MAX: Final = 10_000
 """How many groups of one index are compared. Later ones count as other reasons."""
+LEADER_WAIT_S: Final = 5.0
+"""How long a selection waits for a partition's leader, so that it survives an election."""
+LEADER_RETRY_S: Final = 0.1
 
 _count: Final = attrgetter("count")
 
@@ -89,12 +97,7 @@ class Letters:
             tuple[str, str | None],
             lambda request: self._summarize(list(partitions.led), *request),
         )
-        serve(
-            self._transport,
-            SELECT,
-            _SelectRequest,
-            lambda request: self._select_local(request, list(partitions.led)),
-        )
+        serve(self._transport, SELECT, _SelectRequest, self._select_led)
 
     async def groups(
         self, entry: QueueEntry, source: str | None, limit: int
@@ -145,33 +148,56 @@ class Letters:
         and is skipped if it was sent after all that were in that queue then.
 
         Raises:
-            Unavailable: a partition cannot be read.
+            Unavailable: a partition has no leader that can search it.
         """
-        partitions = self._partitions
-        positions: dict[int, _Position | None] = dict.fromkeys(range(partitions.count))
+        positions: dict[int, _Position | None] = dict.fromkeys(range(self._partitions.count))
         while positions:
-            request = _SelectRequest(queue, wanted, positions)
-            responses, _ = await call_each(self._transport, partitions.leaders(), SELECT, request)
-            found: _Selected = {}
-            for response in responses.values():
-                found.update(_decode_selected(response))
-            found |= await self._select_local(request, partitions.to_read(found))
-            require_partitions(positions, found)
+            found = await self._select_next(queue, wanted, positions)
             yield {partition: some for partition, (some, _) in found.items() if some}
             positions = {partition: at for partition, (_, at) in found.items() if at is not None}
 
-    async def _select_local(self, request: _SelectRequest, partitions: list[int]) -> _Selected:
+    async def _select_next(
+        self, queue: str, wanted: Filter, positions: dict[int, _Position | None]
+    ) -> _Selected:
+        """Return the next batch of each partition in `positions`, from that partition's leader."""
+        loop = asyncio.get_running_loop()
+        found: _Selected = {}
+        deadline_s = loop.time() + LEADER_WAIT_S
+        while True:
+            request = _SelectRequest(queue, wanted, positions)
+            local, (responses, _) = await asyncio.gather(
+                self._select_led(request),
+                call_each(self._transport, self._partitions.leaders(), SELECT, request),
+            )
+            for part in (local, *map(_decode_selected, responses.values())):
+                found |= part
+            positions = {each: at for each, at in positions.items() if each not in found}
+            if not positions:
+                return found
+            if loop.time() >= deadline_s:
+                raise Unavailable(
+                    f"partition {min(positions)} cannot be searched, because its leader is "
+                    "unreachable or runs an older release. Retry later, or select the dead letters "
+                    "by id",
+                    retry_after_ms=1_000,
+                )
+            await asyncio.sleep(LEADER_RETRY_S)
+
+    async def _select_led(self, request: _SelectRequest) -> _Selected:
+        """Search those of the requested partitions that this node leads."""
+        led = [each for each in self._partitions.led if each in request.positions]
+        confirmed = await asyncio.gather(*map(self._partitions.confirm_leadership, led))
         # Fix the bounds of all partitions before the first search yields to the event loop.
         positions = {
             partition: request.positions[partition] or self._begin(request, partition)
-            for partition in partitions
-            if partition in request.positions and partition in self._partitions.machines
+            for partition in compress(led, confirmed)
+            if partition in self._partitions.led
         }
         search = Search(self._partitions, request.queue, request.wanted, dead=True)
         selected: _Selected = {}
         for partition, position in positions.items():
             records, after = await search.run(partition, position.after, BATCH_ITEMS_MAX)
-            if partition not in self._partitions.machines:
+            if partition not in self._partitions.led:
                 continue
             is_moved = request.wanted.source is not None
             sequences = tuple(

@@ -8,7 +8,7 @@ from random import choice
 
 import msgspec
 
-from dss.base.errors import Unavailable
+from dss.base.errors import NoQuorum, Unavailable
 from dss.base.ids import FIRST_PARTITION_GROUP, GroupId, group_partition, partition_group
 from dss.core.machine import Result
 from dss.core.meta.commands import QueueEntry
@@ -217,6 +217,14 @@ class Partitions:
     def leader(self, partition: int) -> str | None:
         """Return the node id of the partition's leader, or None if it is unknown."""
         return self._consensus.leader_of(partition_group(partition))
+
+    async def confirm_leadership(self, partition: int) -> bool:
+        """Return True if this node still leads `partition`, and has applied all its commits."""
+        try:
+            await self._consensus.read(partition_group(partition))
+        except (NoQuorum, Unavailable):
+            return False
+        return True
 
     def leaders(self) -> dict[str, None]:
         """Return the other nodes that may be leading a partition.
