@@ -36,7 +36,7 @@ from dss_operator.changes.context import Findings, ReconcileContext
 from dss_operator.changes.healing import Healer
 from dss_operator.changes.restore import check_restore
 from dss_operator.changes.stages import next_stages, refresh_mounted_files, render_stages
-from dss_operator.changes.tokens import UserTokens
+from dss_operator.changes.tokens import UserTokens, supports_viewers
 from dss_operator.events import Event, EventRecorder
 from dss_operator.kube import ApiError, Kube, LeaseNotHeld
 from dss_operator.last_applied import Stage, with_current_members
@@ -306,7 +306,9 @@ class ClusterReconciler:
         """Advance upgrades and scaling, apply the desired state, and restart outdated pods."""
         kube, context = self._deps.kube, self._new_context(resource, observed)
         findings = context.findings
-        tokens = await self._user_tokens.reconcile(context)
+        generated = "viewer" in self._secrets.get(f"{self.name}-tokens", {})
+        viewers = await supports_viewers(context, generated=generated)
+        tokens = await self._user_tokens.reconcile(context, viewers=viewers)
         stages = await next_stages(context, kube, self._deps.nodes)
         if context.ever_ready and not resource.paused and not findings.members_changed:
             await self._healer.heal(context)
@@ -314,7 +316,7 @@ class ClusterReconciler:
         self._changes = findings
         await self._emit(findings.events)
         try:
-            rendered = self._render(context, stages, tokens)
+            rendered = self._render(context, stages, tokens, viewers)
         except ConfigProblem as problem:
             # The current member counts may be incompatible with the rest of a changed spec.
             self._resource = msgspec.structs.replace(resource, spec_error=str(problem))
@@ -420,13 +422,19 @@ class ClusterReconciler:
             )
 
     def _render(
-        self, context: ReconcileContext, stages: Mapping[str, Stage], tokens: list[TokenSpec]
+        self,
+        context: ReconcileContext,
+        stages: Mapping[str, Stage],
+        tokens: list[TokenSpec],
+        viewers: bool,
     ) -> list[Object]:
         known = {
             name: self._rendered_secrets.get(name, {}) | self._secrets.get(name, {})
             for name in secret_names(self.name)
         }
-        secrets = render_secrets(context.spec, context.ref, known, self._deps.new_secret, tokens)
+        secrets = render_secrets(
+            context.spec, context.ref, known, self._deps.new_secret, tokens, viewer=viewers
+        )
         self._rendered_secrets = {obj["metadata"]["name"]: decoded_secret(obj) for obj in secrets}
         return [*secrets, *render_stages(context, stages)]
 

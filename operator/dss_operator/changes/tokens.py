@@ -1,4 +1,4 @@
-"""Loads API tokens from user-provided Secrets (`spec.auth.tokenSecrets`).
+"""Decides which API tokens the nodes get, including those in `spec.auth.tokenSecrets`.
 
 A token that is removed from its Secret stays valid for `spec.auth.overlapSeconds`. During that
 period, the token's hash stays in the list of accepted tokens that the nodes mount. The operator
@@ -17,11 +17,13 @@ from dss.base.bearer import require_single_line
 from dss.base.errors import Invalid
 from dss.base.limits import AUTH_TOKENS_MAX
 from dss.topology.kube.secrets import TOKENS, sha256_of
+from dss.topology.model import ROLES
 from dss.topology.nodes import TokenSpec
-from dss.topology.tokens import parse_tokens
-from dss_operator.changes.context import ReconcileContext
+from dss.topology.tokens import VIEWER, parse_tokens
+from dss_operator.changes.context import ReconcileContext, member_ids
 from dss_operator.events import Event
 from dss_operator.kube import SECRETS, Kube
+from dss_operator.members import data_level
 from dss_operator.node_client import NodeClient, NodeError
 from dss_operator.plan import decoded_secret
 
@@ -35,7 +37,35 @@ USER_TOKENS_MAX: Final = CAPACITY // 2
 
 It is half of what the nodes can hold, so that old and new tokens both fit during a full rotation.
 """
+VIEWER_LEVEL: Final = 4
+"""The feature level of the first release whose nodes support the viewer role."""
 _USER_TOKEN_NAME: Final = re.compile(r"own\.|gone-(\d+)\.")
+
+
+async def supports_viewers(context: ReconcileContext, *, generated: bool) -> bool:
+    """Return True if the nodes may be given tokens with the viewer role.
+
+    A node of an older release rejects a token list that has such a token, and then cannot start.
+    So every node must support the role, and the data must be at VIEWER_LEVEL. From then on, the
+    operator refuses older images, so a node that is down later need not be polled.
+
+    Args:
+        generated: True if the cluster already has its generated viewer token.
+    """
+    if not context.spec.auth.enabled:
+        return False
+    if generated and context.status.get("featureLevel", 0) >= VIEWER_LEVEL:
+        return True
+    members = {member for role in ROLES for member in member_ids(role, context.spec.replicas(role))}
+    if not members <= context.addresses().keys():
+        return False
+    statuses = await context.poll()
+    levels = [(status.body or {}).get("feature_level", 0) for status in statuses.values()]
+    if min([data_level(statuses), *levels]) < VIEWER_LEVEL:
+        return False
+    if not generated and not context.spec.paused:
+        context.findings.in_progress.append(("NewTokens", "generating the viewer token"))
+    return True
 
 
 class UserTokens:
@@ -47,15 +77,26 @@ class UserTokens:
         self._accepted: set[str] = set()
         """The hashes of the tokens that every node is known to accept."""
 
-    async def reconcile(self, context: ReconcileContext) -> list[TokenSpec]:
+    async def reconcile(self, context: ReconcileContext, *, viewers: bool) -> list[TokenSpec]:
         """Return the user-provided API tokens that the nodes must accept.
 
         The list includes tokens that were removed less than `spec.auth.overlapSeconds` ago. May
         raise ApiError.
+
+        Args:
+            viewers: False to withhold the tokens that have the viewer role.
         """
         if not context.spec.auth.enabled:
             return []
         present = await self._read(context)
+        if not viewers and any(token.role == VIEWER for token in present.values()):
+            present = {value: token for value, token in present.items() if token.role != VIEWER}
+            if context.ever_ready:
+                problem = (
+                    "the viewer tokens of spec.auth.tokenSecrets are ignored until every node is "
+                    f"ready and runs at feature level {VIEWER_LEVEL} or higher"
+                )
+                context.findings.degraded.append(("TokensUnusable", problem))
         live = context.observed.owned.get(("Secret", f"{context.ref.name}-auth"), {})
         listed = parse_tokens(decoded_secret(live).get("tokens.json", "[]"))[0]
         hashes = {token.sha256 for token in present.values()}

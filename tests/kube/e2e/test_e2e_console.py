@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 from http_requests import http
+from waiting import wait_until
 
 pytestmark = pytest.mark.kube
 
@@ -23,10 +24,14 @@ def test_ui__serves_the_console_on_the_printed_url(demo) -> None:
     ) as process:  # fmt: skip
         try:
             url = re.search(r"http://\S+/ui", process.stdout.readline())[0]
-            assert "tokens admin" in process.stdout.readline()
+            assert "tokens viewer" in process.stdout.readline()
             page = http("GET", url)
             assert page.status == 200
             assert b"<html" in page.body
+            api, token = url.replace("/ui", "/v1/cluster"), demo.secret("tokens")["viewer"]
+            wait_until(
+                "the viewer is accepted", lambda: http("GET", api, token=token).status == 200
+            )
         finally:
             process.terminate()
     assert process.returncode == 0

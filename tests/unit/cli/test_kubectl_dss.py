@@ -90,6 +90,13 @@ def test_token_value__never_appears_in_listings_or_command_lines(
     assert capsys.readouterr().out == "sesame\n"
 
 
+def test_viewer_token_not_generated_yet__says_when_it_will_be(
+    kubectl: FakeKubectl, capsys: Capture
+) -> None:
+    assert main(["tokens", "viewer"]) == 1
+    assert "once every node is ready and upgraded" in capsys.readouterr().err
+
+
 @pytest.mark.parametrize("words", ["logs locks", "hand-over cache-1", "tokens root", "backup"])
 def test_unknown_or_missing_target__is_a_usage_error(kubectl: FakeKubectl, words: str) -> None:
     assert main(words.split()) == 2

@@ -91,7 +91,7 @@ def test_ui__opens_a_ready_node_and_keeps_its_url_when_pods_go_away(tmp_path: Pa
     set_pods(tmp_path, {"demo-redis-0": True, "demo-lock-1": False, "demo-queue-1": True})
     with plugin(tmp_path) as process:
         url = re.search(r"http://127\.0\.0\.1:\d+/ui(?= )", process.stdout.readline())[0]
-        assert process.stdout.readline().endswith("kubectl dss -n here -c demo tokens admin\n")
+        assert process.stdout.readline().endswith("kubectl dss -n here -c demo tokens viewer\n")
         opened = tmp_path / "opened"
         wait_until("the browser opens", lambda: opened.exists() and opened.read_text() == url, 60)
         assert served_by(url) == "demo-queue-1"

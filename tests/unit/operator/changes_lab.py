@@ -38,6 +38,7 @@ class Members(FakeNodes):
         self.copies = list(self.table)
         self.mounted = ""
         """The token hashes that the kubelets have mounted into the pods so far."""
+        self.data_level = 3
 
     def work(self):
         """Advance the fake nodes by one step.
@@ -87,7 +88,8 @@ class Members(FakeNodes):
             "node_id": member, "boot_id": "1", "version": version, "feature_level": level,
             "links": {peer: {"up": peer not in self.silent} for peer in peers if peer != member},
             "groups": [
-                self._group(at, member, voters) | {"feature_level": 3, "leader": voters[0]}
+                self._group(at, member, voters)
+                | {"feature_level": self.data_level, "leader": voters[0]}
                 | {"commit_index": 9_000, "applied_index": 9_000}
                 | {"role": "leader" if member == voters[0] else "follower"}
                 for at, voters in groups.items()

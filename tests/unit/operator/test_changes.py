@@ -5,7 +5,7 @@ import subprocess
 import sys
 
 import pytest
-from changes_lab import BROKEN, NEW, OLD, scenario, serving
+from changes_lab import BROKEN, NEW, OLD, ChangesLab, scenario, serving
 from operator_lab import NS
 
 import dss
@@ -416,3 +416,59 @@ async def test_invalid_token_values__reported_and_the_valid_ones_are_used():
     for part in ("Secret typo", "short of Secret apps", "lines of Secret apps", "at most 48"):
         assert part in lab.message("Degraded")
     assert "token-of" not in lab.message("Degraded")
+
+
+async def with_viewer_secret():
+    lab = await serving()
+    put_secret(lab, ann=FIRST)
+    lab.want(auth={"tokenSecrets": [{"name": "apps", "role": "viewer"}]})
+    return lab
+
+
+def generated_viewer(lab):
+    return decoded_secret(lab.api.get("secrets", "demo-tokens")).get("viewer")
+
+
+@scenario
+async def test_viewer_tokens__are_withheld_while_a_rollback_is_possible():
+    lab = await with_viewer_secret()
+    for image in (OLD, NEW):
+        lab.want(image=image, featureLevelMax=3)
+        await lab.converge()
+        assert "viewer" not in lab.nodes.mounted
+        assert generated_viewer(lab) is None
+        assert "viewer tokens of spec.auth.tokenSecrets are ignored" in lab.message("Degraded")
+
+
+@scenario
+async def test_viewer_tokens__arrive_after_the_last_upgrade_and_outlast_an_outage():
+    lab = await with_viewer_secret()
+    lab.want(image=NEW)
+    for _ in range(40):
+        await lab.run_rounds(1)
+        if "queue-3" in restarted(lab):  # the lock nodes raise their level before the others
+            lab.nodes.data_level = 4
+        if "cache-1" in restarted(lab):
+            break
+        assert "viewer" not in lab.nodes.mounted
+    await lab.converge()
+    token = generated_viewer(lab)
+    assert (lab.nodes.accepts(token), lab.nodes.accepts(FIRST)) == (True, True)
+    assert [each.role for each in parse_tokens(lab.nodes.mounted)[0][3:]] == ["viewer", "viewer"]
+    assert lab.condition("Degraded")[0] == "False"
+
+    lab.strand("cache-2")
+    lab.api.remove("secrets", "demo-auth")
+    lab.process()
+    await lab.run_rounds(3)
+    assert (lab.nodes.accepts(token), lab.nodes.accepts(FIRST)) == (True, True)
+
+
+@scenario
+async def test_new_cluster__gets_its_viewer_token_before_it_settles_and_reports_no_drift():
+    lab = ChangesLab(image=NEW)
+    lab.nodes.data_level = 4
+    await lab.converge()
+    assert lab.nodes.accepts(generated_viewer(lab))
+    assert restarted(lab) == []
+    assert lab.event_messages("Repaired") == []

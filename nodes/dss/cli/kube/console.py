@@ -87,7 +87,8 @@ def _announce(cluster: Cluster, args: argparse.Namespace, url: str, pod: str) ->
         words += [
             f"--{key}={value}" for key in ("context", "kubeconfig") if (value := vars(args)[key])
         ]
-        print(f"The console asks for a token. To print one: {shlex.join(words)} tokens admin")
+        print(f"To print a read-only token for the console: {shlex.join(words)} tokens viewer")
+        print("To make changes in the console, use the token `client` or `admin` instead.")
     print("Ctrl-C stops the port-forward.", flush=True)
     if not args.no_open:  # some browsers block the caller until they exit
         threading.Thread(target=webbrowser.open, args=(url,), daemon=True).start()

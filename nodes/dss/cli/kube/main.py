@@ -15,7 +15,7 @@ from dss.cli.main import run_command
 from dss.cli.options import Parser, add_json, add_parser, bounded_int, seconds
 
 if TYPE_CHECKING:
-    from dss.cli.options import Commands, add_json, add_parser
+    from dss.cli.options import Commands
 
 _TARGET_OPTIONS: Final = (
     (("-n", "--namespace"), "NAME",
@@ -61,7 +61,7 @@ def build_parser() -> argparse.ArgumentParser:
     tokens = _add_command(commands, views.tokens, "list the API tokens, or print one token's value")
     tokens.add_argument(
         "name", nargs="?", metavar="NAME",
-        help="token to print, such as client or admin (default: list the names and roles)",
+        help="token to print, such as viewer or admin (default: list the names and roles)",
     )  # fmt: skip
     _add_hand_over(commands)
     replace = _add_command(commands, actions.replace, "replace a member that lost its disk")

@@ -17,9 +17,10 @@ from dss.topology.kube.names import ClusterRef, Object, manifest
 from dss.topology.kube.nodes import memory_url
 from dss.topology.model import DSSCluster
 from dss.topology.nodes import TokenSpec
+from dss.topology.tokens import ADMIN, CLIENT, VIEWER
 
-TOKENS: Final = {"admin": "admin", "client": "client", "operator": "admin"}
-"""Maps the name of each API token that the operator generates to its role, `admin` or `client`."""
+TOKENS: Final = {"admin": ADMIN, "client": CLIENT, "operator": ADMIN, "viewer": VIEWER}
+"""Maps the name of each API token that the operator generates to its role."""
 _KINDS: Final = ("cluster", "tokens", "auth", "redis", "grafana")
 
 Existing = Mapping[str, Mapping[str, str]]
@@ -40,6 +41,8 @@ def render_secrets(
     existing: Existing,
     new_secret: Callable[[], str],
     extra_tokens: Sequence[TokenSpec] = (),
+    *,
+    viewer: bool = False,
 ) -> list[Object]:
     """Return all Secrets that the cluster needs.
 
@@ -47,6 +50,7 @@ def render_secrets(
         existing: the values to keep. An empty value counts as missing.
         new_secret: returns 32 or more random characters from a-z A-Z 0-9 - _ on each call.
         extra_tokens: tokens that the nodes accept in addition to the generated ones.
+        viewer: True if the nodes support the viewer role, so that its token can be generated.
     """
 
     def existing_or_new(kind: str, key: str, default: str = "") -> str:
@@ -57,7 +61,8 @@ def render_secrets(
         "cluster": {"cluster-secret": existing_or_new("cluster", "cluster-secret")}
     }
     if cluster.auth.enabled:
-        values["tokens"] = {name: existing_or_new("tokens", name) for name in TOKENS}
+        names = [name for name, role in TOKENS.items() if viewer or role != VIEWER]
+        values["tokens"] = {name: existing_or_new("tokens", name) for name in names}
         values["auth"] = {"tokens.json": tokens_file(values["tokens"], extra_tokens)}
     if cluster.redis.enabled:
         password = existing_or_new("redis", "password")
@@ -72,7 +77,7 @@ def render_secrets(
 
 def tokens_file(tokens: Mapping[str, str], extra_tokens: Sequence[TokenSpec] = ()) -> str:
     """Return the content of AUTH_TOKENS_FILE. It has only hashes, so nodes cannot leak tokens."""
-    own = [TokenSpec(name, sha256_of(tokens[name]), role) for name, role in TOKENS.items()]
+    own = [TokenSpec(name, sha256_of(value), TOKENS[name]) for name, value in tokens.items()]
     taken = {token.sha256 for token in own}  # nodes reject a list with duplicate tokens
     return json.dumps(msgspec.to_builtins(own + [t for t in extra_tokens if t.sha256 not in taken]))
 
