@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import os
+import shutil
 import signal
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import psutil
@@ -87,6 +89,19 @@ def test_down__stale_files__leave_the_process_with_that_pid_alone(data: Path) ->
         assert down(data).stdout.startswith("no cluster is running")
         other.communicate(b"\n")
     assert other.returncode == 0
+
+
+@pytest.mark.slow
+def test_detach__data_directory_deleted__stops_every_process(data: Path) -> None:
+    assert up(data, free_base_port()).returncode == 0
+    supervisor = psutil.Process(int((data / "up.lock").read_text()))
+    processes = [supervisor, *supervisor.children()]
+    try:
+        shutil.rmtree(data, ignore_errors=True)  # the nodes may create files meanwhile
+        wait_until("all have exited", lambda: not any(alive(one.pid) for one in processes), 60)
+    finally:
+        with suppress(psutil.NoSuchProcess):
+            supervisor.terminate()
 
 
 @pytest.mark.slow

@@ -273,7 +273,7 @@ STOP_GRACE_MS: Final = 10_000
 time.
 """
 LOCAL_LOG_BYTES_MAX: Final = 16 * MIB
-"""When a node starts, its log file is rotated to `.1` if it is larger than this."""
+"""The size above which `dss up` rotates a log file to `NAME.1`, replacing the previous one."""
 READY_NOTICE_MS: Final = 20_000
 """After this long, `dss up` reports which nodes are not ready and why, and keeps waiting."""
 

@@ -51,7 +51,7 @@ from dss.cli.options import (
 from dss.cli.queue_options import add_queue
 
 if TYPE_CHECKING:
-    from dss.cli.options import Commands, add_aliases, add_json, add_parser
+    from dss.cli.options import Commands
 
 _WINDOWS = sys.platform == "win32"
 _INTERRUPTED = 130
@@ -248,6 +248,16 @@ def _add_counts(parser: argparse.ArgumentParser) -> None:
         )  # fmt: skip
 
 
+def _add_data_dir(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--data-dir", type=Path, default=Path(".dss"),
+                        help="directory for the cluster's data (default: .dss)")  # fmt: skip
+
+
+def _add_wait(parser: argparse.ArgumentParser, default_s: float, text: str) -> None:
+    parser.add_argument("--wait", type=seconds, default=default_s, metavar="SECONDS",
+                        help=f"{text} (default: {default_s:g})")  # fmt: skip
+
+
 def _add_up(commands: Commands) -> None:
     up = add_parser(
         commands, "up", "run a cluster on this machine until Ctrl-C or dss down",
@@ -260,8 +270,7 @@ def _add_up(commands: Commands) -> None:
         help="the HTTP ports of lock nodes start at PORT+1, of queue nodes at PORT+11 and of cache "
         "nodes at PORT+21; each node's port for peer traffic is 1000 higher (default: 8000)",
     )  # fmt: skip
-    up.add_argument("--data-dir", type=Path, default=Path(".dss"),
-                    help="directory for the cluster's data (default: .dss)")  # fmt: skip
+    _add_data_dir(up)
     up.add_argument("--log-dir", type=Path,
                     help="directory for the nodes' logs (default: DATA_DIR/logs)")  # fmt: skip
     up.add_argument(
@@ -279,11 +288,11 @@ def _add_up(commands: Commands) -> None:
         "-d", "--detach", action="store_true",
         help="return once the cluster is ready, and keep it running in the background",
     )  # fmt: skip
-    up.add_argument(
-        "--wait", type=seconds, default=120.0, metavar="SECONDS",
-        help="with --detach, stop the nodes and fail if the cluster is not ready after this time "
-        "(default: 120)",
-    )  # fmt: skip
+    _add_wait(
+        up,
+        120.0,
+        "with --detach, stop the nodes and fail if the cluster is not ready after this time",
+    )
     up.set_defaults(run="dss.cli.processes:up")
 
 
@@ -292,10 +301,8 @@ def _add_down(commands: Commands) -> None:
         commands, "down", "stop the cluster that dss up runs",
         "The nodes stop gracefully and keep their data. Succeeds if no cluster is running.",
     )  # fmt: skip
-    down.add_argument("--data-dir", type=Path, default=Path(".dss"),
-                      help="the cluster's data directory (default: .dss)")  # fmt: skip
-    down.add_argument("--wait", type=seconds, default=60.0, metavar="SECONDS",
-                      help="how long to wait for the nodes to stop (default: 60)")  # fmt: skip
+    _add_data_dir(down)
+    _add_wait(down, 60.0, "how long to wait for the nodes to stop")
     down.set_defaults(run="dss.cli.processes:down")
 
 
@@ -384,10 +391,10 @@ def _add_members(commands: Commands) -> None:
     ):  # fmt: skip
         parser = add_command(members, name, f"dss.cli.members:{name}", summary, details)
         parser.add_argument("node_id", metavar="NODE", help="node id, such as lock-3 or queue-4")
-        parser.add_argument(
-            "--wait", type=seconds, default=60.0, metavar="SECONDS",
-            help="how long to wait for the change to complete; after that, it continues in the "
-            "background (default: 60)",
+        _add_wait(
+            parser, 60.0,
+            "how long to wait for the change to complete; after that, it continues in the "
+            "background",
         )  # fmt: skip
         if name != "replace":
             parser.add_argument(
@@ -417,10 +424,7 @@ def _add_backup(commands: Commands) -> None:
         "--keep", type=lambda text: bounded_int(text, 1, BACKUPS_KEPT_MAX), metavar="N",
         help="afterwards, delete all but the newest N backups of this cluster (default: keep all)",
     )  # fmt: skip
-    backup.add_argument(
-        "--wait", type=seconds, default=60.0, metavar="SECONDS",
-        help="how long to wait for each Raft group to have a leader (default: 60)",
-    )  # fmt: skip
+    _add_wait(backup, 60.0, "how long to wait for each Raft group to have a leader")
 
 
 def _add_restore(commands: Commands) -> None:
@@ -490,8 +494,7 @@ def _add_lock(commands: Commands) -> None:
             "--ttl", type=_ttl, default=ttl, metavar="SECONDS",
             help=f"how long the new session lasts without a keepalive (default: {ttl:g})",
         )  # fmt: skip
-        parser.add_argument("--wait", type=seconds, default=0.0, metavar="SECONDS",
-                            help="how long to wait if the lock is busy (default: 0)")  # fmt: skip
+        _add_wait(parser, 0.0, "how long to wait if the lock is busy")
     acquire.add_argument("--session", help="id of an existing session (default: create a new one)")
     release = add("release", "release", "release a lock")
     release.add_argument("--session", required=True, help="session id, from dss lock acquire")

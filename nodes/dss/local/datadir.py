@@ -145,6 +145,10 @@ class DataDir:
         """Return True if `dss down` has requested a shutdown from this process."""
         return self._stop_request() == str(os.getpid())
 
+    def is_deleted(self) -> bool:
+        """Return True if the lock file that this process holds has been deleted."""
+        return self._lock is not None and os.fstat(self._lock.fileno()).st_nlink == 0
+
     def _stop_request(self) -> str:
         try:
             with open(self.path / "up.stop", encoding="ascii", errors="ignore") as file:

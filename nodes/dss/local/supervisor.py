@@ -19,6 +19,7 @@ import asyncio
 import contextlib
 import ctypes
 import os
+import shutil
 import signal
 import sys
 import time
@@ -33,6 +34,7 @@ from dss.base.errors import EXIT_CONFIG
 
 _PR_SET_PDEATHSIG = 1
 _TAIL_BYTES = 4096
+_LOG_CHECK_INTERVAL_S = 5.0
 
 
 class NodeCommand(msgspec.Struct, frozen=True):
@@ -162,7 +164,11 @@ class Supervisor:
             with contextlib.suppress(ProcessLookupError):
                 process.terminate()
         try:
-            return await process.wait()
+            while True:
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(_LOG_CHECK_INTERVAL_S):
+                        return await process.wait()
+                await asyncio.to_thread(_rotate_open_log, command.log)
         finally:
             node.pid = 0
             self._running.pop(command.name, None)
@@ -175,6 +181,19 @@ def open_log(path: Path) -> IO[bytes]:
         if path.stat().st_size > limits.LOCAL_LOG_BYTES_MAX:
             path.replace(path.with_name(path.name + ".1"))
     return open(path, "ab", buffering=0)
+
+
+def _rotate_open_log(path: Path) -> None:
+    """Rotate a running node's log to `NAME.1` if it is too large.
+
+    The node keeps the file open, so the file is copied and then truncated, as with logrotate's
+    `copytruncate`. A line that is written between those steps is lost. Reading the node's output
+    through a pipe would lose none, but would block the node whenever the supervisor is suspended.
+    """
+    with contextlib.suppress(OSError):  # the log was deleted, or the disk is full
+        if path.stat().st_size > limits.LOCAL_LOG_BYTES_MAX:
+            shutil.copyfile(path, path.with_name(path.name + ".1"))
+            os.truncate(path, 0)
 
 
 def last_line(log: Path) -> str:

@@ -171,7 +171,11 @@ class _Cluster:
 
     async def _watch_stop_requests(self) -> None:
         # `dss down` writes a file from another process, so there is no event to wait for.
-        while not self._data.stop_requested():  # noqa: ASYNC110
+        while not self._data.stop_requested():
+            if self._background is not None and self._data.is_deleted():
+                # Without the lock file, `dss down` cannot find this process.
+                self._screen.failure(f"{self._data.path} was deleted")
+                break
             await asyncio.sleep(_STOP_POLL_INTERVAL_S)
         self._stop.set()
 

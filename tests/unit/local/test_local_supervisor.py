@@ -183,6 +183,33 @@ def test_large_log__is_rotated_at_the_next_start(tmp_path: Path) -> None:
     assert (tmp_path / "lock-1.log.1").stat().st_size > supervisor.limits.LOCAL_LOG_BYTES_MAX
 
 
+def test_large_log__is_rotated_while_the_node_runs(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(limits, "LOCAL_LOG_BYTES_MAX", 100)
+    monkeypatch.setattr(supervisor, "_LOG_CHECK_INTERVAL_S", 0.01)
+    program = (
+        "import os, signal; signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1]); "
+        "os.write(1, b'old' * 50); signal.sigwait([signal.SIGUSR1]); "
+        "os.write(1, b'new'); signal.pause()"
+    )
+
+    command = node(tmp_path, program)
+    log, rotated = command.log, Path(f"{command.log}.1")
+
+    async def scenario() -> None:
+        boss = Supervisor([command], pytest.fail)
+        boss.start()
+        lock = boss.nodes["lock-1"]
+        try:
+            await until(lambda: rotated.exists() and not log.read_bytes())
+            os.kill(lock.pid, signal.SIGUSR1)
+            await until(log.read_bytes)
+        finally:
+            await boss.stop(grace_s=5)
+
+    asyncio.run(scenario())
+    assert (rotated.read_bytes(), log.read_bytes()) == (b"old" * 50, b"new")
+
+
 def test_describe_exit__names_signals() -> None:
     assert describe_exit(1) == "exited with code 1"
     assert describe_exit(-9) == "was killed by SIGKILL"
