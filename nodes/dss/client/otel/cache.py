@@ -34,9 +34,10 @@ def patches() -> Iterator[Patch]:
         "claim": _call("claim", lambda span, entry: span.set_attribute(_HIT, bool(entry.version))),
         "set_many": _call("set_many", lambda span, ok: span.set_attribute(_BATCH_SIZE, len(ok))),
     }
-    for name, method in spans.public_calls(Cache):
-        operation = method.__name__  # an alias, such as `put`, is traced under the method's name
-        yield Cache, name, special.get(operation) or _call(operation)
+    # An alias, such as `put`, is traced under the method's name.
+    plain = {name: _call(method.__name__) for name, method in spans.public_calls(Cache)}
+    for name, wrap in (plain | special).items():
+        yield Cache, name, wrap
     yield Cache, "_incr_existing", _call("incr")
     # The blocking client reads the near cache and calls load functions in the caller's thread.
     yield BlockingCache, "get", _blocking_get

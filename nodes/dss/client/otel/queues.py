@@ -32,8 +32,9 @@ def patches() -> Iterator[Patch]:
         "withdraw": _call("withdraw", None, _describe_results),
         **{name: _call(name, "settle", _describe_results) for name in _SETTLEMENTS},
     }
-    for name, _ in spans.public_calls(Queue):
-        yield Queue, name, special.get(name) or _call(name)
+    plain = {name: _call(name) for name, _ in spans.public_calls(Queue)}
+    for name, wrap in (plain | special).items():
+        yield Queue, name, wrap
     yield Queue, "_release_late", spans.untraced
     # The headers are added to the encoded messages, whose size is known and which the SDK owns.
     yield queue_module, "message_arguments", _message_arguments
