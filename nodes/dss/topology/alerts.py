@@ -102,7 +102,8 @@ ALERTS: Final = (
         "queue partitions.",
         check="Check that a quorum of the group's nodes is up and that they can reach each other "
         "on the peer port. `GET /v1/raft/status` shows connections and terms, and the console's "
-        "Raft page shows the elections.",
+        "Raft page shows the elections. There, select the group, or follow the link to "
+        "choose a queue partition.",
         action="Start the missing nodes, or repair the network between them. If all nodes are "
         "connected and the term keeps rising, [resolve the split "
         "vote](troubleshooting.md#split-votes).",
@@ -176,9 +177,9 @@ ALERTS: Final = (
         "5 minutes, so the consumers do not keep up. Delayed messages and paused queues do not "
         "count.",
         check="Select the queue on the Queues dashboard, and compare its send and acknowledgement "
-        "rates. The console's Queues page lists the connected consumers. Many redeliveries mean "
-        "that the consumers fail or exceed the visibility timeout. Many `behind` messages mean "
-        "that a few ordering keys get most of the traffic.",
+        "rates. The queue's page in the console lists the connected consumers. Many redeliveries "
+        "mean that the consumers fail or exceed the visibility timeout. Many `behind` messages "
+        "mean that a few ordering keys get most of the traffic.",
         action="Start more consumers, fix the failing ones, or slow down the producers. More "
         "consumers do not help a single ordering key, whose messages are processed one at a time.",
     ),
@@ -194,7 +195,7 @@ ALERTS: Final = (
         summary="queue {{ $labels.queue }} has messages but no consumers",
         meaning="Messages are ready, but no consumer is connected, holds a message, or has "
         "received one recently. Delayed messages and paused queues do not count.",
-        check="The console's Queues page lists the connected consumers. Check that the consumer "
+        check="The queue's page in the console lists the connected consumers. Check that their "
         "processes run, and look in their logs for a wrong queue name, address or token.",
         action="Start the consumers. If they are stopped on purpose, run `dss queue pause NAME`, "
         "which also ends the alert. If the queue is no longer used, stop its producers and run "
@@ -209,7 +210,7 @@ ALERTS: Final = (
         summary="messages in queue {{ $labels.queue }} have waited for over 15 minutes",
         meaning="The oldest ready message has waited for a consumer for over 15 minutes. Delayed "
         "messages and paused queues do not count.",
-        check="Browse the queue's messages on the console's Queues page, or run `dss queue peek "
+        check="Open the queue's Messages tab in the console, or run `dss queue peek "
         "NAME`. If newer messages are delivered first, they have a higher priority. Otherwise, the "
         "consumers are missing or too slow.",
         action="Start more consumers, or move the low-priority work to its own queue. Delete "
@@ -223,7 +224,7 @@ ALERTS: Final = (
         summary="queue {{ $labels.queue }} has dead letters",
         meaning="A consumer rejected messages, or they reached the queue's delivery limit without "
         "being acknowledged.",
-        check="The console's Queues page groups the queue's dead letters by reason. `dss queue "
+        check="The queue's Dead letters tab in the console groups them by reason. `dss queue "
         "peek --dead NAME` shows them too. The consumer's log has the details of each failure.",
         action="Fix the cause, then redrive the dead letters in the console or with `dss queue "
         "redrive NAME`. Delete those that can never succeed with `dss queue drop NAME ID` or `dss "
@@ -301,8 +302,8 @@ ALERTS: Final = (
         summary="queue partitions are under-replicated",
         meaning="A queue node is down, lost its disk, or is still receiving data. The partitions "
         "stay available while a majority of their replicas is up, but tolerate fewer failures.",
-        check="`dss status` shows which node is missing replicas. The console's Queues page shows "
-        "the partition moves in progress.",
+        check="`dss status` shows which node is missing replicas. The Hash ring tab of the "
+        "console's Queues page shows the partition moves in progress.",
         action="Start that node with its data. If its disk is lost, start the node with an empty "
         "disk and run `dss members replace NODE`. If partitions are still being copied to a node, "
         "wait: the alert clears when the copying ends.",
