@@ -18,7 +18,7 @@ from pathlib import Path
 
 from playwright.async_api import Browser, async_playwright
 from rich.console import Console
-from rich.table import Table
+from rich.table import Column, Table
 
 from bench.cluster import Cluster
 from bench.processes import cpu_s
@@ -89,7 +89,8 @@ async def _for_each(count: int, call: Callable[[int], Awaitable[object]]) -> Non
 async def measure(browser: Browser, cluster: Cluster, seconds: int) -> Table:
     """Return each page's load time, and the share of a core that it adds on each node."""
     nodes = cluster.nodes()
-    table = Table("page", "load ms", *nodes, title="% of a core; cache-1 serves the console")
+    columns = (Column(name, overflow="fold") for name in ("page", "load ms", *nodes))
+    table = Table(*columns, title="% of a core; cache-1 serves the console")
     with console.status("no console"):
         idle = await _cpu_percent(nodes, 2 * seconds)
     table.add_row("no console", "", *(f"{idle[node]:.1f}" for node in nodes))

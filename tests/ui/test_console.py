@@ -10,7 +10,7 @@ from contextlib import ExitStack, contextmanager
 from urllib.parse import quote
 
 import pytest
-from cluster_process import Cluster, request
+from cluster_process import Cluster, dss, request
 from console_page import HTML, TOKENS, expect
 from waiting import wait_until
 
@@ -238,8 +238,8 @@ def test_serving_node_that_is_killed__is_reported_until_it_is_back(console, clus
     expect(page.get_by_text("All nodes healthy")).to_be_visible()
 
 
-def test_split_vote__is_visible_on_the_timeline(new_console, tmp_path):
-    env = {"ALLOW_TEST_MODE": "1", "TEST_MODE": "split-vote"}
+def test_split_vote_and_its_remediation__are_visible_on_the_timeline(new_console, tmp_path):
+    env = {"ALLOW_TEST_MODE": "1", "TEST_MODE": "split-vote-no-backoff"}
     split = Cluster(tmp_path, (3, 1, 1), env)
     try:
         split.start(wait=False)
@@ -250,6 +250,14 @@ def test_split_vote__is_visible_on_the_timeline(new_console, tmp_path):
         expect(page.locator(".timeline .split").first).to_be_visible()
         console.open("overview", None)
         expect(console.card("Problems")).to_contain_text("no leader")
+
+        endpoints = ",".join(split.urls("lock"))
+        fixed = dss("doctor", "--endpoints", endpoints, "--window", "10", "--fix", timeout=150)
+        assert fixed.returncode == 0, fixed.stdout
+        split.wait_ready()
+        console.open("raft", None)
+        expect(console.card("Remediation restarts")).to_contain_text("dss doctor --fix")
+        expect(page.locator(".timeline .restart")).to_have_count(1)
     finally:
         split.stop()
 

@@ -39,7 +39,7 @@ class ReadyClock:
         return None if oldest is None else max(oldest[1], self._floor_ms)
 
     def observe(self, now_ms: int) -> None:
-        """Advance the bound. Call this just before a message that was sent earlier becomes ready."""
+        """Advance the bound. Call this just before a message that was sent earlier is ready."""
         if now_ms == self._observed_ms:
             return
         self._observed_ms = now_ms

@@ -25,7 +25,7 @@ from dss.transport.ports import Transport
 PLACEMENT: Final = "queue.placement"
 COPIED: Final = "queue.copied"
 COPIED_TIMEOUT_MS: Final = 1_000
-"""Shorter than the timeout of PLACEMENT, so that a slow target does not hide its leader's report."""
+"""Shorter than the timeout of PLACEMENT, so that a slow target cannot hide its leader's report."""
 
 
 class ReplicaMove(msgspec.Struct):
