@@ -59,7 +59,7 @@ def test_blocking_calls__have_an_asyncio_counterpart_that_gives_them_a_span():
         for name in public_methods(kind)
         if not hasattr(getattr(dss.client, kind.__name__), name)
     }
-    assert blocking_only == {"Client.close"}
+    assert blocking_only == {"Client.close", "Client.run"}
 
 
 def test_wrappers__accept_every_argument_and_are_async_like_the_originals():
