@@ -2,7 +2,8 @@
 
 A regular response has a map of fields for each message, which is slow to encode. A client asks for
 compact responses with the header `DSS-Answers: brief`. It still gets a regular response if part of
-the batch failed, or if the messages went to several partitions.
+the batch failed, or if the messages went to several partitions. A compact `receive` response also
+requires the header `DSS-Receipt-Secrets`.
 """
 
 from __future__ import annotations

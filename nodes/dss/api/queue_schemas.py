@@ -440,7 +440,7 @@ def render_received(taken: Leased) -> ReceivedMessage:
     one = taken.delivered
     message = ReceivedMessage(
         message_id(taken.partition, one.sequence),
-        receipt(taken.partition, one.sequence, one.deliveries),
+        receipt(taken.partition, one.sequence, one.receipt_number),
         one.deliveries,
         one.deliveries > 1,
         one.tries or one.deliveries,

@@ -111,9 +111,9 @@ class QueueStream(StreamDispatcher):
         self._service = service
         self._sends = sends
         self._client = Client.of(connection.transport, "stream", *connection.identity)
-        compact = connection.compact
+        compact, packed = connection.compact, connection.compact and connection.reads_secrets
         self._render_settled = queue_compact.render_settled if compact else render_settled
-        self._render_received = queue_compact.render_received if compact else render_received
+        self._render_received = queue_compact.render_received if packed else render_received
         self._batches: dict[_BatchKey, _Batch] = {}
         self._batched_receives: dict[int, bool] = {}
         """Tracks the receive requests that have not started a long poll yet. Maps each request's id

@@ -168,7 +168,7 @@ def render_received(taken: Sequence[Leased]) -> StreamReceivedMessages:
         messages.append(
             StreamReceived(
                 message_id(each.partition, one.sequence),
-                receipt(each.partition, one.sequence, deliveries),
+                receipt(each.partition, one.sequence, one.receipt_number),
                 deliveries,
                 deliveries > 1,
                 one.tries or deliveries,

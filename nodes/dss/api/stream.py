@@ -34,7 +34,12 @@ from aiohttp import web
 from dss.api.routes import Handler
 from dss.api.websocket_handshake import upgrade
 from dss.base.client_identity import parse_identity
-from dss.base.compact_encoding import COMPACT_ENCODING, ENCODING_HEADER, HINTS_HEADER
+from dss.base.compact_encoding import (
+    COMPACT_ENCODING,
+    ENCODING_HEADER,
+    HINTS_HEADER,
+    SECRETS_HEADER,
+)
 from dss.base.errors import DssError, Indeterminate, Invalid
 from dss.base.limits import (
     STREAM_CLOSE_S,
@@ -102,6 +107,7 @@ class StreamConnection:
         "compact",
         "draining",
         "identity",
+        "reads_secrets",
         "timed_request",
         "transport",
         "wants_hints",
@@ -131,6 +137,8 @@ class StreamConnection:
         """True if the client requested the compact format for responses to batched queue
         operations.
         """
+        self.reads_secrets = False
+        """True if the client sent SECRETS_HEADER."""
         self.wants_hints = False
         self.draining = False
         """True once the connection ignores new requests and only finishes the accepted ones."""
@@ -324,6 +332,7 @@ def session_handler(create_session: Callable[[StreamConnection], StreamSession])
             return response
         connection = StreamConnection(request.app, transport)
         connection.compact = request.headers.get(ENCODING_HEADER) == COMPACT_ENCODING
+        connection.reads_secrets = SECRETS_HEADER in request.headers
         connection.wants_hints = HINTS_HEADER in request.headers
         connection.identity = parse_identity(request.headers)
         _connections.add(connection)

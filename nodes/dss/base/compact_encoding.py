@@ -15,6 +15,12 @@ HINTS_HEADER: Final = "DSS-Leader-Hints"
 """A client sends this header in its handshake to get pushes that name each queue's leader."""
 ENCODING_HEADER: Final = "DSS-Answers"
 COMPACT_ENCODING: Final = "brief"
+SECRETS_HEADER: Final = "DSS-Receipt-Secrets"
+"""A client sends this header to declare that it builds receipts with the `secret` of a compact
+`receive` response. A client of an older release would build invalid receipts from the delivery
+count, so a client without the header gets regular `receive` responses.
+"""
+COMPACT_HEADERS: Final = {ENCODING_HEADER: COMPACT_ENCODING, SECRETS_HEADER: "1"}
 
 
 def sent_ids(response: dict[str, Any], count: int) -> list[str]:

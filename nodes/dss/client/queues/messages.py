@@ -110,6 +110,8 @@ class _CompactMessage(msgspec.Struct, array_like=True, gc=False):
     """The bodies of further messages that are packed into this entry. Each is a first delivery, and
     their sequence numbers and fencing tokens count up from this message's.
     """
+    secret: int = 0
+    """The last part of the receipt. If it is 0, the delivery count takes its place."""
 
 
 class _PartitionMessage(msgspec.Struct, array_like=True, gc=False):
@@ -126,6 +128,7 @@ def messages_of(response: dict[str, Any]) -> list[Message]:
         return [msgspec.convert(_decoded(one), Message) for one in response["messages"]]
     messages: list[Message] = []
     partition, prefix = -1, ""
+    number, suffix = -1, ""
     for each in _unpack(response["packed"]):
         if each.partition != partition:
             partition, prefix = each.partition, f"{each.partition}-"
@@ -134,6 +137,9 @@ def messages_of(response: dict[str, Any]) -> list[Message]:
             messages += _expand_batch(prefix, one)
             continue
         name, deliveries = f"{prefix}{one.sequence}", one.deliveries
+        if (one.secret or deliveries) != number:
+            number = one.secret or deliveries
+            suffix = f"-{number}"
         body, body_bytes = (None, one.body) if one.is_bytes else _json_body(one.body)
         messages.append(
             Message(
@@ -144,7 +150,7 @@ def messages_of(response: dict[str, Any]) -> list[Message]:
                 key=one.key,
                 deliveries=deliveries,
                 tries=one.tries or deliveries,
-                receipt=name + "-1" if deliveries == 1 else f"{name}-{deliveries}",
+                receipt=name + suffix,
                 token=one.token or None,
             )
         )

@@ -18,7 +18,7 @@ import aiohttp
 import msgspec
 
 from dss.base.bearer import authorization
-from dss.base.compact_encoding import COMPACT_ENCODING, ENCODING_HEADER, HINTS_HEADER
+from dss.base.compact_encoding import COMPACT_HEADERS, HINTS_HEADER
 from dss.base.errors import DssError, Indeterminate, Invalid, TooLarge, Unavailable
 from dss.base.limits import (
     STREAM_IN_FLIGHT_MAX,
@@ -101,7 +101,7 @@ class Stream:
         self._role = role
         self._headers = dict(authorization(token)) if token else {}
         if brief:
-            self._headers[ENCODING_HEADER] = COMPACT_ENCODING
+            self._headers.update(COMPACT_HEADERS)
         if hints:
             self._headers[HINTS_HEADER] = "1"
         self._http = http

@@ -483,8 +483,15 @@ class Delivered(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Only a node of an older release sets this: the bodies of further messages. Their sequence
     numbers and fencing tokens count up from this message's, and their other fields are the same.
     """
+    secret: int = 0
+    """The random number in this delivery's receipt, or 0 if the receipt has none."""
     on_disk: OnDisk | None = None
     """If set, the body, headers and key are missing, and the queue service must read them."""
+
+    @property
+    def receipt_number(self) -> int:
+        """The last part of this delivery's receipt. See receipts.py."""
+        return self.secret or self.deliveries
 
     def expand(self) -> list[Delivered]:
         """Return a separate `Delivered` for this message and for each body in `more`."""

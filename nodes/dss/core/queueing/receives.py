@@ -124,7 +124,7 @@ class Receives(DeadLetters):
         delivered = [
             Delivered(
                 sequence, number, message.body, message.base64, message.headers, message.key, tries,
-                token, (), _ON_DISK if message is _UNREAD else None,
+                token, (), 0, _ON_DISK if message is _UNREAD else None,
             )
             for sequence, number, message, tries, token in rows
         ]  # fmt: skip
