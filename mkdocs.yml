@@ -56,6 +56,7 @@ nav:
       - guides/guarantees.md
   - Running a cluster:
       - operations/production.md
+      - operations/security.md
       - operations/compose.md
       - operations/systemd.md
       - operations/kubernetes.md

@@ -48,7 +48,7 @@ from dss.client.transport.older_nodes import OlderNode
 __all__ = ["DssCache", "SessionStore"]
 
 _OPTIONS: Final = {
-    "token": "token", "name": "name", "headers": "headers",
+    "token": "token", "name": "name", "headers": "headers", "ca_file": "ca_file",
     "wait": "cache_wait", "on_error": "cache_on_error", "near": "near_cache",
 }  # fmt: skip
 """Maps the OPTIONS of a CACHES entry to the arguments of `connect`."""

@@ -22,9 +22,10 @@ from aiohttp import web
 
 import dss
 from dss.api import app as web_app
-from dss.api import backup, cluster, node_status
+from dss.api import backup, cluster, node_status, tls_status
 from dss.api.auth import Guard
 from dss.api.node_status import NodeReporter, ServiceStatus
+from dss.api.plaintext import PlaintextClients
 from dss.api.routes import Route
 from dss.api.stream import ADMISSION_CHECK, close_streams, evict_streams
 from dss.base import limits
@@ -60,6 +61,7 @@ from dss.topology.nodes import NodeConfig, NodeSpec
 from dss.transport.handshake import Identity
 from dss.transport.links import Links
 from dss.transport.ports import CacheList
+from dss.transport.tls import Tls
 
 if TYPE_CHECKING:
     from dss.services.cache.service import CacheService
@@ -128,6 +130,8 @@ class Node:
         self._seeding: Seeding | None = None
         self._nodes: Callable[[], NodeConfig] = lambda: config
         self._peer_lists = PeerLists(config)
+        self._tls = None if config.tls == "off" else Tls(config)
+        self._plaintext = PlaintextClients(self._tls) if self._tls else None
         self._memory_limit = resources.memory_limit(config.queue_memory_mib * limits.MIB)
 
     async def run(self) -> int:
@@ -172,7 +176,14 @@ class Node:
             if config.role == "cache"
             else CacheList(),
         )
-        links = Links(identity, config.me, config.bind_host, config.peers)
+        links: Links = Links(
+            identity,
+            config.me,
+            config.bind_host,
+            config.peers,
+            self._tls,
+            lambda node_id: self._peer_lists.applied_to(self._nodes(), links).role_of(node_id),
+        )
         stack.push_async_callback(links.stop)
         host = self._make_host(data_dir, links) if config.role != "cache" else None
         build: dict[str, Callable[[Host | None, Links, DataDir], _ReadStatus]] = {
@@ -204,7 +215,11 @@ class Node:
             if config.role == "queue"
             else resources.container_memory_limit(),
             traffic=self._traffic,
+            tls=lambda: tls_status.report(self._plaintext, links) if self._plaintext else None,
         )
+        if self._plaintext is not None:
+            self._services.append(self._plaintext.tls)
+            tls_status.register_metrics(self.registry, self._plaintext, links)
         self._routes += node_status.routes(reporter)
         self._services.append(self._traffic)
         monitor = ProcessMonitor(
@@ -254,13 +269,13 @@ class Node:
             routes=self._routes,
             readiness=self.readiness,
             registry=self.registry,
-            cluster=lambda: cluster.cluster_view(
-                self._peer_lists.applied_to(self._nodes(), links),
-                links.links(),
+            cluster=lambda scheme: cluster.cluster_view(
+                self._peer_lists.applied_to(self._nodes(), links), links.links(), scheme
             ),
             guard=guard,
             shutdown=self._ending,
             traffic=self._traffic,
+            tls=self._tls,
         )
         app.on_shutdown.append(close_streams)
         if self._host is not None:
@@ -269,7 +284,7 @@ class Node:
             app[ADMISSION_CHECK] = isolation.refusal
         try:
             await links.start()
-            runner = await web_app.serve(app, config.bind_host, config.me.port)
+            runner = await web_app.serve(app, config.bind_host, config.me.port, self._plaintext)
         except OSError as error:
             raise ConfigProblem(
                 f"{config.node_id} cannot listen on {config.bind_host} ports {config.me.port} "

@@ -29,7 +29,7 @@ async def http(cache_nodes: Cluster) -> AsyncIterator[tuple[ClientSession, Call,
             routes=cache_api.routes(node.service),
             readiness=node.service.readiness,
             registry=registry,
-            cluster=dict,
+            cluster=lambda scheme: {},
         )
         runner = await serve(app, "127.0.0.1", 0)
         runners.append(runner)

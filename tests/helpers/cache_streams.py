@@ -55,7 +55,7 @@ def run_with_cache_streams(
                     routes=cache_api.routes(node.service),
                     readiness=node.service.readiness,
                     registry=registry,
-                    cluster=dict,
+                    cluster=lambda scheme: {},
                     guard=GUARD,
                 )
                 runner = await serve(app, "127.0.0.1", 0)

@@ -82,7 +82,7 @@ def run_with_queue_servers(
                     routes=routes(service),
                     readiness=service.readiness,
                     registry=registry,
-                    cluster=dict,
+                    cluster=lambda scheme: {},
                     guard=guard,
                 )
                 app.on_shutdown.append(close_streams)

@@ -11,6 +11,7 @@ from typing import Any, Final, NamedTuple
 from unittest.mock import Mock
 
 from dss.api.app import latency_histogram
+from dss.api.tls_status import register_metrics as register_tls_metrics
 from dss.consensus import metrics as raft_metrics
 from dss.core.queueing.views import STATES
 from dss.observe.metrics import ProcessMonitor, Registry
@@ -61,6 +62,7 @@ def node_metrics() -> dict[str, list[Metric]]:
     """Return the nodes' metrics, keyed by the heading of their section."""
     return {
         "Every node": _registered(_register_common),
+        "TLS": _registered(lambda registry, mock: register_tls_metrics(registry, mock, mock)),
         "Raft": _registered(raft_metrics.register),
         "Lock nodes": _registered(register_lock_metrics),
         "Queue nodes": _registered(queue_metrics.register),

@@ -11,6 +11,24 @@ groups:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: {{ $labels.node }} is down'
       description: 'Prometheus cannot scrape the node: it is stopped, unreachable or overloaded.'
       runbook: docs/operations/runbook.md#dssnodedown
+  - alert: DssCertificateExpiring
+    expr: dss_tls_expiry_timestamp_seconds - time() < 14 * 86400
+    for: 10m
+    labels:
+      severity: warning
+    annotations:
+      summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: the {{ $labels.certificate }} certificate of {{ $labels.node }} expires soon'
+      description: The node's certificate or its CA expires within 14 days. After that, clients and other nodes cannot connect to the node, and it cannot restart.
+      runbook: docs/operations/runbook.md#dsscertificateexpiring
+  - alert: DssCertificateNotLoaded
+    expr: dss_tls_reload_failed == 1
+    for: 5m
+    labels:
+      severity: warning
+    annotations:
+      summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: {{ $labels.node }} cannot load its certificate files'
+      description: The certificate, key or CA bundle on disk is invalid. The node still uses the previous ones, but would fail to restart.
+      runbook: docs/operations/runbook.md#dsscertificatenotloaded
   - alert: DssLockQuorumLost
     expr: (sum by (namespace, cluster) (up{job="dss-lock"}) or max by (namespace, cluster) (dss_operator_lock_nodes) * 0) <= (max by (namespace, cluster) (dss_operator_lock_nodes) or count by (namespace, cluster) (up{job="dss-lock"})) / 2
     for: 10s

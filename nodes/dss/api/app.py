@@ -23,9 +23,10 @@ from aiohttp.hdrs import AUTHORIZATION
 from dss.api import console, console_proxy
 from dss.api.auth import GUARDED_PREFIX, Guard, check_origin
 from dss.api.cache_keys import unsafe_path_error
-from dss.api.cluster import ClusterView, node_url
+from dss.api.cluster import ClusterLookup, ClusterView, node_url
 from dss.api.connections import Site
 from dss.api.hosts import HostAllowlist
+from dss.api.plaintext import PlaintextClients
 from dss.api.problem import problem_response, result_response
 from dss.api.routes import CALLER, CALLER_ROLE, IS_ADMIN, Handler, Route
 from dss.api.stream import STREAM_METRICS, drain_streams
@@ -38,6 +39,7 @@ from dss.observe.metrics import Histogram, Registry
 from dss.observe.traffic import Traffic
 from dss.topology.nodes import NodeConfig
 from dss.topology.tokens import ADMIN
+from dss.transport.tls import Tls
 
 SHUTDOWN_S: Final = 2.0
 """How long open requests may take to finish at shutdown. It is short, so that long polls do not
@@ -136,20 +138,22 @@ def build_app(
     routes: Sequence[Route],
     readiness: Callable[[], str | None],
     registry: Registry,
-    cluster: Callable[[], dict[str, Any]],
+    cluster: ClusterLookup,
     guard: Guard | None = None,
     shutdown: ShutdownFlag | None = None,
     traffic: Traffic | None = None,
+    tls: Tls | None = None,
 ) -> web.Application:
     """Build a node's HTTP application.
 
     Args:
         routes: the routes of the node's role and of api/cluster.py.
         readiness: returns None if the node is ready, or else the reason why it is not.
-        cluster: returns the body of `GET /v1/cluster`.
+        cluster: returns the body of `GET /v1/cluster`, with URLs of the given scheme.
         guard: checks the token of every request under /v1. None disables authentication.
         shutdown: the flag that the node sets when it starts to shut down.
         traffic: keeps the recent history of the client requests.
+        tls: verifies the nodes to which console requests are forwarded. None if TLS is off.
     """
     shutdown = shutdown or ShutdownFlag()
     traffic = traffic or Traffic(registry)
@@ -194,14 +198,16 @@ def build_app(
         shutdown,
         _unmatched_access_check(guard, hosts),
     )
-    _add_console(app, cluster, guard, hosts, registry, shutdown, unmatched)
+    _add_console(
+        app, console_proxy.ConsoleProxy(cluster, tls), guard, hosts, registry, shutdown, unmatched
+    )
     app.router.add_route("*", "/{path:.*}", unmatched)
     return app
 
 
 def _add_console(
     app: web.Application,
-    cluster: Callable[[], dict[str, Any]],
+    proxy: console_proxy.ConsoleProxy,
     guard: Guard | None,
     hosts: HostAllowlist,
     registry: Registry,
@@ -209,7 +215,6 @@ def _add_console(
     unmatched: Handler,
 ) -> None:
     """Add the routes of the web console. They are not part of the API."""
-    proxy = console_proxy.ConsoleProxy(cluster)
     app.on_cleanup.append(proxy.close)
     for method in console_proxy.METHODS:
         # The destination cannot check the browser's Host and Origin, so this node does.
@@ -249,10 +254,13 @@ def _built_once(build: Callable[[], bytes]) -> Callable[[], Awaitable[bytes]]:
     return get
 
 
-async def serve(app: web.Application, host: str, port: int) -> web.AppRunner:
+async def serve(
+    app: web.Application, host: str, port: int, plaintext: PlaintextClients | None = None
+) -> web.AppRunner:
     """Start listening, and return the runner. Stop it with `await runner.cleanup()`.
 
-    Port 0 picks a free port, which `runner.addresses` reports.
+    Port 0 picks a free port, which `runner.addresses` reports. The port serves TLS only if
+    `plaintext` is given.
 
     Raises:
         OSError: the port is in use, or the host is not an address of this machine.
@@ -260,7 +268,7 @@ async def serve(app: web.Application, host: str, port: int) -> web.AppRunner:
     runner = web.AppRunner(app, access_log=None, shutdown_timeout=SHUTDOWN_S)
     await runner.setup()
     try:
-        await Site(runner, host, port, KEEP_ALIVE_S).start()
+        await Site(runner, host, port, KEEP_ALIVE_S, plaintext).start()
     except OSError:
         await runner.cleanup()
         raise
@@ -413,9 +421,7 @@ def _error_response(request: web.Request, error: DssError) -> web.Response:
     return problem_response(error)
 
 
-def _node_routes(
-    readiness: Callable[[], str | None], cluster: Callable[[], dict[str, Any]]
-) -> list[Route]:
+def _node_routes(readiness: Callable[[], str | None], cluster: ClusterLookup) -> list[Route]:
     async def healthz(request: web.Request) -> web.Response:
         return result_response(200, Alive(True))
 
@@ -426,7 +432,7 @@ def _node_routes(
         return result_response(200, Ready(True))
 
     async def get_cluster(request: web.Request) -> web.Response:
-        return result_response(200, cluster())
+        return result_response(200, cluster(request.scheme))
 
     return [
         Route(
@@ -453,14 +459,7 @@ def _unmatched(config: NodeConfig, routes: Sequence[Route]) -> Handler:
     patterns = [
         (re.compile(re.sub(r"{\w+}", "[^/]+", route.path)), route.method) for route in routes
     ]
-    urls = {
-        role: [node_url(peer) for peer in peers]
-        for role, peers in (
-            ("lock", config.raft_peers),
-            ("queue", config.queue_nodes),
-            ("cache", config.cache_peers),
-        )
-    }
+    peers = {"lock": config.raft_peers, "queue": config.queue_nodes, "cache": config.cache_peers}
 
     async def handle(request: web.Request) -> web.StreamResponse:
         path = request.rel_url.path_safe
@@ -468,12 +467,13 @@ def _unmatched(config: NodeConfig, routes: Sequence[Route]) -> Handler:
         if segments[0] == "v1" and len(segments) > 1:
             role = ROLE_OF_PREFIX.get(segments[1].partition(":")[0])
             if role is not None and role != config.role:
-                addresses = ", ".join(urls[role]) or "none in this cluster"
+                urls = [node_url(peer, request.scheme) for peer in peers[role]]
+                addresses = ", ".join(urls) or "none in this cluster"
                 raise WrongRole(
                     f"{config.node_id} is a {config.role} node; {path} is served by the "
                     f"{role} nodes: {addresses}",
                     role=role,
-                    urls=urls[role],
+                    urls=urls,
                 )
             if has_dot_segment(path[1:]):
                 if segments[1] == "cache":

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Annotated, Any
 
 import msgspec
@@ -238,13 +238,23 @@ class AddMemberRequest(msgspec.Struct, forbid_unknown_fields=True):
     """The id of a running lock node."""
 
 
-def node_url(node: NodeSpec) -> str:
-    """Return the base URL of a node's HTTP API."""
+ClusterLookup = Callable[[str], dict[str, Any]]
+"""Returns the body of `GET /v1/cluster` for a URL scheme."""
+
+
+def node_url(node: NodeSpec, scheme: str) -> str:
+    """Return the base URL of a node's HTTP API.
+
+    A response names other nodes with the scheme of its own request. A client that uses TLS thus
+    keeps to it, and a plaintext client is not sent to a node that does not speak TLS yet.
+    """
     host = f"[{node.host}]" if ":" in node.host else node.host
-    return f"http://{host}:{node.port}"
+    return f"{scheme}://{host}:{node.port}"
 
 
-def cluster_view(config: NodeConfig, links: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
+def cluster_view(
+    config: NodeConfig, links: Mapping[str, Mapping[str, Any]], scheme: str
+) -> dict[str, Any]:
     """Build the body of `GET /v1/cluster` from the configured nodes and `Transport.links()`."""
     nodes = []
     for peer in config.peers:
@@ -254,7 +264,7 @@ def cluster_view(config: NodeConfig, links: Mapping[str, Mapping[str, Any]]) -> 
             NodeView(
                 id=peer.id,
                 role=config.role_of(peer.id) or "",
-                url=node_url(peer),
+                url=node_url(peer, scheme),
                 up=is_self or bool(link.get("up", False)),
                 since_ms=0 if is_self else int(link.get("since_ms", 0)),
                 reason="" if is_self else str(link.get("reason", "") or ""),
@@ -273,9 +283,9 @@ def member_routes(config: NodeConfig, members: RaftMembers | None) -> list[Route
     `members` is None on queue and cache nodes, where these routes respond with 421.
     """
 
-    def service() -> RaftMembers:
+    def service(request: web.Request) -> RaftMembers:
         if members is None:
-            urls = [node_url(peer) for peer in config.raft_peers]
+            urls = [node_url(peer, request.scheme) for peer in config.raft_peers]
             raise WrongRole(
                 f"{config.node_id} is a {config.role} node; membership is managed by the lock "
                 f"nodes: {', '.join(urls)}",
@@ -285,14 +295,14 @@ def member_routes(config: NodeConfig, members: RaftMembers | None) -> list[Route
         return members
 
     async def view(request: web.Request) -> web.Response:
-        return result_response(200, await service().view())
+        return result_response(200, await service(request).view())
 
     async def add(request: web.Request) -> web.Response:
         body = await read_json(request, AddMemberRequest)
-        return result_response(200, await service().add(body.node_id))
+        return result_response(200, await service(request).add(body.node_id))
 
     async def remove(request: web.Request) -> web.Response:
-        return result_response(200, await service().remove(path_name(request, "node_id")))
+        return result_response(200, await service(request).remove(path_name(request, "node_id")))
 
     errors = (409, 421, 503, 504)
     return [

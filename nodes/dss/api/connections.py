@@ -17,6 +17,7 @@ from typing import Any, Final
 from aiohttp import web
 from aiohttp.http import HttpProcessingError
 
+from dss.api.plaintext import PlaintextClients
 from dss.api.problem import problem_response
 from dss.base.errors import DssError
 from dss.base.limits import HEAD_MS_MAX, IDLE_CONNECTIONS_MAX
@@ -57,9 +58,18 @@ class Connections:
     Args:
         open_max: the maximum number of connections. By default it is derived from the process's
             limit on open files.
+        plaintext: screens the requests that arrive without TLS. None if TLS is off.
     """
 
-    def __init__(self, server: web.Server, keep_alive_s: float, open_max: int = 0) -> None:
+    def __init__(
+        self,
+        server: web.Server,
+        keep_alive_s: float,
+        open_max: int = 0,
+        plaintext: PlaintextClients | None = None,
+    ) -> None:
+        self.listener: TcpListener | None = None
+        self._plaintext = plaintext
         self._server = server
         self._keep_alive_s = keep_alive_s
         self._open_max = open_max or connections_max()
@@ -74,7 +84,8 @@ class Connections:
         self._timer: asyncio.TimerHandle | None = None
         self._malformed_count = 0
         self._malformed_logged_at = -_LOG_INTERVAL_S
-        server.request_handler = self._tracked(server.request_handler)
+        handler = server.request_handler
+        server.request_handler = self._tracked(plaintext.screen(handler) if plaintext else handler)
 
     def _tracked(
         self, handler: Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
@@ -136,6 +147,8 @@ class Connections:
 
     def remove(self, connection: _Connection) -> None:
         self._open.discard(connection)
+        if self._plaintext is not None:
+            self._plaintext.on_disconnect(connection)
         self._awaiting_head.pop(connection, None)
         self._idle.pop(connection, None)
 
@@ -163,6 +176,8 @@ class Connections:
         self._awaiting_head.pop(connection, None)
         self._idle.pop(connection, None)
         connection.force_close()
+        if self.listener is not None:
+            self.listener.abandon(connection)
 
 
 class _Connection(web.RequestHandler):
@@ -228,8 +243,16 @@ class _Connection(web.RequestHandler):
 class Site(web.BaseSite):
     """An aiohttp listening site that limits the number of open HTTP connections."""
 
-    def __init__(self, runner: web.AppRunner, host: str, port: int, keep_alive_s: float) -> None:
+    def __init__(
+        self,
+        runner: web.AppRunner,
+        host: str,
+        port: int,
+        keep_alive_s: float,
+        plaintext: PlaintextClients | None = None,
+    ) -> None:
         super().__init__(runner)
+        self._plaintext = plaintext
         self._address = (host, port)
         self._keep_alive_s = keep_alive_s
 
@@ -241,10 +264,15 @@ class Site(web.BaseSite):
         await super().start()
         server = self._runner.server
         assert server is not None
-        connections = Connections(server, self._keep_alive_s)
+        connections = Connections(server, self._keep_alive_s, plaintext=self._plaintext)
+        tls = self._plaintext.tls if self._plaintext else None
         self._server: TcpListener | None = await listen(
-            *self._address, connections.reserve_capacity, connections.create_protocol
+            *self._address,
+            connections.reserve_capacity,
+            connections.create_protocol,
+            None if tls is None else lambda: tls.certificates.http_server,
         )
+        connections.listener = self._server
 
     async def stop(self) -> None:
         acceptor = self._server

@@ -9,16 +9,17 @@ request by the viewer's own token.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
 from typing import Any, Final
 
 import aiohttp
 from aiohttp import hdrs, web
 from yarl import URL
 
+from dss.api.cluster import ClusterLookup
 from dss.api.problem import read_body
 from dss.base.errors import Indeterminate, Invalid, NotFound, Overloaded, Unavailable
 from dss.base.limits import CONSOLE_READ_MS_MAX, CONSOLE_REQUESTS_MAX, KIB, SWEEP_WAIT_MS
+from dss.transport.tls import Tls
 
 PATH: Final = "/ui/api/{kind:nodes|roles}/{target}/v1/{rest:.*}"
 METHODS: Final = ("GET", "POST", "PUT", "PATCH", "DELETE")
@@ -61,9 +62,11 @@ class ConsoleProxy:
 
     Args:
         cluster: returns the body of `GET /v1/cluster`.
+        tls: verifies the members. A request that arrives over TLS is forwarded over TLS.
     """
 
-    def __init__(self, cluster: Callable[[], dict[str, Any]]) -> None:
+    def __init__(self, cluster: ClusterLookup, tls: Tls | None) -> None:
+        self._tls = tls
         self._cluster = cluster
         self._session: aiohttp.ClientSession | None = None
         self._in_flight = 0
@@ -73,7 +76,7 @@ class ConsoleProxy:
             raise Invalid(
                 "the console does not forward streams or administration routes: connect to the node"
             )
-        members = self._members(request.match_info["kind"], request.match_info["target"])
+        members = self._members(request)
         if self._in_flight >= CONSOLE_REQUESTS_MAX:
             raise Overloaded(
                 f"this node already forwards {CONSOLE_REQUESTS_MAX} console requests. Retry, or "
@@ -91,9 +94,10 @@ class ConsoleProxy:
         if self._session is not None:
             await self._session.close()
 
-    def _members(self, kind: str, target: str) -> list[_Member]:
-        """Return the members that `target` names: this node first, then the connected ones."""
-        view = self._cluster()
+    def _members(self, request: web.Request) -> list[_Member]:
+        """Return the members that the path names: this node first, then the connected ones."""
+        kind, target = request.match_info["kind"], request.match_info["target"]
+        view = self._cluster(request.scheme)
         field = "id" if kind == "nodes" else "role"
         everyone = (kind, target) == ("roles", "any")
         members = [node for node in view["nodes"] if everyone or node[field] == target]
@@ -119,6 +123,7 @@ class ConsoleProxy:
                     headers=headers,
                     data=body or None,
                     allow_redirects=False,
+                    ssl=self._tls.certificates.client if self._tls else True,
                     timeout=_READ_TIMEOUT if is_read else _WRITE_TIMEOUT,
                 )
             except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError):

@@ -16,6 +16,7 @@ from aiohttp import web
 from dss import __version__
 from dss.api.problem import query_number, result_response
 from dss.api.routes import CALLER, CALLER_ROLE, Route
+from dss.api.tls_status import NodeTls
 from dss.base.ids import LOCK_GROUP
 from dss.base.limits import LEADERLESS_SHOWN_MAX, TRAFFIC_STEP_MS
 from dss.consensus.host import Host
@@ -143,6 +144,8 @@ class NodeStatus(msgspec.Struct, kw_only=True, omit_defaults=True):
     """
     traffic: NodeTraffic | None = None
     """The recent client requests. Absent unless the request has `since_ms`."""
+    tls: NodeTls | None = None
+    """The node's certificate, and who still uses plaintext. Absent if TLS is off."""
 
 
 class ServiceStatus(msgspec.Struct):
@@ -202,7 +205,9 @@ class NodeReporter:
         service: Callable[[], ServiceStatus],
         memory_limit: int | None,
         traffic: Traffic,
+        tls: Callable[[], NodeTls | None] = lambda: None,
     ) -> None:
+        self._tls = tls
         self._nodes = nodes
         self._boot_id = boot_id
         self._links = links
@@ -250,6 +255,7 @@ class NodeReporter:
             traffic=None
             if since_ms is None
             else NodeTraffic(TRAFFIC_STEP_MS, self._traffic.since(since_ms)),
+            tls=self._tls(),
         )
 
     def _groups(self) -> list[Group]:

@@ -254,6 +254,20 @@ AUTH_TOKENS_MAX: Final = 100
 """
 SETTING_FILE_POLL_S: Final = 2.0
 """How often a node checks its setting files, such as tokens and the cluster secret, for changes."""
+PEM_FILE_BYTES_MAX: Final = MIB
+"""The size of a certificate, key or CA file. A system's bundle of public CAs has about 250 KiB."""
+SECRET_OVERLAP_S: Final = 600.0
+"""How long a node accepts the previous cluster secret at most, while it waits for all other nodes
+to load the new one. Kubernetes takes a minute or two to update a mounted Secret.
+"""
+CERTIFICATE_WARNING_DAYS: Final = 14
+"""`dss status` and an alert report a certificate that expires within this time. Issuers usually
+renew a 90-day certificate 30 days before its end, so the warning means that a renewal has failed.
+"""
+PLAINTEXT_CLIENT_MS: Final = 60_000
+"""With TLS=allow, a node lists a client as using plaintext for this long after it disconnects."""
+PLAINTEXT_CLIENTS_MAX: Final = 100
+"""How many plaintext clients a node remembers and lists."""
 SETTING_FILE_BYTES_MAX: Final = 64 * KIB
 """The size of a file named by a `*_FILE` variable. The file holds one value; the limit protects
 against a path that points to a device or a log by mistake.

@@ -151,10 +151,12 @@ def _is_bootstrapped(config: NodeConfig) -> bool:
     """
     from dss.api.cluster import node_url
 
-    urls = [node_url(peer) for peer in config.raft_peers if peer.id != config.node_id]
+    scheme = "https" if config.tls == "require" else "http"
+    ca_file = config.tls_ca_file if scheme == "https" else None
+    urls = [node_url(peer, scheme) for peer in config.raft_peers if peer.id != config.node_id]
     for url in urls:
         with contextlib.suppress(CliError):
-            if HttpClient([url]).get_from(url, "/readyz") is not None:
+            if HttpClient([url], ca_file=ca_file).get_from(url, "/readyz") is not None:
                 return True
     return False
 

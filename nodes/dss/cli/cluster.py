@@ -20,6 +20,7 @@ from dss.cli.connect import http_client
 from dss.cli.http import CliError, HttpClient, Problem
 from dss.cli.live import LiveOutput
 from dss.cli.output import BAD, GOOD, Output, Styled
+from dss.cli.tls_summary import tls_lines, tls_problems
 from dss.local.partition_summary import summarize_partitions
 
 _MISSING_REPLICAS_LEVEL: Final = 3
@@ -77,6 +78,7 @@ def _collect_status(client: HttpClient) -> dict[str, Any]:
     ]
     caches = [view for view in views if view["role"] == "cache"]
     problems += check_cache_homes(client, caches, probes)
+    problems += tls_problems(_tls_reports(views))
     locks = [view for view in views if view["role"] == "lock"]
     leader = _leader(locks, probes)
     # Through a port-forward to a queue or cache node, no lock node can be probed. If that node is
@@ -154,7 +156,11 @@ def _lines(summary: dict[str, Any]) -> list[str]:
             f"{linked} of {len(summary['nodes'])} nodes are not reachable from here; "
             "'linked' means that the queried node is connected to them"
         )
-    return lines
+    return lines + tls_lines(_tls_reports(summary["nodes"]))
+
+
+def _tls_reports(views: Sequence[dict[str, Any]]) -> dict[str, Any]:
+    return {view["id"]: view["tls"] for view in views if view["state"] not in ("linked", "down")}
 
 
 def _rows(summary: dict[str, Any]) -> list[tuple[str, ...]]:
@@ -208,6 +214,9 @@ def _probe(client: HttpClient, url: str) -> tuple[str, dict[str, Any] | None]:
         found["disconnected"] = [
             node["id"] for node in response.json()["nodes"] if not node.get("up")
         ]
+        with contextlib.suppress(Problem):  # older releases lack the route
+            status = client.get_from(url, "/v1/node")
+            found["tls"] = status.json().get("tls") if status is not None else None
         try:
             client.get_from(url, "/readyz")
         except Problem as problem:
@@ -231,7 +240,7 @@ def _merge(node: dict[str, Any], probe: dict[str, Any] | None) -> dict[str, Any]
     """
     view = {"id": node["id"], "role": node["role"], "url": node["url"], "term": None}
     view |= {"feature_level": None, "supports_level": None, "missing_copies": None}
-    view["served_by"] = None
+    view |= {"served_by": None, "tls": probe.get("tls") if probe else None}
     if probe is None:
         up = bool(node.get("up"))
         reason = f" ({node['reason']})" if node.get("reason") else ""

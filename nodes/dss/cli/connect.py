@@ -7,7 +7,8 @@ import os
 import socket
 from typing import TYPE_CHECKING
 
-from dss.cli.http import DEFAULT_ENDPOINTS, HttpClient
+from dss.base.endpoints import local_endpoints
+from dss.cli.http import HttpClient
 
 if TYPE_CHECKING:
     from dss.client.sync import Client
@@ -16,7 +17,7 @@ if TYPE_CHECKING:
 def http_client(args: argparse.Namespace) -> HttpClient:
     """Return an HTTP client for --endpoints, else DSS_ENDPOINTS, else the ports of `dss up`."""
     return HttpClient(
-        _endpoints(args) or DEFAULT_ENDPOINTS,
+        _endpoints(args) or local_endpoints(),
         host_header=os.environ.get("DSS_HOST_HEADER", ""),
     )
 

@@ -26,13 +26,11 @@ import msgspec
 from dss.base import error_text
 from dss.base.bearer import authorization, require_single_line
 from dss.base.errors import EXIT_FAILED, EXIT_TRY_AGAIN, EXIT_UNREACHABLE, EXIT_USAGE
+from dss.base.trust import client_context, describe_tls_error
 from dss.cli import json_bodies
 from dss.cli.suggestions import program
 
 ROLES = ("lock", "queue", "cache")
-DEFAULT_ENDPOINTS = tuple(
-    f"http://127.0.0.1:{port}" for port in (8001, 8002, 8003, 8011, 8012, 8013, 8021, 8022)
-)
 _DEFAULT_TIMEOUT_S = 10.0
 _READ_TIMEOUT_S = 5.0
 """The timeout for a GET, which is short because a GET can safely be retried on the next node.
@@ -102,7 +100,13 @@ class HttpClient:
     It remembers which endpoint serves each node role (lock, queue or cache).
     """
 
-    def __init__(self, endpoints: Sequence[str], token: str = "", host_header: str = "") -> None:
+    def __init__(
+        self,
+        endpoints: Sequence[str],
+        token: str = "",
+        host_header: str = "",
+        ca_file: str | None = None,
+    ) -> None:
         self.endpoints = [endpoint.rstrip("/") for endpoint in endpoints]
         for endpoint in self.endpoints:
             parts = urlsplit(endpoint)
@@ -126,7 +130,9 @@ class HttpClient:
         # Ignore proxy settings and connect to the nodes directly, as the SDK does.
         self._opener = urllib.request.build_opener(
             urllib.request.ProxyHandler({}),
-            urllib.request.HTTPSHandler(context=ssl.create_default_context()),
+            urllib.request.HTTPSHandler(
+                context=client_context(ca_file) or ssl.create_default_context()
+            ),
             _RedirectHandler(),
         )
 
@@ -243,6 +249,9 @@ class HttpClient:
 
     def _unreachable_message(self, role: str, failures: Mapping[str, _NoResponse]) -> str:
         target = "node" if role not in ROLES else f"{role} node"
+        for endpoint, error in failures.items():
+            if error.is_tls_failure:
+                return f"cannot connect to {endpoint}: {error}"
         if failures and all(error.connection_refused for error in failures.values()):
             reason = "connection refused"
         else:
@@ -335,6 +344,7 @@ class _NoResponse(Exception):
     def __init__(self, cause: object) -> None:
         super().__init__(_describe(cause))
         self.connection_refused = isinstance(cause, ConnectionRefusedError)
+        self.is_tls_failure = isinstance(cause, ssl.SSLError)
 
 
 def parse_node_list(cluster: Any) -> list[dict[str, Any]]:
@@ -390,6 +400,8 @@ def _describe(error: object) -> str:
         return "connection refused"
     if isinstance(error, TimeoutError):
         return "timed out"
+    if isinstance(error, ssl.SSLError):
+        return describe_tls_error(error)
     if isinstance(error, OSError) and error.strerror:
         return error.strerror.lower()
     return str(error) or type(error).__name__

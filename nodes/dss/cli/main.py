@@ -230,6 +230,7 @@ def build_parser() -> argparse.ArgumentParser:
     add_cache(commands)
     _add_node(commands)
     _add_config(commands)
+    _add_certs(commands)
     _add_doctor(commands)
     _add_members(commands)
     _add_partitions(commands)
@@ -283,6 +284,10 @@ def _add_up(commands: Commands) -> None:
         default=0, metavar="MIB",
         help="size limit of the default SQLite backing store, in MiB; above it, the least recently "
         "written values are evicted (default: no limit)",
+    )  # fmt: skip
+    up.add_argument(
+        "--tls", action="store_true",
+        help="require TLS on all ports, with certificates that are created in DATA_DIR/tls",
     )  # fmt: skip
     up.add_argument(
         "-d", "--detach", action="store_true",
@@ -462,6 +467,37 @@ def _add_config(commands: Commands) -> None:
     )  # fmt: skip
     add_json(check)
     check.set_defaults(run="dss.cli.processes:config_check")
+
+
+def _add_certs(commands: Commands) -> None:
+    certs = add_group(commands, "certs", "create and renew the nodes' TLS certificates")
+
+    def add(name: str, summary: str, details: str) -> argparse.ArgumentParser:
+        parser = add_parser(certs, name, summary, details)
+        parser.add_argument("directory", type=Path, metavar="DIR", help="directory for the files")
+        parser.set_defaults(run=f"dss.cli.certs:{name.replace('-', '_')}")
+        return parser
+
+    issue = add(
+        "issue", "issue a certificate for each node in the peer lists",
+        "Reads RAFT_PEERS, QUEUE_NODES and CACHE_PEERS, creates a CA if DIR has none, and writes "
+        "each node's files to DIR/NODE. Keeps a certificate if the newest CA issued it for the "
+        "same names, and it has a third of its lifetime left.",
+    )  # fmt: skip
+    issue.add_argument(
+        "--host", action="append", default=[], metavar="NAME",
+        help="another name or IP address for every certificate, such as a load balancer's; "
+        "can be repeated",
+    )  # fmt: skip
+    issue.add_argument("--force", action="store_true", help="replace every certificate and key")
+    add(
+        "add-ca", "create a new CA, and add it to the bundles",
+        "This is the first step of a CA rotation. The nodes' certificates stay as they are.",
+    )  # fmt: skip
+    add(
+        "remove-old-ca", "remove all CAs except the newest from the bundles",
+        "This is the last step of a CA rotation. It fails if a node's certificate needs an old CA.",
+    )  # fmt: skip
 
 
 def _add_lock(commands: Commands) -> None:

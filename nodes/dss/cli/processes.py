@@ -6,9 +6,13 @@ import argparse
 import json
 import os
 import sys
+from typing import TYPE_CHECKING
 
 from dss.base.errors import EXIT_CONFIG, ConfigProblem
 from dss.cli.suggestions import command, program
+
+if TYPE_CHECKING:
+    from dss.topology.config import Problem
 
 
 def node(args: argparse.Namespace) -> int:
@@ -32,6 +36,7 @@ def up(args: argparse.Namespace) -> int:
         log_dir=args.log_dir,
         memory=args.memory or "",
         memory_mib=args.memory_mib,
+        tls=args.tls,
         detach=args.detach,
         wait=args.wait,
         program=program(),
@@ -51,13 +56,28 @@ def down(args: argparse.Namespace) -> int:
     return 0
 
 
+def _certificate_problems() -> list[Problem]:
+    """Return the problem, if any, with the certificate files of an otherwise valid environment."""
+    from dss.topology.config import Problem, load_node_config
+    from dss.transport.tls import Tls
+
+    config = load_node_config(os.environ)
+    try:
+        if config.tls != "off":
+            Tls(config)
+    except ConfigProblem as problem:
+        variable, _, message = problem.message.partition(": ")
+        return [Problem(variable, message.removesuffix("."))]
+    return []
+
+
 def config_check(args: argparse.Namespace) -> int:
     """Print every configuration problem on its own line. Return exit code 78 if there is any."""
-    from dss.topology.config import Problem, check, report
+    from dss.topology.config import check, report
 
     warnings: list[Problem] = []
     if args.env_file is None:
-        problems = check(os.environ)
+        problems = check(os.environ) or _certificate_problems()
         source = "the environment"
     else:
         from dss.topology.envfile import read_env_file

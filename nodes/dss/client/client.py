@@ -10,6 +10,8 @@ Example:
 
 from __future__ import annotations
 
+import os
+import ssl
 from collections.abc import AsyncIterator, Generator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
@@ -19,6 +21,7 @@ from dss.base.bearer import authorization, require_single_line
 from dss.base.client_identity import identity_headers
 from dss.base.errors import DssError
 from dss.base.limits import SESSION_TTL_MS_DEFAULT
+from dss.base.trust import client_context
 from dss.client.affinity import Affinity, caller
 from dss.client.cache.cache import Cache
 from dss.client.cache.near_cache import NearCache, size_of
@@ -212,6 +215,7 @@ def connect(
     cache_wait: float | None = None,
     cache_on_error: str = "raise",
     near_cache: str | int | None = None,
+    ca_file: str | os.PathLike[str] | None = None,
 ) -> Connection:
     """Connect to a cluster. Connections open on first use, so the nodes may start later.
 
@@ -229,6 +233,8 @@ def connect(
             still raise, because the old value may still be cached.
         near_cache: the size of an in-process cache for values that were read, such as "16 MB". Its
             values are never older than the last acknowledged write.
+        ca_file: a PEM file with the CAs to trust for https:// endpoints, which is read again for
+            each new connection. The default is DSS_CA_FILE, or else the system's CAs.
 
     Example:
         async with connect(name="worker-7") as client:
@@ -243,7 +249,9 @@ def connect(
     sent |= authorization(token)
     limits = CacheLimits.of(cache_wait, cache_on_error)
     near_bytes = size_of(near_cache)
-    return Connection(endpoints_of(endpoints), sent, name, limits, caller(), near_bytes)
+    tls = client_context(ca_file)
+    urls = endpoints_of(endpoints, tls=tls is not None)
+    return Connection(urls, sent, name, limits, caller(), near_bytes, tls)
 
 
 class Connection(AsyncOnly):
@@ -260,7 +268,9 @@ class Connection(AsyncOnly):
         limits: CacheLimits,
         made_at: str,
         near_bytes: int = 0,
+        tls: ssl.SSLContext | None = None,
     ) -> None:
+        self._tls = tls
         self._endpoints = endpoints
         self._headers = headers
         self._name = name
@@ -278,7 +288,7 @@ class Connection(AsyncOnly):
         affinity = Affinity(self._name, self._made_at)
         async with AsyncExitStack() as stack:
             headers = identity_headers(self._name) | self._headers
-            http = await stack.enter_async_context(http_session(headers))
+            http = await stack.enter_async_context(http_session(headers, self._tls))
             nodes = Nodes(http, self._endpoints)
             reached = nodes.were_reached
 

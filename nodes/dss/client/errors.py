@@ -5,6 +5,7 @@ from __future__ import annotations
 import ipaddress
 import os
 import socket
+import ssl
 from collections.abc import Mapping
 from typing import Any, Final
 from urllib.parse import urlsplit
@@ -27,6 +28,7 @@ from dss.base.errors import (
     Unavailable,
     WrongRole,
 )
+from dss.base.trust import describe_tls_error
 
 _BY_CODE: Final[dict[str, type[DssError]]] = {
     kind.code: kind
@@ -156,8 +158,9 @@ def describe_error(error: BaseException) -> str:
     """Return why a connection failed, in a few words."""
     if isinstance(error, TimeoutError):
         return "timed out"
-    if isinstance(error, aiohttp.ClientConnectorCertificateError):
-        return str(error.certificate_error)
+    if isinstance(error, aiohttp.ClientSSLError):
+        cause = getattr(error, "certificate_error", None) or error.os_error
+        return describe_tls_error(cause) if isinstance(cause, ssl.SSLError) else str(cause)
     if not isinstance(error, aiohttp.ClientConnectorError):
         return str(error) or type(error).__name__
     cause = error.os_error
@@ -165,8 +168,6 @@ def describe_error(error: BaseException) -> str:
         return f"host {error.host} is not known"
     if isinstance(cause, ConnectionRefusedError):  # on Windows, its errno has another meaning
         return "connection refused"
-    if isinstance(error, aiohttp.ClientSSLError):  # its errno is OpenSSL's
-        return str(cause)
     return (os.strerror(cause.errno) if cause.errno else str(cause)).lower()
 
 

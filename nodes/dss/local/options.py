@@ -28,6 +28,8 @@ class UpOptions(msgspec.Struct, frozen=True, kw_only=True):
     """
     memory_mib: int = 0
     """The size in MiB at which the default SQLite backing store evicts values. 0 means no limit."""
+    tls: bool = False
+    """True to require TLS, with certificates from a CA in `data_dir`."""
     detach: bool = False
     wait: float = 120.0
     """With `detach`, the seconds within which the cluster must become ready."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import math
 import os
+import shlex
 import signal
 import sys
 import time
@@ -18,10 +19,12 @@ from pathlib import Path
 from typing import TextIO
 
 import aiohttp
+import msgspec
 
 from dss.base import limits
 from dss.base.bearer import authorization
 from dss.base.errors import EXIT_CONFIG, EXIT_FAILED, ConfigProblem, DssError
+from dss.base.trust import client_context
 from dss.local import detach, port_owners
 from dss.local.datadir import DataDir
 from dss.local.options import UpOptions
@@ -89,11 +92,33 @@ def up(options: UpOptions, environ: Mapping[str, str], out: TextIO) -> int:
             memory_mib=options.memory_mib,
         )
         _check_ports_free(nodes, options)
+        if options.tls:
+            nodes = _with_tls(nodes, data.path / "tls")
         data.save_counts(options.lock, options.queue, options.cache)
         with own_foreground(environ):
             return asyncio.run(
                 _Cluster(options, nodes, out, environ, headers, data, background).run()
             )
+
+
+def _with_tls(nodes: Sequence[LocalNode], path: Path) -> tuple[LocalNode, ...]:
+    """Issue or renew the nodes' certificates in `path`, and return the nodes set to use them."""
+    from dss.local.certificates import CertificateDirectory
+    from dss.topology.authority import Subject
+
+    directory = CertificateDirectory(path)
+    try:
+        directory.issue(Subject(node.id, node.role, (HOST, "localhost")) for node in nodes)
+    except OSError as error:
+        raise ConfigProblem(f"cannot write certificates to {path}: {error.strerror}") from None
+    return tuple(
+        msgspec.structs.replace(
+            node,
+            env=node.env | directory.variables(node.id) | {"TLS": "require"},
+            url=node.url.replace("http:", "https:"),
+        )
+        for node in nodes
+    )
 
 
 def _check_ports_free(nodes: Sequence[LocalNode], options: UpOptions) -> None:
@@ -121,6 +146,7 @@ class _Cluster:
         self._options = options
         self._data = data
         self._background = background
+        self._ca_file = data.path.absolute() / "tls" / "ca.crt" if options.tls else None
         self._log = log_dir / "up.log"
         self._screen = Screen(out, environ, detach.LogFile(self._log) if background else None)
         self._environ = environ
@@ -189,7 +215,8 @@ class _Cluster:
         """Return True once every node is ready, or False on a stop, a fatal error or a timeout."""
         deadline = self._began + self._options.wait if self._background else math.inf
         notice_at = self._began + limits.READY_NOTICE_MS / 1000
-        async with aiohttp.ClientSession(headers=self._headers) as session:
+        connector = aiohttp.TCPConnector(ssl=client_context(self._ca_file or "") or True)
+        async with aiohttp.ClientSession(headers=self._headers, connector=connector) as session:
             for role in _ROLES:
                 while not self._role_ready(role):
                     if self._stop.is_set() or self._supervisor.failed_nodes():
@@ -261,9 +288,13 @@ class _Cluster:
         screen.line()
         screen.line(f"Console: {self._views[0].url}/ui")
         screen.line()
+        exports = []
         if self._options.base_port != BASE_PORT:
-            urls = ",".join(view.url for view in self._views)
-            screen.line(f"First: export DSS_ENDPOINTS={urls}")
+            exports.append(f"DSS_ENDPOINTS={','.join(view.url for view in self._views)}")
+        if self._ca_file is not None:
+            exports.append(f"DSS_CA_FILE={shlex.quote(str(self._ca_file))}")
+        if exports:
+            screen.line(f"First: export {' '.join(exports)}")
             screen.line()
         lines = (
             (f"{program} demo", "generate traffic to explore in the console"),
@@ -287,7 +318,7 @@ class _Cluster:
 
 def _environment(environ: Mapping[str, str], node: LocalNode) -> dict[str, str]:
     """Return a node's environment: the user's variables, overridden by the node's own settings."""
-    own = dict(node.env)
+    own = {"TLS": "off"} | node.env
     inherited = {
         name: value for name, value in environ.items() if name.removesuffix("_FILE") not in own
     }

@@ -10,6 +10,7 @@ from typing import Final
 
 import msgspec
 
+from dss.base.limits import CERTIFICATE_WARNING_DAYS
 from dss.topology.model import DSSCluster
 
 
@@ -72,6 +73,30 @@ ALERTS: Final = (
         "node's log.",
         action="Start the node with its data, and it catches up automatically. No data is lost "
         "while a quorum of the nodes with the same role (such as the lock nodes) is up.",
+    ),
+    Alert(
+        name="DssCertificateExpiring",
+        expr=f"dss_tls_expiry_timestamp_seconds - time() < {CERTIFICATE_WARNING_DAYS} * 86400",
+        pending_for="10m",
+        severity="warning",
+        summary="the {{ $labels.certificate }} certificate of {{ $labels.node }} expires soon",
+        meaning=f"The node's certificate or its CA expires within {CERTIFICATE_WARNING_DAYS} days. "
+        "After that, clients and other nodes cannot connect to the node, and it cannot restart.",
+        check="`dss status` shows the dates. If the certificate is renewed automatically, check "
+        "its issuer, and whether the new files have reached the node.",
+        action="[Renew the certificate](security.md#renewing-certificates), or [replace the "
+        "CA](security.md#replacing-the-ca). The node loads the new files without a restart.",
+    ),
+    Alert(
+        name="DssCertificateNotLoaded",
+        expr="dss_tls_reload_failed == 1",
+        pending_for="5m",
+        severity="warning",
+        summary="{{ $labels.node }} cannot load its certificate files",
+        meaning="The certificate, key or CA bundle on disk is invalid. The node still uses the "
+        "previous ones, but would fail to restart.",
+        check="`dss status` and the node's log name the file and the problem.",
+        action="Fix the file. The node loads it within two seconds.",
     ),
     Alert(
         name="DssLockQuorumLost",

@@ -249,6 +249,10 @@ class Settings:
                 f"is not set, but BIND_HOST is {host}, which other machines may reach: "
                 f"expected {_expected('CLUSTER_SECRET')}",
             )
+        if (mode := self.values.get("TLS", "off")) != "off":
+            for name in ("TLS_CERT_FILE", "TLS_KEY_FILE", "TLS_CA_FILE"):
+                if self.values.get(name) == "":
+                    self.add(name, f"is not set, but TLS is {mode}: expected {_expected(name)}")
         self._check_test_mode(role)
         data_dir = self.values.get("DATA_DIR")
         if data_dir and os.path.exists(data_dir) and not os.path.isdir(data_dir):

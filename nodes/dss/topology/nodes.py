@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 import msgspec
 
 from dss.base.levels import FEATURE_LEVEL
+
+ROLE_URI: Final = "urn:dss:role:"
+"""The prefix of the subject alternative name that limits a certificate to one node role."""
 
 
 class NodeSpec(msgspec.Struct, frozen=True):
@@ -54,6 +59,11 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     auth_tokens_file: str = ""
     allowed_hosts: str = ""
     """Additional Host header values to accept when authentication is off, comma-separated."""
+    tls: str = "off"
+    """`off`, `allow` (TLS or plaintext) or `require`."""
+    tls_cert_file: str = ""
+    tls_key_file: str = ""
+    tls_ca_file: str = ""
     memory_url: str = ""
     memory_url_file: str = ""
     partitions: int = 32

@@ -157,6 +157,9 @@ _HOSTS: Final = "host names without a port, separated by commas, or *"
 _NODE_ID: Final = _pattern(ID_PATTERN.pattern, ID_EXPECTED)
 _SECRET: Final = "16 to 256 printable ASCII characters without spaces"  # noqa: S105 - a message
 _URL_SAFE: Final = "8 to 128 characters of a-z, A-Z, 0-9 and . _ ~ - (it becomes part of a URL)"
+_PEM: Final = "the path of a PEM file"
+_PEM_FILE: Final = _pattern(r"[^\x00-\x1f]{1,1024}", _PEM, secret=True)
+"""Errors do not quote the value, which may be the key itself instead of its path."""
 
 VARIABLES: Final[tuple[Variable, ...]] = (
     Variable(
@@ -182,6 +185,22 @@ VARIABLES: Final[tuple[Variable, ...]] = (
         description="The address to listen on. The ports come from the node's entry in its peer "
         "list. The images set 0.0.0.0; * means all IPv4 and IPv6 addresses. A non-loopback "
         "address requires CLUSTER_SECRET.",
+    ),
+    Variable(
+        name="TLS_CERT_FILE", field="tls_cert_file", scope="node", default="", parse=_PEM_FILE,
+        expected=_PEM, example="/etc/dss/tls/tls.crt",
+        description="The node's certificate, followed by any intermediate CAs. Required unless "
+        "TLS is off. A running node reloads this file, its key and the CA bundle.",
+    ),
+    Variable(
+        name="TLS_KEY_FILE", field="tls_key_file", scope="node", default="", parse=_PEM_FILE,
+        expected=_PEM, example="/etc/dss/tls/tls.key",
+        description="The certificate's unencrypted private key. Required unless TLS is off.",
+    ),
+    Variable(
+        name="TLS_CA_FILE", field="tls_ca_file", scope="node", default="", parse=_PEM_FILE,
+        expected=_PEM, example="/etc/dss/tls/ca.crt",
+        description="The CAs that issue the certificates of all nodes. Required unless TLS is off.",
     ),
     Variable(
         name="MEMORY_URL", field="memory_url", scope="node", default="", parse=_memory_url,
@@ -234,7 +253,14 @@ VARIABLES: Final[tuple[Variable, ...]] = (
         example="the output of: openssl rand -hex 32",
         description="The shared secret with which nodes authenticate each other. With "
         "CLUSTER_SECRET_FILE, it can be rotated without a restart; the previous secret stays "
-        "valid until the next restart.",
+        "valid until every node has the new one, and for 10 minutes at most.",
+    ),
+    Variable(
+        name="TLS", field="tls", scope="cluster", default="off",
+        parse=_choice("off", "allow", "require"), expected="off, allow or require",
+        example="require",
+        description="Whether both ports use TLS. allow accepts plaintext too, and is the step "
+        "between off and require in a rolling restart.",
     ),
     Variable(
         name="AUTH_TOKENS", field="auth_tokens", scope="cluster", default="", secret=True,

@@ -3,6 +3,9 @@
 An asyncio server accepts all pending connections at once. A burst can use up the process's file
 descriptors before the application can reject anything, and a node that cannot open its next WAL
 segment stops. This listener leaves excess connections in the kernel's backlog instead.
+
+With a TLS context, the listener serves TLS and plaintext on one port, and tells them apart by the
+first byte. The protocol decides whether to refuse plaintext.
 """
 
 from __future__ import annotations
@@ -12,17 +15,25 @@ import contextlib
 import logging
 import resource
 import socket
+import ssl
 from collections.abc import Callable
 from functools import partial
 from ipaddress import ip_address
 from typing import Any, Final
 
-from dss.base.limits import OPEN_FILES_RESERVED
+from dss.base.limits import HEAD_MS_MAX, OPEN_FILES_RESERVED
 from dss.observe.logs import event
 
 BACKLOG: Final = 1_024
 ACCEPTS_PER_ITERATION: Final = 32
 """How many connections are accepted per event loop iteration: about a millisecond of work."""
+TLS_HANDSHAKES_PER_ITERATION: Final = 4
+"""How many TLS handshakes may start per event loop iteration. Each takes about a millisecond, so a
+thousand at once would delay the Raft heartbeats for longer than an election timeout.
+"""
+CLOSE_GRACE_S: Final = 0.5
+"""How long a closed listener waits for accepted connections to finish their TLS handshakes."""
+_TLS_HANDSHAKE_RECORD: Final = b"\x16"
 EVICTION_GRACE_S: Final = 1.0
 """A connection has at least this long to send something before a new one may evict it."""
 EVICTION_DELAY_S: Final = 0.001
@@ -36,6 +47,8 @@ _log = logging.getLogger("dss.transport")
 
 CapacityCheck = Callable[[], float]
 """Returns 0 if another connection can be accepted, or else the seconds until the next check."""
+TlsContext = Callable[[], ssl.SSLContext]
+"""Returns the context for the next handshake, which changes when certificates are reloaded."""
 
 
 def connections_max() -> int:
@@ -57,7 +70,11 @@ def connections_max() -> int:
 
 
 async def listen(
-    host: str, port: int, capacity_check: CapacityCheck, protocol: Callable[[], asyncio.Protocol]
+    host: str,
+    port: int,
+    capacity_check: CapacityCheck,
+    protocol: Callable[[], asyncio.Protocol],
+    tls: TlsContext | None = None,
 ) -> TcpListener:
     """Listen on every address of `host`, accepting connections while `capacity_check` allows.
 
@@ -78,7 +95,7 @@ async def listen(
         for sock in sockets:
             sock.close()
         raise
-    return TcpListener(sockets, capacity_check, protocol)
+    return TcpListener(sockets, capacity_check, protocol, tls)
 
 
 async def _addresses(host: str, port: int) -> list[tuple[int, Any]]:
@@ -100,12 +117,15 @@ class TcpListener(asyncio.AbstractServer):
         sockets: list[socket.socket],
         capacity_check: CapacityCheck,
         protocol: Callable[[], asyncio.Protocol],
+        tls: TlsContext | None = None,
     ) -> None:
         self.sockets = tuple(sockets)
         self._loop = asyncio.get_running_loop()
         self._capacity_check = capacity_check
         self._protocol = protocol
-        self._attaching: set[asyncio.Task[None]] = set()
+        self._tls = tls
+        self._handshake_turns = asyncio.Semaphore(TLS_HANDSHAKES_PER_ITERATION)
+        self._attaching: dict[asyncio.Protocol, asyncio.Task[None]] = {}
         self._warned_at = -WARNING_INTERVAL_S
         for sock in sockets:
             self._watch(sock)
@@ -136,9 +156,18 @@ class TcpListener(asyncio.AbstractServer):
         await self._loop.create_future()
 
     async def wait_closed(self) -> None:
-        """Wait until every accepted socket has been attached to its protocol."""
+        """Wait until every accepted socket has been attached to its protocol, or closed."""
+        if self._attaching and self._tls is not None:
+            await asyncio.wait(self._attaching.values(), timeout=CLOSE_GRACE_S)
+            for protocol in self._attaching:
+                self.abandon(protocol)
         if self._attaching:
-            await asyncio.wait(self._attaching)
+            await asyncio.wait(self._attaching.values())
+
+    def abandon(self, protocol: asyncio.Protocol) -> None:
+        """Close the connection of `protocol` if it is still silent or in its TLS handshake."""
+        if self._tls is not None and protocol in self._attaching:
+            self._attaching[protocol].cancel()
 
     def _watch(self, sock: socket.socket) -> None:
         if sock in self.sockets:
@@ -158,15 +187,41 @@ class TcpListener(asyncio.AbstractServer):
                 self._pause(listening, ACCEPT_RETRY_S, error.strerror or str(error))
                 return
             accepted.setblocking(False)
-            task = self._loop.create_task(self._attach(self._protocol(), accepted))
-            self._attaching.add(task)
-            task.add_done_callback(self._attaching.discard)
+            protocol = self._protocol()
+            task = self._loop.create_task(self._attach(protocol, accepted))
+            self._attaching[protocol] = task
+            task.add_done_callback(partial(self._on_attach_done, protocol, accepted))
 
     async def _attach(self, protocol: asyncio.Protocol, accepted: socket.socket) -> None:
+        options: dict[str, Any] = {}
+        if self._tls is not None and await self._first_byte(accepted) == _TLS_HANDSHAKE_RECORD:
+            async with self._handshake_turns:
+                await asyncio.sleep(0)
+            options.update(ssl=self._tls(), ssl_handshake_timeout=HEAD_MS_MAX / 1_000)
+        await self._loop.connect_accepted_socket(lambda: protocol, accepted, **options)
+
+    async def _first_byte(self, accepted: socket.socket) -> bytes:
+        """Wait for the connection's first byte, and return it without consuming it."""
+        readable = asyncio.Event()
+        self._loop.add_reader(accepted, readable.set)
         try:
-            await self._loop.connect_accepted_socket(lambda: protocol, accepted)
-        except OSError as error:  # the client has already disconnected
+            async with asyncio.timeout(HEAD_MS_MAX / 1_000):
+                await readable.wait()
+        finally:
+            self._loop.remove_reader(accepted)
+        return accepted.recv(1, socket.MSG_PEEK)
+
+    def _on_attach_done(
+        self, protocol: asyncio.Protocol, accepted: socket.socket, task: asyncio.Task[None]
+    ) -> None:
+        del self._attaching[protocol]
+        error = (
+            ConnectionAbortedError("connection closed") if task.cancelled() else task.exception()
+        )
+        if error is not None:  # the client has disconnected, or has failed the TLS handshake
             accepted.close()
+            if not isinstance(error, OSError):
+                raise error
             protocol.connection_lost(error)
 
     def _pause(self, listening: socket.socket, delay_s: float, reason: str) -> None:

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import ssl
 from collections.abc import Callable
 from typing import Any, Final
 
 from dss.topology.nodes import NodeSpec
-from dss.transport.link import Link
+from dss.transport.link import HANDSHAKE_TIMEOUT_S, Link, describe_error
 
 RESOLVE_TIMEOUT_S: Final = 10.0
 """The DNS timeout. It allows for two resolver attempts, in case the first name server is down."""
@@ -16,9 +17,16 @@ DIAL_TIMEOUT_S: Final = 1.0
 """The TCP connect timeout. It is short because a dead pod's address may never respond, while its
 name soon resolves to a new address.
 """
+NO_TLS: Final = "it closed the connection during the TLS handshake, as a node with TLS=off does"
 
 
-async def dial(peer: NodeSpec, link_factory: Callable[[], Link]) -> Link:
+class TlsRefused(OSError):
+    """The peer accepted the TCP connection, but the TLS handshake failed."""
+
+
+async def dial(
+    peer: NodeSpec, link_factory: Callable[[], Link], tls: ssl.SSLContext | None = None
+) -> Link:
     """Connect to the first of the peer's addresses that accepts, and return the link.
 
     The name is resolved on every dial, because a restarted pod has a new address. Resolving,
@@ -26,6 +34,7 @@ async def dial(peer: NodeSpec, link_factory: Callable[[], Link]) -> Link:
     uvloop leaks the lookup, or closes the transport without notifying its protocol.
 
     Raises:
+        TlsRefused: the peer does not speak TLS, or its certificate is not valid for its host.
         OSError: the name did not resolve, or no address accepted the connection.
         ValueError: the host name is invalid.
     """
@@ -35,13 +44,22 @@ async def dial(peer: NodeSpec, link_factory: Callable[[], Link]) -> Link:
             found = await loop.getaddrinfo(peer.host, peer.peer_port, type=socket.SOCK_STREAM)
     except TimeoutError:
         raise OSError("DNS lookup timed out") from None
+    options: dict[str, Any] = {}
+    if tls is not None:
+        options.update(
+            ssl=tls, server_hostname=peer.host, ssl_handshake_timeout=HANDSHAKE_TIMEOUT_S
+        )
     failure = OSError("the host name has no address")
     for family, *_, address in found:
         try:
             sock = await _connect(family, address)
             # No timeout here: after an event loop stall, it could cancel a link that is already up.
-            _, link = await loop.create_connection(link_factory, sock=sock)
+            _, link = await loop.create_connection(link_factory, sock=sock, **options)
             return link
+        except ssl.SSLError as error:
+            failure = TlsRefused(describe_error(error))
+        except (ConnectionResetError, BrokenPipeError) as error:
+            failure = TlsRefused(NO_TLS) if tls else error
         except TimeoutError:
             failure = OSError("dial timed out")
         except OSError as error:

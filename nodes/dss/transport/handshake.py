@@ -9,7 +9,7 @@
 behaviour) that it supports.
 
 Each proof is an HMAC-SHA256 over a label and the transcript so far. The transcript includes a fresh
-nonce from each side, so a recorded handshake cannot be replayed. Later frames are not encrypted.
+nonce from each side, so a recorded handshake cannot be replayed. Only TLS protects later frames.
 
 Both sides announce their role and the feature level they support (base/levels.py). A dialer from a
 release without feature levels announces none. The acceptor then omits the role and the feature
@@ -20,8 +20,10 @@ This module does no I/O: it consumes and produces bytes.
 
 from __future__ import annotations
 
+import hashlib
 import hmac
 import secrets
+from collections.abc import Callable
 from typing import Any, Final
 
 import msgspec
@@ -54,6 +56,8 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag=1):
     A dialer that states its role may authenticate even if it is in no configured peer list.
     """
     cache_list: CacheList = CacheList()
+    renews: bytes = b""
+    """The id of the established link that this connection is to take over, if any."""
 
 
 class Welcome(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -66,6 +70,8 @@ class Welcome(msgspec.Struct, frozen=True, array_like=True, tag=2):
     feature_level: int = BASE_LEVEL
     role: str = ""
     cache_list: CacheList = CacheList()
+    renews: bool = False
+    """True if the acceptor agrees to the Hello's `renews`. Older releases never do."""
 
 
 _PROOF_INDEX: Final = 1 + Welcome.__struct_fields__.index("proof")
@@ -105,6 +111,10 @@ class Identity(msgspec.Struct, frozen=True):
     role: str = ""
     cache_list: CacheList = CacheList()
 
+    def __repr__(self) -> str:
+        """Omit the secrets."""
+        return f"Identity({self.cluster_id!r}, {self.node_id!r}, boot_id={self.boot_id!r})"
+
     @property
     def secrets(self) -> tuple[bytes, ...]:
         """The secrets that this process accepts, with the current one first."""
@@ -137,6 +147,11 @@ def _secret_id(secret: bytes) -> bytes:
     return hmac.new(secret, b"secret id", "sha256").digest()[:8]
 
 
+def _link_id(hello: bytes, welcome: bytes) -> bytes:
+    """Return an id that only the two ends of a connection know, if the connection uses TLS."""
+    return hashlib.sha256(hello + welcome).digest()
+
+
 def _prove(secret: bytes, label: bytes, *transcript: bytes) -> bytes:
     mac = hmac.new(secret, label, "sha256")
     for part in transcript:
@@ -158,9 +173,11 @@ def _with_proof(welcome: bytes, proof: bytes) -> bytes:
 class Dialer:
     """The dialing side of a handshake: send `hello()`, then pass the reply to `on_welcome`."""
 
-    def __init__(self, me: Identity, to: str) -> None:
+    def __init__(self, me: Identity, to: str, renews: bytes = b"") -> None:
         self._me = me
         self._to = to
+        self.secret = self.link_id = b""
+        """The secret that the handshake has used, and the link's id. `on_welcome` sets them."""
         self._hello = _encode(
             Hello(
                 MAGIC,
@@ -174,6 +191,7 @@ class Dialer:
                 me.feature_level,
                 me.role,
                 me.cache_list,
+                renews,
             )
         )
 
@@ -193,17 +211,30 @@ class Dialer:
         for secret in self._me.secrets:
             expected = _prove(secret, b"accept", self._hello, unsigned)
             if hmac.compare_digest(expected, message.proof):
+                self.secret, self.link_id = secret, _link_id(self._hello, data)
                 return message, _encode(Proof(_prove(secret, b"dial", self._hello, data)))
         raise HandshakeRefused(f"{self._to} does not know this cluster's CLUSTER_SECRET")
 
 
 class Acceptor:
-    """The accepting side of a handshake: call `on_hello`, send its result, then call `on_proof`."""
+    """The accepting side of a handshake: call `on_hello`, send its result, then call `on_proof`.
 
-    def __init__(self, me: Identity, known: frozenset[str]) -> None:
+    Args:
+        admit: applies the connection's own checks to the Hello, and may raise HandshakeRefused. It
+            returns True if the connection renews a link.
+    """
+
+    def __init__(
+        self,
+        me: Identity,
+        known: frozenset[str],
+        admit: Callable[[Hello], bool] = lambda hello: False,
+    ) -> None:
         self._me = me
         self._known = known
-        self._secret = me.secret
+        self._admit = admit
+        self.link_id = b""
+        self.secret = me.secret
         self._hello_bytes = b""
         self._welcome_bytes = b""
         self._hello: Hello | None = None
@@ -216,6 +247,7 @@ class Acceptor:
         message = decode(data)
         if not isinstance(message, Hello) or message.magic != MAGIC:
             raise HandshakeRefused("expected a hello")
+        renews = self._admit(message)
         if message.cluster_id != me.cluster_id:
             raise HandshakeRefused(f"this is cluster {me.cluster_id!r}")
         if message.to != me.node_id:
@@ -235,14 +267,15 @@ class Acceptor:
             b"",
         ]
         if message.feature_level:
-            fields += [me.feature_level, me.role, me.cache_list]
+            fields += [me.feature_level, me.role, me.cache_list, renews]
         welcome = _encode(fields)
-        self._secret = next(
+        self.secret = next(
             (known for known in me.secrets if _secret_id(known) == message.secret_id), me.secret
         )
-        proof = _prove(self._secret, b"accept", data, welcome)
+        proof = _prove(self.secret, b"accept", data, welcome)
         self._hello_bytes = data
         self._welcome_bytes = _with_proof(welcome, proof)
+        self.link_id = _link_id(data, self._welcome_bytes)
         self._hello = message
         self.caller = (message.node_id, message.boot_id)
         return self._welcome_bytes
@@ -253,7 +286,7 @@ class Acceptor:
         assert self._hello is not None
         if not isinstance(message, Proof):
             raise HandshakeRefused("expected a proof")
-        expected = _prove(self._secret, b"dial", self._hello_bytes, self._welcome_bytes)
+        expected = _prove(self.secret, b"dial", self._hello_bytes, self._welcome_bytes)
         if not hmac.compare_digest(expected, message.proof):
             raise HandshakeRefused("wrong CLUSTER_SECRET")
         return self._hello

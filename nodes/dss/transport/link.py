@@ -2,14 +2,17 @@
 
 A frame is `u32 length | msgpack array of messages`. All messages sent in one event loop iteration
 are batched into one frame. The kernel detects half-open connections through TCP keepalive and
-TCP_USER_TIMEOUT, so this layer sends no pings.
+TCP_USER_TIMEOUT, so this layer sends no pings. An empty frame is the last one on a connection that
+has been renewed.
 """
 
 from __future__ import annotations
 
 import asyncio
+import hmac
 import logging
 import socket
+import ssl
 from typing import TYPE_CHECKING, Final
 from typing import cast as typed
 
@@ -17,6 +20,7 @@ import msgspec
 
 from dss.base import limits
 from dss.base.levels import BASE_LEVEL
+from dss.base.trust import describe_tls_error
 from dss.core.machine import DECODE_ERRORS
 from dss.transport.handshake import (
     HANDSHAKE_BYTES_MAX,
@@ -27,6 +31,7 @@ from dss.transport.handshake import (
     Welcome,
     reject,
 )
+from dss.transport.peer_access import allowed_methods
 from dss.transport.ports import Peer
 from dss.transport.wire import Call, Cast, Message, Return
 
@@ -36,6 +41,8 @@ if TYPE_CHECKING:
 log = logging.getLogger("dss.transport")
 
 HANDSHAKE_TIMEOUT_S: Final = 3.0
+TAKE_OVER_TIMEOUT_S: Final = 10.0
+"""How long a renewed link waits for the last frame on its predecessor."""
 TIE_BREAK_POLL_S: Final = 0.01
 TIE_BREAK_POLLS_MAX: Final = 200
 """Limits how long a node waits for a peer's connection when both dial each other at once.
@@ -67,9 +74,14 @@ def encode_frames(messages: list[Message]) -> bytes:
 
 
 class Link(asyncio.Protocol):
-    """A TCP connection to a peer, which performs the handshake and then exchanges frames."""
+    """A TCP connection to a peer, which performs the handshake and then exchanges frames.
 
-    def __init__(self, links: Links, dial_to: str | None) -> None:
+    Args:
+        dial_to: the id of the node that was dialed, or None for an incoming connection.
+        renews: the established link that this connection is to take over.
+    """
+
+    def __init__(self, links: Links, dial_to: str | None, renews: Link | None = None) -> None:
         self.links = links
         self.dialer: Dialer | None = None
         self.acceptor: Acceptor | None = None
@@ -86,6 +98,20 @@ class Link(asyncio.Protocol):
         self.closed: asyncio.Future[None] = links.loop.create_future()
         self.reason = "connection closed"
         self.deadline: asyncio.TimerHandle | None = None
+        self.allowed_methods: frozenset[str] | None = None
+        """The only methods that the peer may call, or None if it may send any message."""
+        self.link_id = b""
+        self.secret = b""
+        """The cluster secret that authenticated the link."""
+        self.offered_secret = b""
+        """The cluster secret that was this node's current one during the handshake."""
+        self.tls_context: ssl.SSLContext | None = None
+        self.withdrawn_checks = 0
+        self.predecessor = renews
+        """The link that this one renews, until the peer's last frame has arrived on it."""
+        self.successor: Link | None = None
+        self.drained = False
+        """True once the peer has sent its last frame, because it has moved to a successor."""
 
     # --- asyncio.Protocol ---
 
@@ -99,15 +125,21 @@ class Link(asyncio.Protocol):
         )
         # Read the identity here, not in __init__. A change of identity closes only the links in
         # `connections`, so a link that had read it earlier would announce the old boot id.
+        identity = self.links.identity
+        self.offered_secret = identity.secret
+        self.tls_context = transport.get_extra_info("sslcontext")
         if self.node_id:
-            self.dialer = Dialer(self.links.identity, self.node_id)
+            renews = self.predecessor.link_id if self.predecessor else b""
+            self.dialer = Dialer(identity, self.node_id, renews)
             self._write_one(self.dialer.hello())
         else:
-            self.acceptor = Acceptor(self.links.identity, self.links.known)
+            self.acceptor = Acceptor(identity, self.links.known, self._admit)
 
     def connection_lost(self, exc: Exception | None) -> None:
         if exc is not None:
             self.reason = describe_error(exc)
+            if isinstance(exc, ssl.SSLError) and not self.node_id:
+                self.links.refused(self.reason, dialed=False)
         if self.deadline:
             self.deadline.cancel()
         self.links.connections.pop(self, None)
@@ -116,6 +148,10 @@ class Link(asyncio.Protocol):
             self.established.exception()  # mark as retrieved: the dialer may have given up
         if not self.closed.done():
             self.closed.set_result(None)
+        if self.successor is not None and not self.drained:
+            self.successor.close(self.reason)  # the peer's last messages may be lost
+        if self.peer is not None and self.predecessor is not None:
+            self.predecessor.close(self.reason)
         self.links.link_lost(self)
 
     def data_received(self, data: bytes) -> None:
@@ -127,6 +163,8 @@ class Link(asyncio.Protocol):
         view = memoryview(data)
         position, end = 0, len(data)
         while end - position >= 4 and self.transport is not None:
+            if self.predecessor is not None and self.peer is not None:
+                break  # earlier messages are still arriving on the predecessor
             size = int.from_bytes(view[position : position + 4], "big")
             bound = limits.FRAME_BYTES_MAX if self.peer else HANDSHAKE_BYTES_MAX
             if size > bound:
@@ -196,6 +234,10 @@ class Link(asyncio.Protocol):
                 if self.welcomed:
                     raise HandshakeRefused(f"{self.node_id} did not wait for the proof")
                 welcome, proof = self.dialer.on_welcome(body)
+                self._check_certificate(self.node_id, welcome.role)
+                if self.predecessor is not None and not welcome.renews:
+                    self.close(f"{self.node_id} cannot renew the link")
+                    return
                 self.welcomed = True
                 greater = self.links.identity.node_id > self.node_id
                 self._send_proof(proof, _peer(welcome), 0 if greater else TIE_BREAK_POLLS_MAX)
@@ -206,7 +248,7 @@ class Link(asyncio.Protocol):
                 return
             welcome_bytes = self.acceptor.on_hello(body)
             self.node_id, boot_id = self.acceptor.caller
-            if self.links.has_just_dialed(self.node_id, boot_id):
+            if self.predecessor is None and self.links.has_just_dialed(self.node_id, boot_id):
                 self.close("duplicate connection: this node dialed first")
             else:
                 self.welcomed = True
@@ -220,6 +262,23 @@ class Link(asyncio.Protocol):
                 self.transport.close()
                 self.transport = None
 
+    def _admit(self, hello: Hello) -> bool:
+        """Check an incoming connection's certificate, and return True if it renews a link."""
+        self._check_certificate(hello.node_id, hello.role)
+        current = self.links.up.get(hello.node_id)
+        if current is not None and hmac.compare_digest(hello.renews, current.link_id):
+            self.predecessor = current
+        return self.predecessor is not None
+
+    def _check_certificate(self, node_id: str, role: str) -> None:
+        assert self.transport is not None
+        if self.tls_context is not None:
+            names = self.transport.get_extra_info("peercert").get("subjectAltName", ())
+            if problem := self.links.identity_problem(names, node_id, role):
+                raise HandshakeRefused(f"the certificate of {node_id[:64]!r} {problem}")
+        elif self.links.tls is not None and self.links.tls.required:
+            raise HandshakeRefused("TLS=require refuses plaintext: set TLS on every node")
+
     def _send_proof(self, proof: bytes, peer: Peer, polls_left: int) -> None:
         """Send the last handshake message (Proof), unless the peer connected to this node first.
 
@@ -231,7 +290,7 @@ class Link(asyncio.Protocol):
         """
         if self.transport is None or self.closed.done():
             return
-        if self.links.peer(self.node_id) is not None:
+        if self.links.up.get(self.node_id) is not self.predecessor:
             self.close(f"duplicate connection: {self.node_id} dialed first")
         elif polls_left and self.links.awaits_proof(self.node_id):
             self.links.loop.call_later(
@@ -242,13 +301,56 @@ class Link(asyncio.Protocol):
             self._establish(peer)
 
     def _establish(self, peer: Peer) -> None:
+        old = self.predecessor
+        if old is not None and (self.links.up.get(self.node_id) is not old or old.predecessor):
+            self.close("the link changed during its renewal")
+            return
+        handshake = self.dialer or self.acceptor
+        assert handshake is not None
+        self.link_id, self.secret = handshake.link_id, handshake.secret
         self.peer = peer
+        self.allowed_methods = allowed_methods(peer.role, self.links.identity.role)
         if self.deadline:
             self.deadline.cancel()
             self.deadline = None
         if not self.established.done():
             self.established.set_result(None)
-        self.links.link_made(self)
+        if old is None:
+            self.links.link_made(self)
+        else:
+            self._take_over(old)
+
+    def _take_over(self, old: Link) -> None:
+        """Replace `old` without the services noticing.
+
+        Each side ends the old connection with an empty frame, and sends on the new one from then
+        on. It reads from the new one only after the other side's empty frame has arrived, so the
+        messages stay in order. If either connection breaks before that, the link is down.
+        """
+        assert self.transport is not None
+        old.flush()
+        old._write_one(_encode([]))
+        old.successor = self
+        self.peer, self.frames, self.allowed_methods = old.peer, old.frames, old.allowed_methods
+        self.links.link_renewed(self)
+        if old.drained:
+            self._retire_predecessor()
+        else:
+            self.transport.pause_reading()
+            self.deadline = self.links.loop.call_later(
+                TAKE_OVER_TIMEOUT_S, self.close, "renewal timed out"
+            )
+
+    def _retire_predecessor(self) -> None:
+        old, self.predecessor = self.predecessor, None
+        if old is not None and old.transport is not None:
+            old.transport.close()  # flushes the write buffer first
+        if self.deadline is not None and self.transport is not None:
+            self.deadline.cancel()
+            self.deadline = None
+            if not self.transport.is_closing():
+                self.transport.resume_reading()
+            self.data_received(b"")
 
     def _on_frame(self, body: memoryview) -> None:
         try:
@@ -256,7 +358,12 @@ class Link(asyncio.Protocol):
         except DECODE_ERRORS as error:
             self.close(f"undecodable frame: {error}")
             return
-        self.links.received(self, messages)
+        if messages:
+            self.links.received(self, messages)
+        else:
+            self.drained = True
+            if self.successor is not None:
+                self.successor._retire_predecessor()
 
 
 def _peer(message: Hello | Welcome) -> Peer:
@@ -275,6 +382,8 @@ def describe_error(error: BaseException) -> str:
     """Return a readable message, such as `connection refused` without `[Errno 111]`."""
     if isinstance(error, ConnectionRefusedError):
         return "connection refused"
+    if isinstance(error, ssl.SSLError):
+        return describe_tls_error(error, "TLS_CA_FILE")
     if isinstance(error, OSError) and error.strerror:
         return error.strerror[0].lower() + error.strerror[1:]
     return str(error) or type(error).__name__

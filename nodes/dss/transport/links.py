@@ -34,10 +34,13 @@ from dss.transport.accept import (
     listen,
 )
 from dss.transport.calls import PendingCalls
-from dss.transport.dialer import dial
+from dss.transport.dialer import NO_TLS, TlsRefused, dial
 from dss.transport.handshake import Identity
 from dss.transport.link import Link, describe_error
+from dss.transport.peer_access import Names, identity_problem
 from dss.transport.ports import CacheList, CallHandler, Peer
+from dss.transport.renewal import Renewals
+from dss.transport.tls import Tls
 from dss.transport.wire import Call, Cast, Message, Return
 
 log = logging.getLogger("dss.transport")
@@ -66,6 +69,8 @@ class Links:
         me: this node's entry in the peer lists, which provides the `peer_port` to listen on.
         bind_host: the address to listen on.
         peers: the other nodes in the peer lists.
+        tls: None if TLS is off.
+        role_of: returns a member's role, which a certificate is checked against.
     """
 
     def __init__(
@@ -74,7 +79,11 @@ class Links:
         me: NodeSpec,
         bind_host: str,
         peers: Sequence[NodeSpec],
+        tls: Tls | None = None,
+        role_of: Callable[[str], str | None] = lambda node_id: None,
     ) -> None:
+        self.tls = tls
+        self._role_of = role_of
         self.loop = asyncio.get_running_loop()
         self.identity = identity
         self.dropped = 0
@@ -86,7 +95,7 @@ class Links:
         self.known = frozenset(self._peers)
         self.learned: dict[str, NodeSpec] = {}
         """The nodes added by `learn`, which are not in the static peer lists."""
-        self._up: dict[str, Link] = {}
+        self.up: dict[str, Link] = {}
         self._state: dict[str, tuple[bool, float, str]] = {
             node_id: (False, time.monotonic(), "not connected yet") for node_id in self._peers
         }
@@ -103,14 +112,21 @@ class Links:
         self._dialers: dict[str, asyncio.Task[None]] = {}
         self._stopping = False
         self._refusals: dict[str, None] = {}
+        self._renewals = Renewals(self)
 
     # --- lifecycle ---
 
     async def start(self) -> None:
         """Start listening, and start one background task per peer that keeps its link up."""
+        tls = self.tls
         self._server = await listen(
-            self._bind_host, self._me.peer_port, self._check_capacity, self._new_incoming_link
+            self._bind_host,
+            self._me.peer_port,
+            self._check_capacity,
+            self._new_incoming_link,
+            None if tls is None else lambda: tls.certificates.peer_server,
         )
+        self._renewals.start()
         for node_id in sorted(self._peers):
             self._dial(node_id)
 
@@ -119,8 +135,11 @@ class Links:
         for task in self._dialers.values():
             task.cancel()
         await asyncio.gather(*self._dialers.values(), return_exceptions=True)
+        await self._renewals.stop()
         if self._server is not None:
             self._server.close()
+            for link in list(self._unauthenticated):
+                self._server.abandon(link)
         self.flush()
         for link in list(self.connections):
             if link.transport is not None:
@@ -145,6 +164,8 @@ class Links:
             return ACCEPT_RETRY_S
         del self._unauthenticated[link]
         link.close("evicted: too many unauthenticated connections")
+        assert self._server is not None
+        self._server.abandon(link)
         return EVICTION_DELAY_S
 
     def _dial(self, node_id: str) -> None:
@@ -170,6 +191,23 @@ class Links:
                 if self._server is not None:
                     self._dial(node.id)
 
+    async def dial(
+        self, node_id: str, link_factory: Callable[[], Link], *, may_be_plain: bool = True
+    ) -> Link:
+        """Connect to a peer. With TLS=allow, fall back to plaintext if the TLS handshake fails."""
+        peer = self._peers.get(node_id)
+        if peer is None:
+            raise OSError("it is in no peer list")
+        if self.tls is not None:
+            try:
+                return await dial(peer, link_factory, self.tls.certificates.client)
+            except TlsRefused as error:
+                if self.tls.required or str(error) != NO_TLS:
+                    self._warn_once(f"no TLS connection to {node_id}: {error}")
+                if self.tls.required or not may_be_plain:
+                    raise
+        return await dial(peer, link_factory)
+
     async def _keep_dialing(self, node_id: str) -> None:
         """Dial a peer whenever its link is down, with exponential backoff.
 
@@ -177,19 +215,19 @@ class Links:
         """
         delay_s = REDIAL_MIN_S
         while node_id in self._peers:
-            existing = self._up.get(node_id)
+            existing = self.up.get(node_id)
             if existing is not None:
                 await asyncio.wait([existing.closed])
                 continue
             link: Link | None = None
             try:
-                link = await dial(self._peers[node_id], partial(Link, self, node_id))
+                link = await self.dial(node_id, partial(Link, self, node_id))
                 await link.established
                 delay_s = REDIAL_MIN_S
                 await link.closed
             except (OSError, ValueError) as error:  # ValueError: invalid host name
                 reason = link.reason if link else describe_error(error)
-                if node_id not in self._up:
+                if node_id not in self.up:
                     self._set_state(node_id, False, reason)
             if link is not None and not link.closed.done():
                 link.close("dial abandoned")
@@ -203,12 +241,12 @@ class Links:
             await asyncio.sleep(FALLBACK_DIAL_AFTER_S * (1 + random.random()))  # noqa: S311
             if node_id not in self._peers:
                 return
-            link = self._up.get(node_id)
+            link = self.up.get(node_id)
             if link is not None:
                 await asyncio.wait([link.closed])
                 continue
             try:
-                link = await dial(self._peers[node_id], partial(Link, self, node_id))
+                link = await self.dial(node_id, partial(Link, self, node_id))
                 await link.established
                 continue
             except (OSError, ValueError) as error:
@@ -217,14 +255,12 @@ class Links:
                 link.close("dial abandoned")
 
     def use_secret(self, secret: bytes) -> bool:
-        """Rotate to `secret` for new handshakes, and return True if it differs from the old one.
+        """Rotate to `secret`, and return True if it differs from the current one."""
+        return self._renewals.use_secret(secret)
 
-        Established links stay up, and the old secret is still accepted.
-        """
-        if secret == self.identity.secret:
-            return False
-        self.identity = self.identity.with_secret(secret)
-        return True
+    def plaintext_peers(self) -> list[str]:
+        """Return the ids of the connected peers whose links do not use TLS."""
+        return sorted(node_id for node_id, link in self.up.items() if link.tls_context is None)
 
     # --- the Transport interface ---
 
@@ -235,7 +271,7 @@ class Links:
             self.link_lost(link)
 
     def send(self, node_id: str, message: Message) -> None:
-        link = self._up.get(node_id)
+        link = self.up.get(node_id)
         if link is None:
             return
         if not link.outbox:
@@ -255,7 +291,7 @@ class Links:
     def call(
         self, node_id: str, method: str, body: bytes, timeout_ms: int
     ) -> asyncio.Future[bytes]:
-        if node_id not in self._up:
+        if node_id not in self.up:
             return self._calls.refused(f"{node_id} cannot be reached: {self._reason(node_id)}")
         call_id, future = self._calls.open(node_id, method, timeout_ms)
         if call_id:
@@ -280,17 +316,17 @@ class Links:
         self._on_link.append(listener)
 
     def peer(self, node_id: str) -> Peer | None:
-        link = self._up.get(node_id)
+        link = self.up.get(node_id)
         return link.peer if link is not None else None
 
     def frames_from(self, node_id: str) -> int:
         """Return the number of frames received on the current link to `node_id`, or 0."""
-        link = self._up.get(node_id)
+        link = self.up.get(node_id)
         return link.frames if link is not None else 0
 
     def unsent_bytes(self, node_id: str) -> int:
         """Return the number of bytes in the write buffer of the link to `node_id`."""
-        link = self._up.get(node_id)
+        link = self.up.get(node_id)
         if link is None or link.transport is None:
             return 0
         return link.transport.get_write_buffer_size()
@@ -314,22 +350,36 @@ class Links:
         The peer may then still be waiting for this node's last handshake message. `boot_id`
         identifies the peer's process. Return False if the link leads to a different process.
         """
-        link = self._up.get(node_id)
+        link = self.up.get(node_id)
         if link is None or link.peer is None or link.dialer is None:
             return False
         return link.peer.boot_id == boot_id and not link.frames
+
+    def identity_problem(self, names: Names, node_id: str, role: str) -> str:
+        """Return why a certificate is not that of a node which claims this id and role, or ""."""
+        member, member_role = self._peers.get(node_id), self._role_of(node_id)
+        if not role or member_role not in (None, role):
+            return f"was presented for the role {role[:20]!r}, which the node does not have"
+        return identity_problem(names, member.host if member and member_role else None, role)
+
+    def link_renewed(self, link: Link) -> None:
+        self._unauthenticated.pop(link, None)
+        self.up[link.node_id] = link
+        log.debug("link to %s is renewed", link.node_id)
 
     def link_made(self, link: Link) -> None:
         assert link.peer is not None
         self._unauthenticated.pop(link, None)
         node_id = link.peer.node_id
-        old = self._up.pop(node_id, None)
+        old = self.up.pop(node_id, None)
         if old is not None:
             # The peer reconnected, so it has abandoned the old connection, usually by restarting.
+            if old.predecessor is not None:
+                old.predecessor.close("replaced by a newer connection")
             old.peer = None
             old.close("replaced by a newer connection")
             self._down(node_id, old.reason)
-        self._up[node_id] = link
+        self.up[node_id] = link
         self._set_state(node_id, True, "")
         for listener in self._on_link:
             listener(node_id, True, "")
@@ -338,8 +388,8 @@ class Links:
         self._dirty.pop(link, None)
         self._unauthenticated.pop(link, None)
         peer = link.peer
-        if peer is not None and self._up.get(peer.node_id) is link:
-            del self._up[peer.node_id]
+        if peer is not None and self.up.get(peer.node_id) is link:
+            del self.up[peer.node_id]
             self._down(peer.node_id, link.reason)
 
     def _down(self, node_id: str, reason: str) -> None:
@@ -350,8 +400,13 @@ class Links:
                 listener(node_id, False, reason)
 
     def refused(self, reason: str, *, dialed: bool) -> None:
-        """Log a failed handshake. Peers redial constantly, so each reason is logged only once."""
-        text = f"{'a peer' if dialed else 'this node'} refused a peer connection: {reason}"
+        """Log a failed handshake."""
+        self._warn_once(
+            f"{'a peer' if dialed else 'this node'} refused a peer connection: {reason}"
+        )
+
+    def _warn_once(self, text: str) -> None:
+        """Log a warning unless it has been logged recently, because peers redial constantly."""
         if text not in self._refusals:
             if len(self._refusals) >= REFUSALS_REMEMBERED_MAX:
                 self._refusals.clear()
@@ -382,10 +437,12 @@ class Links:
         assert peer is not None
         self.frames_received += 1
         link.frames += 1
+        if link.allowed_methods is not None:
+            messages = self._only_allowed(link.allowed_methods, peer, messages)
         raft: list[GroupMessage] = []
         for message in messages:
             if isinstance(message, Call):
-                self._handle_call(link, peer, message)
+                self._handle_call(peer, message)
             elif isinstance(message, Return):
                 self._calls.on_return(peer.node_id, message)
             elif isinstance(message, Cast):
@@ -397,6 +454,23 @@ class Links:
         if raft and self._raft is not None:
             self._raft(peer, raft)
 
+    def _only_allowed(
+        self, methods: frozenset[str], peer: Peer, messages: list[Message]
+    ) -> list[Message]:
+        """Return the messages that a node of another role may send, and refuse the others."""
+        allowed: list[Message] = []
+        for message in messages:
+            method = message.method if isinstance(message, Call | Cast) else "Raft messages"
+            if isinstance(message, Return) or method in methods:
+                allowed.append(message)
+                continue
+            refusal = f"{peer.node_id} is a {peer.role} node, and may not send {method[:64]} here"
+            self._warn_once(refusal)
+            if isinstance(message, Call):
+                body = _encode(Unavailable(refusal).body())
+                self.send(peer.node_id, Return(message.call_id, Unavailable.status, body))
+        return allowed
+
     def _handle_cast(
         self, handler: Callable[[Peer, bytes], None], peer: Peer, message: Cast
     ) -> None:
@@ -407,12 +481,13 @@ class Links:
         except Exception as error:  # one bad message must not break the link for all groups
             log_unexpected(log, f"cast {message.method} from {peer.node_id}", error)
 
-    def _handle_call(self, link: Link, peer: Peer, call: Call) -> None:
+    def _handle_call(self, peer: Peer, call: Call) -> None:
         call_id, node_id = call.call_id, peer.node_id
 
         def reply(status: int, body: bytes) -> None:
-            # Reply only on the link that carried the call: a restarted peer reuses call ids.
-            if self._up.get(node_id) is link:
+            # Reply only on the link that carried the call, or on its renewal, which shares the
+            # Peer object. A restarted peer reuses call ids.
+            if self.peer(node_id) is peer:
                 self.send(node_id, Return(call_id, status, body))
 
         handler = self._call_handlers.get(call.method)

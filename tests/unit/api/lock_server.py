@@ -37,7 +37,7 @@ async def server(guard=None, traffic=None):
         routes=routes(service),
         readiness=service.readiness,
         registry=Registry(),
-        cluster=dict,
+        cluster=lambda scheme: {},
         guard=guard,
         traffic=traffic,
     )

@@ -105,7 +105,7 @@ async def node(
         ],
         readiness=readiness,
         registry=Registry(),
-        cluster=lambda: cluster_view(CONFIG, links),
+        cluster=lambda scheme: cluster_view(CONFIG, links, scheme),
     )
     runner = await serve(app, "127.0.0.1", 0)
     try:

@@ -56,7 +56,7 @@ async def node(
         routes=routes,
         readiness=lambda: None,
         registry=Registry(),
-        cluster=lambda: {"nodes": []},
+        cluster=lambda scheme: {"nodes": []},
         guard=guard,
     )
     runner = await serve(app, "127.0.0.1", 0)

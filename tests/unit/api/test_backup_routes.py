@@ -59,7 +59,7 @@ def run_with_route(scenario):
                 routes=routes(leader, "test"),
                 readiness=lambda: None,
                 registry=Registry(),
-                cluster=dict,
+                cluster=lambda scheme: {},
             )
             runner = await serve(app, "127.0.0.1", 0)
             stack.push_async_callback(runner.cleanup)

@@ -46,7 +46,7 @@ async def node() -> AsyncIterator[int]:
     )  # fmt: skip
     app = build_app(
         config=config, routes=ROUTES, readiness=lambda: None, registry=Registry(),
-        cluster=lambda: {"nodes": []},
+        cluster=lambda scheme: {"nodes": []},
     )  # fmt: skip
     runner = await serve(app, "127.0.0.1", 0)
     try:

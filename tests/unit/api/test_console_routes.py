@@ -50,7 +50,7 @@ async def node(*members, guard=None):
             nodes.append({"id": f"queue-{number}", "role": "queue", "url": url, "up": True})
         app = build_app(
             config=CONFIG, routes=[], readiness=lambda: None, registry=Registry(), guard=guard,
-            cluster=lambda: {"node_id": "lock-1", "nodes": nodes},
+            cluster=lambda scheme: {"node_id": "lock-1", "nodes": nodes},
         )  # fmt: skip
         base = f"http://127.0.0.1:{await listen(app)}"
         yield await stack.enter_async_context(aiohttp.ClientSession(base))

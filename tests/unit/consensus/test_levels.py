@@ -215,7 +215,7 @@ def test_capped_node_receives_a_raised_log__stops_and_writes_nothing():
             # defence.
             for process in (world.members["n2"], world.members["n3"]):
                 peer = msgspec.structs.replace(process.links.peer("n1"), feature_level=2)
-                process.links._up["n1"].peer = peer
+                process.links.up["n1"].peer = peer
             if world.leader is capped:
                 capped.host.transfer(GROUP, "n2")
             await until(lambda: capped.reasons)

@@ -68,10 +68,16 @@ LEADER = 'dss_raft_is_leader{job="dss-lock",group="1",node="lock-%d"}'
 RESPONSES = 'dss_http_request_duration_seconds_count{node="lock-1",status="%d"}'
 USED, CAPACITY = (f'dss_queue_{each}_bytes{{resource="disk"}}' for each in ("used", "capacity"))
 DAMAGED, REPAIRED = (f"dss_raft_payload_{each}_total" for each in ("damaged", "repaired"))
+EXPIRY = 'dss_tls_expiry_timestamp_seconds{certificate="node",node="lock-1"}'
 GAVE_UP = 'dss_operator_remediation_decisions_total{action="%s"}'
 
 # fmt: off
 CASES = {
+    "DssCertificateExpiring": [
+        Case("in 14 days", {EXPIRY: f"{14 * 86400 + 290}x60"}, since(15)),
+        Case("in 15 days", {EXPIRY: f"{15 * 86400}x60"}),
+    ],
+    "DssCertificateNotLoaded": one_series("dss_tls_reload_failed", "1x60", since(5), "1 1 0x58"),
     "DssQueueBacklogGrowing": [
         Case("steady growth", GROWING, since(25)),
         Case("growth behind one ordering key",

@@ -75,9 +75,9 @@ def test_rolling_secret_rotation__links_stay_up_and_new_ones_connect(first):
         assert not both[first].use_secret(new)
         assert a.peer("b"), "the link stays"
         for _ in range(2):  # the second time both have it
-            made = a._up["b"]
-            b._up["a"].close("broken for a test")
-            await until(lambda made=made: a._up.get("b") not in (None, made) and b.peer("a"))
+            made = a.up["b"]
+            b.up["a"].close("broken for a test")
+            await until(lambda made=made: a.up.get("b") not in (None, made) and b.peer("a"))
             both[1 - first].use_secret(new)
         assert {links.identity.previous_secret for links in both} == {b"s" * 32}
         await stop(a, b)
@@ -91,7 +91,7 @@ def test_secret_before_the_previous_one__refused():
         await until(lambda: b.peer("a"))
         a.use_secret(b"n" * 32)
         a.use_secret(b"m" * 32)
-        b._up["a"].close("broken for a test")
+        b.up["a"].close("broken for a test")
         await until(lambda: "CLUSTER_SECRET" in b.links()["a"]["reason"])
         await stop(a, b)
 
@@ -130,9 +130,9 @@ def test_dialed_address_is_another_node__refused():
 def test_oversized_frame__that_connection_ends():
     async def scenario():
         a, b = await connected()
-        link = b._up["a"]
+        link = b.up["a"]
         link.transport.write((limits.FRAME_BYTES_MAX + 1).to_bytes(4, "big"))
-        await until(lambda: b._up.get("a") is not link)
+        await until(lambda: b.up.get("a") is not link)
         await until(lambda: b.peer("a") is not None)
         await stop(a, b)
 
@@ -206,7 +206,7 @@ def test_link_breaks_during_a_call__indeterminate_then_it_reconnects():
         a, b = await connected()
         changes = []
         b.on_link(lambda node, up, reason: changes.append(up))
-        a.on_call("silent", lambda peer, body, reply: a._up["b"].close("cut"))
+        a.on_call("silent", lambda peer, body, reply: a.up["b"].close("cut"))
         with pytest.raises(Indeterminate, match="broke"):
             await b.call("a", "silent", b"", 5_000)
         assert changes == [False]
@@ -257,7 +257,7 @@ def test_peer_that_does_not_read__link_is_closed_and_calls_fail(monkeypatch):
     async def scenario():
         a, b = await connected()
         monkeypatch.setattr(limits, "PEER_OUTBOX_BYTES_MAX", 1_000_000)
-        a._up["b"].transport.pause_reading()
+        a.up["b"].transport.pause_reading()
         future = b.call("a", "echo", b"", 5_000)
         for _ in range(40):
             b.cast("a", "big", bytes(1_000_000))
@@ -273,10 +273,10 @@ def test_peer_that_does_not_read__link_is_closed_and_calls_fail(monkeypatch):
 def test_undecodable_frame__the_link_ends():
     async def scenario():
         a, b = await connected()
-        link = b._up["a"]
+        link = b.up["a"]
         body = msgspec.msgpack.encode([[99, "?"]])
         link.transport.write(len(body).to_bytes(4, "big") + body)
-        await until(lambda: b._up.get("a") is not link)
+        await until(lambda: b.up.get("a") is not link)
         await stop(a, b)
 
     run(scenario())
@@ -343,7 +343,7 @@ def test_names_that_fail_hang_and_then_resolve__dialed_each_time_and_quietly(mon
         await until(lambda: a.peer("b") and b.peer("a"))
         assert len(lookups) == 4
         assert lookups[3] - lookups[2] >= 0.3
-        b._up["a"].close("the pod was replaced")
+        b.up["a"].close("the pod was replaced")
         await until(lambda: len(lookups) == 5)
         await until(lambda: b.peer("a"))
         await stop(a, b)
@@ -406,7 +406,7 @@ def test_event_loop_stalls_while_connecting__dial_timeout_does_not_close_the_lin
         monkeypatch.setattr(link_module.Link, "connection_made", connection_made)
         a, b = await connected()
         await asyncio.sleep(0.1)
-        assert links_made == [b._up["a"]]
+        assert links_made == [b.up["a"]]
         await stop(a, b)
 
     run(scenario(), loop_factory=loop)
@@ -451,13 +451,13 @@ def test_transport_closed_without_notification__link_closes_and_send_does_not_ra
 def test_peer_resets_the_connection_during_a_write__send_does_not_raise(loop):
     async def scenario():
         a, b = await connected()
-        link = b._up["a"]
-        a._up["b"].transport.pause_reading()
+        link = b.up["a"]
+        a.up["b"].transport.pause_reading()
         call = b.call("a", "echo", b"", 5_000)
         while not link.transport.get_write_buffer_size():
             b.cast("a", "big", bytes(1_000_000))
             b.flush()
-        a._up["b"].close("reset for a test")
+        a.up["b"].close("reset for a test")
         while not link.closed.done():
             b.cast("a", "big", bytes(1_000))
             b.flush()
@@ -474,7 +474,7 @@ def test_peer_resets_the_connection_during_a_write__send_does_not_raise(loop):
 def test_established_links__the_kernel_finds_a_vanished_peer_within_five_seconds():
     async def scenario():
         a, b = await connected()
-        for link in (a._up["b"], b._up["a"]):
+        for link in (a.up["b"], b.up["a"]):
             sock = link.transport.get_extra_info("socket")
             assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == 5_000
             idle, every, count = (

@@ -36,11 +36,11 @@ def test_peer_that_dials_the_old_address__is_dialed_and_the_link_stays():
         received = []
         b.on_cast("word", lambda peer, body: received.append((peer.node_id, body)))
         await until(lambda: a.peer("b") and b.peer("a"))
-        link = b._up["a"]
+        link = b.up["a"]
         a.send("b", Cast("word", b"here"))
         await until(lambda: received == [("a", b"here")])
         await asyncio.sleep(1)  # b keeps dialing the stale address
-        assert b._up["a"] is link
+        assert b.up["a"] is link
         assert b.links()["a"]["up"]
         await stop(a, b)
 

@@ -95,7 +95,7 @@ def test_both_dial__one_connection_and_no_link_is_replaced(order, iterations):
             wires.values(), lambda: all(w.near.established.done() for w in wires.values())
         )
         assert sorted(events) == [("a", True), ("b", True)]
-        assert {a._up["b"], b._up["a"]} in [{wire.near, wire.far} for wire in wires.values()]
+        assert {a.up["b"], b.up["a"]} in [{wire.near, wire.far} for wire in wires.values()]
         await asyncio.sleep(0)
         assert len(a.connections) == len(b.connections) == 1
 
@@ -135,7 +135,7 @@ def test_peer_dropped_the_link_unnoticed__its_new_connection_replaces_it(restart
         await until(lambda: not b.peer("a"))
         new = Wire(b, a)
         await deliver([new], new.near.established.done)
-        assert (a._up["b"], b._up["a"]) == (new.far, new.near)
+        assert (a.up["b"], b.up["a"]) == (new.far, new.near)
 
     asyncio.run(asyncio.wait_for(scenario(), 60))
 

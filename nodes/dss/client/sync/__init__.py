@@ -13,6 +13,7 @@ a callback that stops the work to `held.guard(on_lost=…)`.
 from __future__ import annotations
 
 import atexit
+import os
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -223,6 +224,7 @@ def connect(
     cache_wait: float | None = None,
     cache_on_error: str = "raise",
     near_cache: str | int | None = None,
+    ca_file: str | os.PathLike[str] | None = None,
 ) -> Client:
     """Connect to a cluster with a blocking client. `dss.client.connect` documents the arguments.
 
@@ -231,7 +233,7 @@ def connect(
             print(held.token)
     """
     reconnect = partial(
-        aio.connect, endpoints, token=token, name=name, headers=headers,
+        aio.connect, endpoints, token=token, name=name, headers=headers, ca_file=ca_file,
         cache_wait=cache_wait, cache_on_error=cache_on_error, near_cache=near_cache,
     )  # fmt: skip
     return Client(LoopThread(reconnect))

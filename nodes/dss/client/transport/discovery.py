@@ -15,18 +15,16 @@ from typing import Any, Final
 import aiohttp
 import msgspec
 
+from dss.base.endpoints import local_endpoints
 from dss.base.errors import Invalid
 from dss.base.ids import LOCK_GROUP
 
-DEFAULT_ENDPOINTS: Final = tuple(
-    f"http://127.0.0.1:{port}" for port in (8001, 8002, 8003, 8011, 8012, 8013, 8021, 8022)
-)
 """The ports on which `dss up` and Compose publish the nodes."""
 REQUEST_TIMEOUT: Final = aiohttp.ClientTimeout(total=2.0)
 """The timeout of one discovery request. All nodes are queried concurrently."""
 
 
-def endpoints_of(given: str | Sequence[str] | None) -> list[str]:
+def endpoints_of(given: str | Sequence[str] | None, *, tls: bool = False) -> list[str]:
     """Return the base URLs in `given`. The default is DSS_ENDPOINTS, or else a local cluster's."""
     if given is None:
         given = os.environ.get("DSS_ENDPOINTS", "")
@@ -35,7 +33,7 @@ def endpoints_of(given: str | Sequence[str] | None) -> list[str]:
     for url in urls:
         if not url.startswith(("http://", "https://")):
             raise Invalid(f"endpoint {url!r}: expected a URL such as http://127.0.0.1:8001")
-    return urls or list(DEFAULT_ENDPOINTS)
+    return urls or local_endpoints(tls=tls)
 
 
 _PLAIN: Final = "skipped: it is listed as http://, and all given endpoints are https://"

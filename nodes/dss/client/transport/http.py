@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ssl
 from collections.abc import Mapping
 from typing import Any, Final
 
@@ -23,10 +24,12 @@ RESPONSE_TIMEOUT_S: Final = 10.0
 CONNECT_S: Final = 2.0
 
 
-def http_session(headers: Mapping[str, str]) -> aiohttp.ClientSession:
-    """Return the session for all HTTP requests of one client."""
+def http_session(
+    headers: Mapping[str, str], tls: ssl.SSLContext | None = None
+) -> aiohttp.ClientSession:
+    """Return the session for all HTTP requests of one client. `tls` overrides the system's CAs."""
     # No connection limit: each request has its own timeout, and long polls must not block others.
-    connector = aiohttp.TCPConnector(limit=0)
+    connector = aiohttp.TCPConnector(limit=0, ssl=tls or True)
     return aiohttp.ClientSession(headers=headers, connector=connector, response_class=_Response)
 
 

@@ -24,9 +24,11 @@ from dss.base.limits import (
     STREAM_IN_FLIGHT_MAX,
     STREAM_MESSAGE_BYTES_MAX,
 )
+from dss.base.trust import client_context
 from dss.base.websocket import GOING_AWAY, WebSocketConnection
 from dss.client.errors import Closed, describe_error, error_of, unreachable
 from dss.client.transport.base import LateResponseHandler, Response
+from dss.client.transport.http import http_session
 from dss.client.transport.websocket_handshake import (
     NoWebSocket,
     Opened,
@@ -277,7 +279,7 @@ class Stream:
     async def _connect(self) -> Opened:
         http = self._http or self._own_http
         if http is None:
-            http = self._own_http = aiohttp.ClientSession()
+            http = self._own_http = http_session({}, client_context())
         if callable(self._endpoints):
             endpoints = list(await self._endpoints())
         else:

@@ -1,0 +1,121 @@
+"""How clients verify a node's certificate: against the CA bundle in DSS_CA_FILE."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import ssl
+from typing import Any, Final
+
+from dss.base.errors import ConfigProblem, Invalid
+from dss.base.limits import PEM_FILE_BYTES_MAX
+
+_CERTIFICATE: Final = re.compile(
+    r"-----BEGIN CERTIFICATE-----([A-Za-z0-9+/=\s]*)-----END CERTIFICATE-----", re.ASCII
+)
+_UNKNOWN_ISSUER: Final = (2, 7, 18, 19, 20, 21)
+"""OpenSSL's verification codes for a certificate that no trusted CA has signed."""
+
+
+def read_pem(setting: str, path: str) -> bytes:
+    """Return the content of a certificate or key file. Raises ConfigProblem."""
+    try:
+        if os.path.exists(path) and not os.path.isfile(path):
+            raise ConfigProblem(f"{setting}: {path} is not a file.")
+        with open(path, "rb") as file:
+            data = file.read(PEM_FILE_BYTES_MAX + 1)
+    except OSError as error:
+        raise ConfigProblem(f"{setting}: {path} cannot be read: {error.strerror}.") from None
+    if len(data) > PEM_FILE_BYTES_MAX:
+        raise ConfigProblem(f"{setting}: {path} has more than {PEM_FILE_BYTES_MAX} bytes.")
+    if data.startswith((b"\xff\xfe", b"\xfe\xff")):
+        raise ConfigProblem(f"{setting}: {path} is UTF-16 text. Save it as ASCII or UTF-8.")
+    return data
+
+
+def certificate_blocks(source: str, data: bytes) -> str:
+    """Return the PEM certificates in `data`, without the text around them.
+
+    Raises:
+        ConfigProblem: there is none, or one is incomplete. The message starts with `source`.
+    """
+    text = data.decode("latin-1")
+    bodies = ["\n".join(body.split()) for body in _CERTIFICATE.findall(text)]
+    if len(bodies) != text.count("-----BEGIN CERTIFICATE"):
+        raise ConfigProblem(f"{source} has a damaged certificate. Copy the file again.")
+    if not bodies:
+        hint = " To convert DER, run: openssl x509 -inform der -in FILE" * data.startswith(b"0\x82")
+        raise ConfigProblem(f"{source} has no PEM certificate (-----BEGIN CERTIFICATE-----).{hint}")
+    return "".join(
+        f"-----BEGIN CERTIFICATE-----\n{body}\n-----END CERTIFICATE-----\n" for body in bodies
+    )
+
+
+def client_context(ca_file: str | os.PathLike[str] | None = None) -> ssl.SSLContext | None:
+    """Return a context that trusts only `ca_file`, or by default DSS_CA_FILE.
+
+    Return None if neither is set, in which case the caller uses the system's CAs.
+
+    Raises:
+        Invalid: the file is not a readable CA bundle.
+    """
+    setting = "DSS_CA_FILE" if ca_file is None else "ca_file"
+    path = os.environ.get(setting, "").strip() if ca_file is None else os.fspath(ca_file)
+    if not path:
+        return None
+    context = _ReloadingContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.source = setting, os.path.abspath(os.path.expanduser(path))
+    try:
+        context.reload()
+    except ConfigProblem as problem:
+        raise Invalid(problem.message) from None
+    return context
+
+
+class _ReloadingContext(ssl.SSLContext):
+    """Verifies each new connection with the bundle's current content, so that a long-running client
+    survives a change of CA. While the file is missing or invalid, the previous content applies.
+    """
+
+    source: tuple[str, str]
+    """The setting's name and the file's path."""
+    _data: bytes | None = None
+    _current: ssl.SSLContext
+
+    def reload(self) -> None:
+        data = read_pem(*self.source)
+        if data != self._data:
+            source = ": ".join(self.source)
+            context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+            context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+            try:
+                context.load_verify_locations(cadata=certificate_blocks(source, data))
+            except ssl.SSLError:
+                raise ConfigProblem(
+                    f"{source} has a damaged certificate. Copy the file again."
+                ) from None
+            self._current, self._data = context, data
+
+    def _newest(self) -> ssl.SSLContext:
+        with contextlib.suppress(ConfigProblem):
+            self.reload()
+        return self._current
+
+    def wrap_bio(self, *args: Any, **options: Any) -> ssl.SSLObject:
+        return self._newest().wrap_bio(*args, **options)
+
+    def wrap_socket(self, *args: Any, **options: Any) -> ssl.SSLSocket:
+        return self._newest().wrap_socket(*args, **options)
+
+
+def describe_tls_error(error: ssl.SSLError, ca_setting: str = "DSS_CA_FILE") -> str:
+    """Return why a TLS connection failed, and the next step, without OpenSSL's codes."""
+    if isinstance(error, ssl.SSLCertVerificationError):
+        if error.verify_code in _UNKNOWN_ISSUER:
+            return f"its certificate is not from a trusted CA: put the cluster's CA in {ca_setting}"
+        return f"its certificate is not valid: {error.verify_message.rstrip('.')}"
+    reason = getattr(error, "reason", None)
+    if reason in ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE"):
+        return "it does not speak TLS: use http://, or set TLS on the node"
+    return f"TLS failed: {(reason or str(error)).lower().replace('_', ' ')}"

@@ -1,0 +1,67 @@
+"""The `dss certs` commands, which manage a private CA and the nodes' certificates."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import os
+import re
+from collections.abc import Iterator
+from typing import Final
+
+from dss.base.errors import ConfigProblem
+from dss.local.certificates import CertificateDirectory
+from dss.topology.authority import Subject
+from dss.topology.config import Settings, report
+from dss.topology.variables import PEER_LISTS
+
+_HOST: Final = re.compile(r"(\*\.)?[A-Za-z0-9._:-]{1,253}")
+
+
+def issue(args: argparse.Namespace) -> int:
+    """Issue the certificates that the nodes in the peer lists lack."""
+    for host in args.host:
+        if not _HOST.fullmatch(host) or "//" in host:
+            raise ConfigProblem(f"--host {host!r}: expected an ASCII host name or an IP address.")
+    settings = Settings(os.environ, ("cluster",))
+    if problems := [each for each in settings.problems if each.variable in PEER_LISTS]:
+        raise ConfigProblem(
+            f"{report(problems)}\nThe certificates are issued for the nodes in the peer lists, so "
+            "set the same lists as on the nodes."
+        )
+    subjects = [
+        Subject(peer.id, role, (peer.host, *args.host))
+        for name, role in PEER_LISTS.items()
+        for peer in settings.peers(name) or ()
+    ]
+    with _directory(args) as directory:
+        for name, reason in directory.issue(subjects, force=args.force).items():
+            print(f"{name}: issued, because {reason}" if reason else f"{name}: still valid")
+        print(f"For clients: export DSS_CA_FILE={directory.bundle.absolute()}")
+    return 0
+
+
+def add_ca(args: argparse.Namespace) -> int:
+    """Create a new CA, and trust it beside the old ones."""
+    with _directory(args) as directory:
+        directory.add_authority()
+        print(f"added a new CA to {directory.bundle} and to each node's ca.crt")
+        print("Next: give the bundle to every node and client, and then run dss certs issue.")
+    return 0
+
+
+def remove_old_ca(args: argparse.Namespace) -> int:
+    """Stop trusting all CAs except the newest."""
+    with _directory(args) as directory:
+        directory.remove_old_authorities()
+        print(f"only the newest CA remains in {directory.bundle} and in each node's ca.crt")
+        print("Next: give the bundle to every node and client.")
+    return 0
+
+
+@contextlib.contextmanager
+def _directory(args: argparse.Namespace) -> Iterator[CertificateDirectory]:
+    try:
+        yield CertificateDirectory(args.directory)
+    except OSError as error:
+        raise ConfigProblem(f"{error.filename or args.directory}: {error.strerror}.") from None

@@ -1,0 +1,194 @@
+"""Validates a node's certificate, key and CA bundle, and builds its TLS contexts from them.
+
+The three files are accepted together or not at all. Each error names one file and one problem.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import ssl
+from collections.abc import Iterable
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from typing import Final, NamedTuple
+
+from cryptography import x509
+from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.x509.oid import ExtendedKeyUsageOID
+
+from dss.base.errors import ConfigProblem
+from dss.base.trust import certificate_blocks, read_pem
+from dss.topology.nodes import NodeConfig
+from dss.transport.peer_access import Names, identity_problem
+
+_USAGES: Final = {
+    ExtendedKeyUsageOID.SERVER_AUTH: "serverAuth",
+    ExtendedKeyUsageOID.CLIENT_AUTH: "clientAuth",
+}
+_PRIVATE_KEY: Final = re.compile(r"-----BEGIN [A-Z ]*PRIVATE KEY-----")
+
+
+class PemFiles(NamedTuple):
+    """The contents of TLS_CERT_FILE, TLS_KEY_FILE and TLS_CA_FILE."""
+
+    certificate: bytes
+    key: bytes
+    authorities: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class Certificates:
+    """The TLS contexts for one version of a node's certificate files."""
+
+    http_server: ssl.SSLContext
+    peer_server: ssl.SSLContext
+    client: ssl.SSLContext
+    """The context for connections to either port of another node."""
+    sha256: str
+    expires_ms: int
+    ca_sha256: tuple[str, ...]
+    ca_expires_ms: int
+    """When the first of the CAs that the node's own certificate depends on expires."""
+
+
+def read_files(config: NodeConfig) -> PemFiles:
+    """Read the node's certificate files. Raises ConfigProblem if one cannot be read."""
+    return PemFiles(
+        read_pem("TLS_CERT_FILE", config.tls_cert_file),
+        read_pem("TLS_KEY_FILE", config.tls_key_file),
+        read_pem("TLS_CA_FILE", config.tls_ca_file),
+    )
+
+
+def load_certificates(config: NodeConfig, files: PemFiles) -> Certificates:
+    """Validate `files` for this node, and build its contexts. Raises ConfigProblem."""
+    own = f"TLS_CERT_FILE: {config.tls_cert_file}"
+    chain = _parse_certificates(own, files.certificate)
+    authorities = _parse_certificates(f"TLS_CA_FILE: {config.tls_ca_file}", files.authorities)
+    leaf = chain[0]
+    _check_key(config, files.key, leaf)
+    if problem := _usage_problem(leaf) or identity_problem(
+        _names(leaf), config.me.host, config.role
+    ):
+        raise ConfigProblem(f"{own} {problem}.")
+    issuers = [ca for ca in authorities if ca.subject in {each.issuer for each in chain}]
+    ca_expiries = [_expiry_ms(each) for each in chain[1:]]
+    ca_expiries.append(max(map(_expiry_ms, issuers or authorities)))
+    try:
+        certificates = Certificates(
+            http_server=_context(config, ssl.PROTOCOL_TLS_SERVER, ()),
+            peer_server=_context(config, ssl.PROTOCOL_TLS_SERVER, authorities),
+            client=_context(config, ssl.PROTOCOL_TLS_CLIENT, authorities),
+            sha256=_fingerprint(leaf),
+            expires_ms=_expiry_ms(leaf),
+            ca_sha256=tuple(map(_fingerprint, authorities)),
+            ca_expires_ms=min(ca_expiries),
+        )
+        _handshake_in_memory(certificates, config.me.host)
+    except ssl.SSLCertVerificationError as error:
+        raise ConfigProblem(
+            f"{own} does not verify against TLS_CA_FILE {config.tls_ca_file}: "
+            f"{error.verify_message}. The bundle needs a valid certificate of the CA "
+            f"{chain[-1].issuer.rfc4514_string()!r}."
+        ) from None
+    except OSError as error:
+        raise ConfigProblem(f"{own} cannot be used with {config.tls_key_file}: {error}.") from None
+    return certificates
+
+
+def _parse_certificates(source: str, data: bytes) -> list[x509.Certificate]:
+    try:
+        return x509.load_pem_x509_certificates(certificate_blocks(source, data).encode())
+    except ValueError:
+        raise ConfigProblem(f"{source} has a damaged certificate. Copy the file again.") from None
+
+
+def _check_key(config: NodeConfig, data: bytes, leaf: x509.Certificate) -> None:
+    source = f"TLS_KEY_FILE: {config.tls_key_file}"
+    if not _PRIVATE_KEY.search(data.decode("latin-1")):
+        raise ConfigProblem(f"{source} has no PEM private key (-----BEGIN PRIVATE KEY-----).")
+    try:
+        # Validating an RSA key holds the GIL for up to a second, and the handshake tests it anyway.
+        key = serialization.load_pem_private_key(data, None, unsafe_skip_rsa_key_validation=True)
+    except TypeError:
+        raise ConfigProblem(
+            f"{source} is protected by a password. Remove it with: openssl pkey -in FILE -out NEW"
+        ) from None
+    except (ValueError, UnsupportedAlgorithm):
+        raise ConfigProblem(f"{source} has a damaged or unsupported key.") from None
+    if key.public_key() != leaf.public_key():
+        raise ConfigProblem(
+            f"{source} is not the key of the first certificate in TLS_CERT_FILE "
+            f"{config.tls_cert_file}. Replace both files, with the node's own certificate first."
+        )
+
+
+def _usage_problem(leaf: x509.Certificate) -> str:
+    """Return why `leaf` cannot be used now as both a server and a client certificate, or ""."""
+    now = datetime.now(UTC)
+    if now > leaf.not_valid_after_utc:
+        return f"expired on {leaf.not_valid_after_utc:%Y-%m-%d %H:%M} UTC. Renew it"
+    if now < leaf.not_valid_before_utc:
+        return f"is not valid until {leaf.not_valid_before_utc:%Y-%m-%d %H:%M} UTC. Check the clock"
+    with contextlib.suppress(x509.ExtensionNotFound):
+        usages = leaf.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
+        for usage, name in _USAGES.items():
+            if usage not in usages:
+                return (
+                    f"lacks the extended key usage {name}. A node both accepts and opens "
+                    "connections, so its certificate needs serverAuth and clientAuth"
+                )
+    return ""
+
+
+def _names(leaf: x509.Certificate) -> Names:
+    kinds: dict[type, str] = {
+        x509.DNSName: "DNS",
+        x509.IPAddress: "IP Address",
+        x509.UniformResourceIdentifier: "URI",
+    }
+    try:
+        names = leaf.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    except x509.ExtensionNotFound:
+        return ()
+    return [(kinds[type(name)], str(name.value)) for name in names if type(name) in kinds]
+
+
+def _context(
+    config: NodeConfig, protocol: int, authorities: Iterable[x509.Certificate]
+) -> ssl.SSLContext:
+    """Return a context with the node's certificate. With `authorities`, it verifies the other side.
+
+    Only the HTTP port accepts TLS 1.2. It asks for no client certificate, which probes lack.
+    """
+    context = ssl.SSLContext(protocol)
+    context.load_cert_chain(config.tls_cert_file, config.tls_key_file, password="")
+    context.minimum_version = ssl.TLSVersion.TLSv1_2
+    if protocol == ssl.PROTOCOL_TLS_SERVER:
+        context.num_tickets = 0  # asyncio clients never resume a session
+    if trusted := b"".join(ca.public_bytes(serialization.Encoding.DER) for ca in authorities):
+        context.minimum_version = ssl.TLSVersion.TLSv1_3
+        context.verify_mode = ssl.CERT_REQUIRED
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+        context.load_verify_locations(cadata=trusted)
+    return context
+
+
+def _handshake_in_memory(certificates: Certificates, host: str) -> None:
+    """Connect the node's contexts to each other, so that OpenSSL verifies what a peer would."""
+    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    client = certificates.client.wrap_bio(to_client, to_server, server_hostname=host)
+    server = certificates.peer_server.wrap_bio(to_server, to_client, server_side=True)
+    for side in (client, server) * 2:
+        with contextlib.suppress(ssl.SSLWantReadError):
+            side.do_handshake()
+
+
+def _fingerprint(certificate: x509.Certificate) -> str:
+    return certificate.fingerprint(hashes.SHA256()).hex()
+
+
+def _expiry_ms(certificate: x509.Certificate) -> int:
+    return int(certificate.not_valid_after_utc.timestamp() * 1_000)

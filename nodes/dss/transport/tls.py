@@ -1,0 +1,72 @@
+"""A node's TLS state: its mode and current certificates, which all listeners and dialers share."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+
+from dss.base.errors import ConfigProblem
+from dss.base.limits import SETTING_FILE_POLL_S
+from dss.observe.logs import log_unexpected
+from dss.topology.nodes import NodeConfig
+
+log = logging.getLogger("dss.transport")
+
+
+class Tls:
+    """Holds the certificates of a node whose TLS is not `off`, and reloads them when they change.
+
+    Raises:
+        ConfigProblem: the certificate files are not valid for this node.
+    """
+
+    def __init__(self, config: NodeConfig) -> None:
+        # A node without TLS saves the memory and time that importing `cryptography` takes.
+        from dss.transport import certificates
+
+        self._config = config
+        self._loader = certificates
+        self._files = certificates.read_files(config)
+        self._task: asyncio.Task[None] | None = None
+        self.required = config.tls == "require"
+        self.certificates = certificates.load_certificates(config, self._files)
+        self.problem = ""
+        """Why the files on disk are not in use, or "" if they are."""
+
+    async def start(self) -> None:
+        self._task = asyncio.create_task(self._watch(), name="watch-TLS")
+
+    async def stop(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.gather(self._task, return_exceptions=True)
+
+    def readiness(self) -> str | None:
+        """Return None (always ready): the previous certificates stay in use if the files break."""
+        return None
+
+    def reload(self) -> None:
+        """Switch to the files' content if it has changed and is valid. This blocks.
+
+        Invalid files are validated again on every call, because a certificate may only be waiting
+        for its validity period to begin.
+        """
+        try:
+            files = self._loader.read_files(self._config)
+            if files != self._files:
+                self.certificates = self._loader.load_certificates(self._config, files)
+                self._files = files
+                log.info("TLS: reloaded %s and the CA bundle", self._config.tls_cert_file)
+            self.problem = ""
+        except ConfigProblem as problem:
+            if problem.message != self.problem:
+                log.error("%s The node keeps its previous certificate.", problem.message)
+            self.problem = problem.message
+
+    async def _watch(self) -> None:
+        while True:
+            await asyncio.sleep(SETTING_FILE_POLL_S)
+            try:
+                await asyncio.to_thread(self.reload)
+            except Exception as error:  # a later renewal must still be loaded
+                log_unexpected(log, "reloading the certificates", error)
