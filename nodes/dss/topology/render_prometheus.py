@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 from functools import lru_cache
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import yaml
 
@@ -22,14 +22,27 @@ SCRAPE_INTERVAL: Final = "5s"
 RUNBOOK: Final = "docs/operations/runbook.md"
 
 
+class ScrapeTls(NamedTuple):
+    """How Prometheus verifies nodes that it scrapes over TLS."""
+
+    ca_file: str
+    server_name: str = ""
+    """The name to expect in every node's certificate. The default is each target's host."""
+
+
 def render_prometheus(
-    cluster: DSSCluster, *, jobs: list[dict[str, Any]] | None = None, name: str = ""
+    cluster: DSSCluster,
+    *,
+    jobs: list[dict[str, Any]] | None = None,
+    name: str = "",
+    tls: ScrapeTls | None = None,
 ) -> str:
     """Return the text of prometheus.yml.
 
     Args:
         jobs: the scrape jobs. The default is one job per role for the Compose stack.
         name: the value of the `cluster` label. The default is the cluster's name.
+        tls: makes the default jobs scrape over TLS.
     """
     ensure_valid(cluster)
     config: dict[str, Any] = {
@@ -40,7 +53,7 @@ def render_prometheus(
             "external_labels": {"cluster": name or cluster.name},
         },
         "rule_files": ["/etc/prometheus/rules.yml"],
-        "scrape_configs": jobs or [_job(cluster, role) for role in ROLES],
+        "scrape_configs": jobs or [_job(cluster, role) | _scheme(tls) for role in ROLES],
     }
     return HEADER + _dump(config)
 
@@ -56,7 +69,13 @@ def _job(cluster: DSSCluster, role: str) -> dict[str, Any]:
     }
 
 
-def dns_jobs(services: dict[str, str]) -> list[dict[str, Any]]:
+def _scheme(tls: ScrapeTls | None) -> dict[str, Any]:
+    if tls is None:
+        return {}
+    return {"scheme": "https", "tls_config": {k: v for k, v in tls._asdict().items() if v}}
+
+
+def dns_jobs(services: dict[str, str], tls: ScrapeTls | None = None) -> list[dict[str, Any]]:
     """Return scrape jobs that discover each role's nodes through DNS SRV records.
 
     Unlike A records, SRV records contain pod names, so the `node` label can be a node id.
@@ -75,6 +94,7 @@ def dns_jobs(services: dict[str, str]) -> list[dict[str, Any]]:
                     "target_label": "node",
                 }
             ],
+            **_scheme(tls),
         }
         for role, name in services.items()
     ]
