@@ -15,6 +15,7 @@ from botocore.config import Config
 from botocore.exceptions import BotoCoreError, ClientError
 from botocore.session import Session
 from free_ports import free_port
+from openssl_ca import OpensslCa
 
 BUCKET = "backups"
 KEY, SECRET = "test-key", "test-secret"
@@ -22,8 +23,11 @@ READY_S = 120
 
 
 @contextlib.contextmanager
-def s3_server(folder: Path) -> Iterator[dict[str, str]]:
-    """Run a server that has BUCKET, and yield the AWS environment variables that point to it."""
+def s3_server(folder: Path, ca: OpensslCa | None = None) -> Iterator[dict[str, str]]:
+    """Run a server that has BUCKET, and yield the AWS environment variables that point to it.
+
+    With `ca`, the server accepts only HTTPS, with a certificate from that CA.
+    """
     if shutil.which("weed") is None:
         pytest.skip("needs SeaweedFS: weed")
     keys = [{"accessKey": KEY, "secretKey": SECRET}]
@@ -40,18 +44,23 @@ def s3_server(folder: Path) -> Iterator[dict[str, str]]:
         f"-s3.config={users}", "-filer.localSocket=filer.sock", "-s3.localSocket=s3.sock",
         *(f"-{name}={port}" for name, port in ports.items()),
     ]  # fmt: skip
-    url, log = f"http://127.0.0.1:{ports['s3.port']}", folder / "log"
+    variables = {
+        "AWS_ENDPOINT_URL": f"{'https' if ca else 'http'}://127.0.0.1:{ports['s3.port']}",
+        "AWS_ACCESS_KEY_ID": KEY,
+        "AWS_SECRET_ACCESS_KEY": SECRET,
+    }
+    if ca:
+        certificate, key = ca.issue("s3", "IP:127.0.0.1")
+        command += [f"-s3.cert.file={certificate}", f"-s3.key.file={key}"]
+        variables["AWS_CA_BUNDLE"] = str(ca.bundle)
+    log = folder / "log"
     with (
         log.open("w") as out,
         subprocess.Popen(command, cwd=folder, stdout=out, stderr=out) as process,
     ):
         try:
-            _make_bucket(url, process, log)
-            yield {
-                "AWS_ENDPOINT_URL": url,
-                "AWS_ACCESS_KEY_ID": KEY,
-                "AWS_SECRET_ACCESS_KEY": SECRET,
-            }
+            _make_bucket(variables, process, log)
+            yield variables
         finally:
             process.kill()
             for part in parts:  # SeaweedFS has no option for the location of these sockets
@@ -59,11 +68,11 @@ def s3_server(folder: Path) -> Iterator[dict[str, str]]:
                 Path(socket).unlink(missing_ok=True)
 
 
-def _make_bucket(url: str, process: subprocess.Popen[bytes], log: Path) -> None:
+def _make_bucket(variables: dict[str, str], process: subprocess.Popen[bytes], log: Path) -> None:
     config = Config(defaults_mode="standard", retries={"total_max_attempts": 1}, proxies={})
     client = Session().create_client(
-        "s3", "us-east-1", endpoint_url=url, aws_access_key_id=KEY, aws_secret_access_key=SECRET,
-        config=config,
+        "s3", "us-east-1", endpoint_url=variables["AWS_ENDPOINT_URL"], aws_access_key_id=KEY,
+        aws_secret_access_key=SECRET, verify=variables.get("AWS_CA_BUNDLE"), config=config,
     )  # fmt: skip
     deadline = time.monotonic() + READY_S
     with contextlib.closing(client):

@@ -5,11 +5,12 @@ from __future__ import annotations
 import base64
 import contextlib
 import hashlib
+import ssl
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final
 
 from botocore.config import Config
-from botocore.exceptions import BotoCoreError, ClientError
+from botocore.exceptions import BotoCoreError, ClientError, SSLError
 from botocore.session import Session
 
 from dss.base.errors import ConfigProblem, Invalid, StorageFailed
@@ -30,7 +31,9 @@ def open_bucket(url: str, environ: Mapping[str, str]) -> Bucket:
     given = {name: text.strip() for name, text in environ.items() if text.strip()}
     if missing := [name for name in _KEYS if name not in given]:
         raise ConfigProblem(f"{url}: set {' and '.join(missing)}")
-    endpoint = given.get("AWS_ENDPOINT_URL")
+    endpoint, ca_bundle = given.get("AWS_ENDPOINT_URL"), given.get("AWS_CA_BUNDLE")
+    if ca_bundle:
+        _check_ca_bundle(ca_bundle)
     config = Config(
         defaults_mode="standard",
         connect_timeout=_CONNECT_S,
@@ -48,12 +51,22 @@ def open_bucket(url: str, environ: Mapping[str, str]) -> Bucket:
             aws_access_key_id=given[_KEYS[0]],
             aws_secret_access_key=given[_KEYS[1]],
             aws_session_token=given.get("AWS_SESSION_TOKEN"),
-            verify=given.get("AWS_CA_BUNDLE"),
+            verify=ca_bundle,
             config=config,
         )
     except (BotoCoreError, ValueError) as error:
         raise ConfigProblem(f"{url}: {error}. Check AWS_ENDPOINT_URL and AWS_REGION") from error
     return Bucket(client, bucket, "".join(f"{word}/" for word in prefix.split("/") if word))
+
+
+def _check_ca_bundle(path: str) -> None:
+    """Reject an unusable CA bundle. botocore would retry, and then fail without naming the file."""
+    try:
+        ssl.create_default_context(cafile=path)
+    except ssl.SSLError as error:
+        raise ConfigProblem(f"AWS_CA_BUNDLE {path}: expected PEM certificates") from error
+    except OSError as error:
+        raise ConfigProblem(f"AWS_CA_BUNDLE {path}: {error.strerror}") from error
 
 
 class Bucket:
@@ -107,4 +120,7 @@ class Bucket:
         try:
             yield
         except (BotoCoreError, ClientError) as error:
-            raise StorageFailed(f"{self.address}/{name}: {' '.join(str(error).split())}") from error
+            reason = " ".join(str(error).split())
+            if isinstance(error, SSLError):
+                reason += ". Check AWS_ENDPOINT_URL, and the CA in AWS_CA_BUNDLE"
+            raise StorageFailed(f"{self.address}/{name}: {reason}") from error
