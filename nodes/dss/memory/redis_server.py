@@ -8,28 +8,17 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import Mapping
 from typing import Any, Final
 
-from redis.asyncio import Connection, SSLConnection
+from redis.asyncio import Connection
 from redis.asyncio.retry import Retry
 from redis.backoff import NoBackoff
 from redis.exceptions import AuthenticationError, RedisError
 
+from dss.memory.redis_tls import TlsConnection, load_context
 from dss.topology.memory_url import Credentials, RedisLocation
 
 _PLAIN: Final = Credentials()
-
-
-class _TlsConnection(SSLConnection):
-    """A TLS connection to an IP address that verifies the certificate against the host name."""
-
-    def __init__(self, *, name: str, **options: Any) -> None:
-        super().__init__(**options)
-        self._name = name
-
-    def _connection_arguments(self) -> Mapping[str, Any]:
-        return {**super()._connection_arguments(), "server_hostname": self._name}
 
 
 class RedisServer:
@@ -139,12 +128,9 @@ class RedisServer:
         if self._place.tls is None:
             connection = Connection(**options)
         else:
-            tls: dict[str, Any] = dict(self._place.tls)
-            # Always pass this option, because redis-py 5 skips the host name check by default.
-            tls["ssl_check_hostname"] = tls.get("ssl_check_hostname", "true") == "true"
-            if tls.get("ssl_cert_reqs") == "none":
-                tls["ssl_check_hostname"] = False
-            connection = _TlsConnection(name=host, **options, **tls)
+            # Each connection reads the files again, so renewed certificates need no restart.
+            context = await asyncio.to_thread(load_context, self._place.tls)
+            connection = TlsConnection(context, host, **options)
         try:
             await connection.connect()  # type: ignore[no-untyped-call]
         except BaseException:  # a timeout may leave the connection half open

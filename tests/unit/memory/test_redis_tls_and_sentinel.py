@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import shutil
 import socket
-import subprocess
-from contextlib import ExitStack
-from functools import partialmethod
+from contextlib import AbstractContextManager, ExitStack
 from pathlib import Path
 
 import pytest
 import redis
 from free_ports import free_port
 from memory_servers import redis_server, run_with_memory, sentinel
-from redis.asyncio import SSLConnection
+from openssl_ca import OpensslCa
 from waiting import run, until
 
 from dss.memory import StoreChanged, open_memory, update_credentials
@@ -56,40 +55,84 @@ def named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(asyncio.BaseEventLoop, "getaddrinfo", look_up)
 
 
+async def refused(memory: Memory) -> None:
+    with pytest.raises(MemoryUnavailable, match=r"(?i)certificate"):
+        await acquire_slot(memory)
+
+
 @pytest.fixture
-def certificate(tmp_path: Path) -> Path:
-    """Return a self-signed certificate for NAME. Its key is `key.pem` in the same directory."""
-    if shutil.which("openssl") is None:
-        pytest.skip("openssl is not installed (apt-get install openssl)")
-    made = tmp_path / "cert.pem"
-    subprocess.run(
-        ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "2",
-         "-subj", f"/CN={NAME}", "-addext", f"subjectAltName=DNS:{NAME}",
-         "-keyout", tmp_path / "key.pem", "-out", made],
-        check=True, capture_output=True,
-    )  # fmt: skip
-    return made
+def ca(tmp_path: Path) -> OpensslCa:
+    return OpensslCa(tmp_path / "ca")
+
+
+def tls_redis(
+    folder: Path, ca: OpensslCa, *, client_certificates: str = "no"
+) -> AbstractContextManager[int]:
+    """Run a Redis that accepts only TLS, with a certificate for NAME, and yield its port."""
+    port = free_port()
+    certificate, key = ca.issue("redis", f"DNS:{NAME}")
+    options = ("--port", "0", "--tls-port", str(port), "--tls-auth-clients", client_certificates,
+               "--tls-cert-file", str(certificate), "--tls-key-file", str(key),
+               "--tls-ca-cert-file", str(ca.bundle))  # fmt: skip
+    return redis_server(folder, *options, port=port)
 
 
 def test_tls__the_certificate_must_match_the_host_name(
-    tmp_path: Path, certificate: Path, named: None, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, ca: OpensslCa, named: None
 ) -> None:
-    unchecked = partialmethod(SSLConnection.__init__, ssl_check_hostname=False)
-    monkeypatch.setattr(SSLConnection, "__init__", unchecked)  # the default of redis-py 5
-    port = free_port()
-    options = ("--port", "0", "--tls-port", str(port), "--tls-auth-clients", "no",
-               "--tls-cert-file", str(certificate),
-               "--tls-key-file", str(tmp_path / "key.pem"))  # fmt: skip
-    with redis_server(tmp_path, *options, port=port):
-        run_with_memory(f"rediss://{NAME}:{port}/0?ssl_ca_certs={certificate}", works)
+    trust = f"ssl_ca_certs={ca.bundle}"
+    with tls_redis(tmp_path, ca) as port:
+        run_with_memory(f"rediss://{NAME}:{port}/0?{trust}", works)
         run_with_memory(f"rediss://127.0.0.1:{port}/0?ssl_cert_reqs=none", works)
+        run_with_memory(f"rediss://127.0.0.1:{port}/0?{trust}&ssl_check_hostname=false", works)
+        run_with_memory(f"rediss://{NAME}:{port}/0", refused)
+        run_with_memory(f"rediss://127.0.0.1:{port}/0?ssl_check_hostname=false", refused)
+        run_with_memory(f"rediss://127.0.0.1:{port}/0?{trust}", refused)
 
-        async def refused(memory: Memory) -> None:
-            with pytest.raises(MemoryUnavailable, match=r"(?i)certificate"):
+
+def test_ca_in_ssl_cert_file__is_trusted_and_replaced_without_a_restart(
+    tmp_path: Path, ca: OpensslCa, named: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The operator passes `spec.redis.caSecretName` to the cache nodes in this variable."""
+    bundle = OpensslCa(tmp_path / "other").bundle
+    monkeypatch.setenv("SSL_CERT_FILE", str(bundle))
+
+    async def scenario(memory: Memory) -> None:
+        await refused(memory)
+        shutil.copyfile(ca.bundle, bundle)
+        await works(memory)
+
+    with tls_redis(tmp_path, ca) as port:
+        run_with_memory(f"rediss://{NAME}:{port}/0", scenario)
+
+
+def test_redis_requires_a_client_certificate__the_url_supplies_it(
+    tmp_path: Path, ca: OpensslCa, named: None
+) -> None:
+    certificate, key = ca.issue("cache", "DNS:cache-1")
+    query = f"ssl_ca_certs={ca.bundle}&ssl_certfile={certificate}&ssl_keyfile={key}"
+    with tls_redis(tmp_path, ca, client_certificates="yes") as port:
+        run_with_memory(f"rediss://{NAME}:{port}/0?{query}", works)
+
+
+def test_unusable_tls_file__the_error_names_the_file_and_the_problem(ca: OpensslCa) -> None:
+    certificate, key = ca.issue("cache", "DNS:cache-1")
+    _, other_key = ca.issue("other", "DNS:cache-2")
+    missing = key.with_name("missing")
+    cases = {
+        f"ssl_ca_certs={missing}": f"ssl_ca_certs {missing}: No such file or directory",
+        f"ssl_ca_certs={key}": f"ssl_ca_certs {key}: expected PEM certificates",
+        f"ssl_keyfile={key}": f"ssl_keyfile {key}: also set ssl_certfile",
+        f"ssl_certfile={certificate}&ssl_keyfile={missing}": f"ssl_keyfile {missing}: No such file",
+        f"ssl_certfile={certificate}&ssl_keyfile={other_key}": f"{other_key}: expected a PEM",
+    }
+    for query, problem in cases.items():
+
+        async def fails(memory: Memory, problem: str = problem) -> None:
+            with pytest.raises(MemoryUnavailable, match=re.escape(problem)):
                 await acquire_slot(memory)
 
-        run_with_memory(f"rediss://{NAME}:{port}/0", refused)
-        run_with_memory(f"rediss://127.0.0.1:{port}/0?ssl_ca_certs={certificate}", refused)
+        run_with_memory(f"rediss://127.0.0.1:{free_port()}/0?{query}", fails)
 
 
 @pytest.mark.slow
