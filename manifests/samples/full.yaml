@@ -50,6 +50,7 @@ spec:
     secretRef:
       name: ''
       key: url
+    caSecretName: ''
     maxmemoryMiB: 256
     maxmemoryPolicy: noeviction
   monitoring:

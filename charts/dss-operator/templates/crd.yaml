@@ -497,6 +497,14 @@ spec:
                     default:
                       name: ''
                       key: url
+                  caSecretName:
+                    type: string
+                    maxLength: 253
+                    x-kubernetes-validations:
+                    - rule: self.matches(r'^([a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*)?$')
+                      message: 'spec.redis.caSecretName: expected lower-case letters, digits, ''-'' and ''.'', beginning and ending with a letter or digit'
+                    description: A Secret whose ca.crt verifies an external Redis with a rediss:// URL. Empty means public CAs.
+                    default: ''
                   maxmemoryMiB:
                     type: integer
                     format: int64
@@ -515,6 +523,9 @@ spec:
                 x-kubernetes-validations:
                 - rule: '(self.enabled ? 1 : 0) + (self.externalUrl != '''' ? 1 : 0) + (self.secretRef.name != '''' ? 1 : 0) == 1'
                   message: 'spec.redis: expected exactly one of enabled: true, externalUrl and secretRef.name: a cache has one backing store (set enabled: false to use your own Redis)'
+                - rule: self.caSecretName == '' || self.secretRef.name != '' || self.externalUrl.startsWith('rediss')
+                  message: 'spec.redis.caSecretName: expected an external Redis with a rediss:// URL'
+                  fieldPath: .caSecretName
                 - rule: self.enabled == oldSelf.enabled
                   message: 'spec.redis.enabled cannot change: the cached data would be left behind; put the old value back'
                   reason: FieldValueForbidden
@@ -531,6 +542,7 @@ spec:
                   secretRef:
                     name: ''
                     key: url
+                  caSecretName: ''
                   maxmemoryMiB: 256
                   maxmemoryPolicy: noeviction
               monitoring:
@@ -1823,6 +1835,7 @@ spec:
                 secretRef:
                   name: ''
                   key: url
+                caSecretName: ''
                 maxmemoryMiB: 256
                 maxmemoryPolicy: noeviction
               monitoring:

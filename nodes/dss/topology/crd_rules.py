@@ -181,6 +181,12 @@ RULES: Final[Rules] = {
             "spec.redis: expected exactly one of enabled: true, externalUrl and secretRef.name: a "
             "cache has one backing store (set enabled: false to use your own Redis)",
         ),
+        _rule(
+            "self.caSecretName == '' || self.secretRef.name != '' || "
+            "self.externalUrl.startsWith('rediss')",
+            "spec.redis.caSecretName: expected an external Redis with a rediss:// URL",
+            "caSecretName",
+        ),
         _immutable("redis.enabled", "the cached data would be left behind", "enabled"),
     ],
     "redis.externalUrl": [

@@ -213,6 +213,10 @@ def _validate_services(cluster: DSSCluster) -> list[str]:
         )
     if "@" in redis.external_url:
         faults.append("redis.externalUrl: expected no password: put the whole URL into a Secret")
+    if redis.ca_secret_name and not (
+        redis.secret_ref.name or redis.external_url.startswith("rediss")
+    ):
+        faults.append("redis.caSecretName: expected an external Redis with a rediss:// URL")
     if monitoring.grafana.enabled and not monitoring.prometheus.enabled:
         faults.append("monitoring.grafana.enabled: expected false without prometheus.enabled")
     if ingress.enabled and not ingress.host:

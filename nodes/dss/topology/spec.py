@@ -237,6 +237,13 @@ class RedisSpec(SpecSection, frozen=True, kw_only=True):
             description="The Secret key that holds an external Redis URL, including its password."
         ),
     ] = SecretKey()
+    ca_secret_name: Annotated[
+        Name,
+        Meta(
+            description="A Secret whose ca.crt verifies an external Redis with a rediss:// URL. "
+            "Empty means public CAs."
+        ),
+    ] = ""
     maxmemory_mib: Annotated[
         int,
         Meta(

@@ -80,6 +80,8 @@ INVALID: list[tuple[dict[str, Any], str]] = [
      "spec.redis.externalUrl: expected redis://host[:port][/db]"),
     ({"redis": {"enabled": False, "secretRef": {"name": "mine", "key": "a b"}}},
      "spec.redis.secretRef.key: expected a Secret's key"),
+    ({"redis": {"enabled": False, "externalUrl": "redis://r.example", "caSecretName": "ca"}},
+     "spec.redis.caSecretName: expected an external Redis with a rediss:// URL"),
     ({"redis": {"enabled": False, "secretRef": {"name": "Mine"}}},
      "spec.redis.secretRef.name: expected lower-case letters"),
     ({"redis": {"image": "redis 7"}}, "spec.redis.image: expected an image reference like"),

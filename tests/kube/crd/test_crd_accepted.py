@@ -54,6 +54,8 @@ SPECS: dict[str, dict[str, Any]] = {
         "monitoring": {"prometheus": OFF, "grafana": OFF},
         "auth": {"enabled": False, "allowedHosts": ["dss.example.com", "a", "*"]},
     },
+    "redis with a private CA": {"redis": {
+        "enabled": False, "externalUrl": "rediss://r.example", "caSecretName": "ca"}},
     "redis with TLS": {"redis": {"enabled": False, "externalUrl": "rediss://r.example:6380"}},
     "sentinels": {"redis": {
         "enabled": False, "externalUrl": "redis+sentinel://a.example:26379,b.example/main/1"}},

@@ -144,6 +144,8 @@ REFUSED = [
     ({"redis": {"externalUrl": "redis://r"}}, "redis: expected one of"),
     ({"redis": {"enabled": False}}, "redis: expected one of"),
     ({"redis": {"enabled": False, "externalUrl": "redis://:pw@r"}}, "expected no password"),
+    ({"redis": {"caSecretName": "ca"}}, "redis.caSecretName: expected an external Redis"),
+    ({"redis": {"enabled": False, "externalUrl": "redis://r", "caSecretName": "ca"}}, "rediss://"),
     ({"monitoring": {"prometheus": {"enabled": False}}}, "monitoring.grafana.enabled"),
     ({"ingress": {"enabled": True}}, "ingress.host"),
     ({"tls": {"enabled": True}}, "tls.enabled: expected false"),

@@ -41,6 +41,7 @@ PEERS_PATH: Final = "/etc/dss/peers"
 SECRET_PATH: Final = "/etc/dss/cluster"  # noqa: S105 - a path
 AUTH_PATH: Final = "/etc/dss/auth"
 MEMORY_PATH: Final = "/etc/dss/memory"
+MEMORY_CA_PATH: Final = "/etc/dss/memory-ca"
 POD_INDEX_LABEL: Final = "apps.kubernetes.io/pod-index"
 
 
@@ -103,6 +104,9 @@ def node_stateful_set(cluster: DSSCluster, ref: ClusterRef, role: str) -> Object
     if memory:
         volumes.append(secret_volume("memory", *memory))
         mounts.append(mount("memory", MEMORY_PATH))
+    if role == "cache" and cluster.redis.ca_secret_name:
+        volumes.append(secret_volume("memory-ca", cluster.redis.ca_secret_name, "ca.crt"))
+        mounts.append(mount("memory-ca", MEMORY_CA_PATH))
     workload = Workload(
         component=role,
         replicas=part.replicas,
@@ -159,6 +163,10 @@ def node_environment(cluster: DSSCluster, ref: ClusterRef, role: str) -> list[Ob
             plain["MEMORY_URL_FILE"] = f"{MEMORY_PATH}/{memory[1]}"
         else:
             plain["MEMORY_URL"] = cluster.redis.external_url
+        if cluster.redis.ca_secret_name:
+            # The operator cannot add `ssl_ca_certs` to a URL in the user's Secret, so it sets
+            # OpenSSL's default CA file.
+            plain["SSL_CERT_FILE"] = f"{MEMORY_CA_PATH}/ca.crt"
     if cluster.feature_level_max:
         plain["FEATURE_LEVEL_MAX"] = str(cluster.feature_level_max)
     if role == "lock" and ref.test_mode:

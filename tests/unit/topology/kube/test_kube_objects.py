@@ -277,6 +277,19 @@ def test_external_redis__no_redis_is_rendered() -> None:
     assert volume["secret"]["items"] == [{"key": "uri", "path": "uri"}]
 
 
+def test_external_redis_with_a_private_ca__only_cache_pods_trust_it() -> None:
+    redis = {"enabled": False, "externalUrl": "rediss://r.example"}
+    public = rendered({"redis": redis})
+    private = rendered({"redis": redis | {"caSecretName": "my-ca"}})
+    pod = pod_of(private, "cache")
+    (volume,) = (v for v in pod["volumes"] if v.get("secret", {}).get("secretName") == "my-ca")
+    (mount,) = (m for m in pod["containers"][0]["volumeMounts"] if m["name"] == volume["name"])
+    assert volume["secret"]["items"] == [{"key": "ca.crt", "path": "ca.crt"}]
+    assert env_of(private, "cache")["SSL_CERT_FILE"] == f"{mount['mountPath']}/ca.crt"
+    assert "SSL_CERT_FILE" not in env_of(public, "cache")
+    assert [key for key in public if public[key] != private[key]] == [("StatefulSet", "demo-cache")]
+
+
 def test_without_auth_and_monitoring__nothing_of_them_is_left() -> None:
     off = {"enabled": False}
     objects = rendered({"auth": off, "monitoring": {"prometheus": off, "grafana": off}})
