@@ -7,6 +7,8 @@ PYTHON ?= python3
 HELM ?= 1
 ARGS ?=
 JOBS ?= auto
+NODE_IMAGE ?= dss-node:0.1.0
+OPERATOR_IMAGE ?= dss-operator:0.1.0
 
 # The tests start hundreds of Python processes. Without cached bytecode, each compiles DSS again.
 PYTEST := env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -m pytest
@@ -14,7 +16,7 @@ PARALLEL := -n $(JOBS) --dist loadgroup
 OWN_TARGET := sim or fuzz or faults or compose or kube or ui or lowest
 
 .DEFAULT_GOAL := help
-.PHONY: help up install test test-slow test-lowest test-all lint generate docs sim sim-long zoo fuzz faults bench bench-locks bench-queues bench-cache e2e-ui e2e-compose e2e-kube e2e-kube-full clean
+.PHONY: help up install test test-slow test-lowest test-all lint generate docs lock-files images sbom sim sim-long zoo fuzz faults bench bench-locks bench-queues bench-cache e2e-ui e2e-compose e2e-kube e2e-kube-full clean
 
 help:
 	@echo "make up            start a cluster on this machine: 3 lock, 3 queue, 2 cache nodes"
@@ -28,6 +30,10 @@ help:
 	@echo "make lint          ruff, mypy, import contracts, and a check for stale generated files"
 	@echo "make generate      regenerate the Compose files, manifests, Helm chart and reference pages"
 	@echo "make docs          build the manual as a searchable site in build/site"
+	@echo "make lock-files    update the images' pinned dependencies in docker/requirements"
+	@echo "                   (to the newest versions: make lock-files ARGS=--upgrade)"
+	@echo "make images        build the node and operator images"
+	@echo "make sbom          write an SBOM of each built image to build/sbom; needs syft"
 	@echo "make sim           run the deterministic simulation with many seeds"
 	@echo "make bench         benchmark DSS against etcd"
 	@echo "make bench-locks   benchmark the locks against etcd and PySyncObj"
@@ -87,6 +93,18 @@ generate: $(VENV)/.installed-dev
 docs: $(VENV)/.installed-docs
 	NO_MKDOCS_2_WARNING=1 $(BIN)/python -m mkdocs build $(ARGS)
 	@echo "the site is in build/site; to read it: $(BIN)/mkdocs serve"
+
+lock-files: $(VENV)/.installed
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check --upgrade uv
+	$(BIN)/python -m tools.lock_files $(ARGS)
+
+images:
+	docker build $(ARGS) -f docker/node.Dockerfile -t $(NODE_IMAGE) .
+	docker build $(ARGS) -f docker/operator.Dockerfile -t $(OPERATOR_IMAGE) .
+
+sbom:
+	$(PYTHON) tools/sbom.py $(NODE_IMAGE) build/sbom/dss-node.spdx.json
+	$(PYTHON) tools/sbom.py $(OPERATOR_IMAGE) build/sbom/dss-operator.spdx.json
 
 sim: $(VENV)/.installed-dev
 	$(BIN)/python -m simulation --seeds 200 --seconds 60 --jobs 2 $(ARGS)

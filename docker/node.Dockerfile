@@ -3,17 +3,22 @@
 
 FROM python:3.11-slim-bookworm AS build
 ENV PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_CACHE_DIR=1
-RUN python -m venv /opt/dss
 WORKDIR /src
-# Dependencies first: a change of the code alone does not fetch them again.
-COPY pyproject.toml ./
-RUN python -c "import tomllib; project = tomllib.load(open('pyproject.toml', 'rb'))['project']; print(*project['dependencies'], *project['optional-dependencies']['s3'], sep='\n')" > dependencies.txt \
- && /opt/dss/bin/pip install -r dependencies.txt
-COPY LICENSE ./
+# Dependencies come first, so that a change of the code does not download them again. The build
+# backend has its own environment, which stays out of the image. Only wheels are accepted, because
+# building a source distribution would download tools that no lock file pins.
+COPY docker/requirements/build.txt docker/requirements/node.txt ./
+RUN python -m venv /opt/build \
+ && /opt/build/bin/pip install --require-hashes --only-binary :all: -r build.txt \
+ && python -m venv /opt/dss \
+ && /opt/dss/bin/pip install --require-hashes --only-binary :all: -r node.txt
+COPY pyproject.toml LICENSE ./
 COPY nodes nodes
-# The package's metadata names the README; its text is not needed here.
+# The package's metadata names the README, whose text is not needed here. With --no-index, the
+# installation fails if the locked packages do not satisfy pyproject.toml.
 RUN touch README.md \
- && /opt/dss/bin/pip install --no-deps . \
+ && /opt/build/bin/pip wheel --no-index --no-build-isolation --no-deps --wheel-dir dist . \
+ && /opt/dss/bin/pip install --no-index --find-links dist 'dss-sync[s3]' \
  && /opt/dss/bin/python -m compileall -q /opt/dss/lib
 
 FROM python:3.11-slim-bookworm

@@ -5,13 +5,10 @@ FROM python:3.11-slim-bookworm AS build
 ENV PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_CACHE_DIR=1
 # Only the packages are carried over, so neither pip nor a venv's scripts come along.
 WORKDIR /src
-# Dependencies first: a change of the code alone does not fetch them again. Of the nodes' ones the
-# operator needs three: it starts no event loop of uvloop's, speaks no Redis, writes no log records.
-COPY pyproject.toml ./
-RUN python -c "import re, tomllib; p = tomllib.load(open('pyproject.toml', 'rb'))['project']; \
-print(*(d for d in p['dependencies'] if re.match('(aiohttp|msgspec|prometheus-client)[>=]', d)), \
-*p['optional-dependencies']['operator'], sep='\n')" > dependencies.txt \
- && pip install --target /opt/dss -r dependencies.txt \
+# Dependencies come first, so that a change of the code does not download them again. Only wheels are
+# accepted, because building a source distribution would download tools that no lock file pins.
+COPY docker/requirements/operator.txt ./
+RUN pip install --require-hashes --only-binary :all: --target /opt/dss -r operator.txt \
  && rm -rf /opt/dss/bin
 COPY nodes/dss/__init__.py nodes/dss/py.typed /opt/dss/dss/
 COPY nodes/dss/base /opt/dss/dss/base
