@@ -13,7 +13,7 @@ import redis
 from cache_cluster import Cluster
 from marks import linux_only
 from memory_servers import redis_server
-from waiting import run, until
+from waiting import run, until, wait_until
 
 from dss.base.clock import boottime_ms
 from dss.base.errors import Invalid
@@ -168,6 +168,12 @@ def test_full__writes_fail_and_other_operations_work(tmp_path: Path) -> None:
         run_with_acquired_slot(port, scenario)
 
 
+def wait_for_dataset(port: int) -> None:
+    """Wait until a restarted Redis has loaded its data. It accepts connections before that."""
+    with redis.Redis("127.0.0.1", port, protocol=2) as client:
+        wait_until("Redis has loaded its data", lambda: not client.info("persistence")["loading"])
+
+
 def test_restarted_while_idle__the_first_write_works(tmp_path: Path) -> None:
     async def main() -> None:
         with redis_server(tmp_path) as port:
@@ -177,11 +183,13 @@ def test_restarted_while_idle__the_first_write_works(tmp_path: Path) -> None:
             await memory.write(0, "k", stored(begin + 1))
         await asyncio.sleep(2 * redis_memory.IDLE_S)
         with redis_server(tmp_path, port=port):
+            wait_for_dataset(port)
             assert await memory.write(0, "k", stored(begin + 2)) is True
         await asyncio.sleep(2 * redis_memory.IDLE_S)
         with pytest.raises(MemoryUnavailable, match="connecting"):
             await memory.write(0, "k", stored(begin + 3))
         with redis_server(tmp_path, port=port):
+            wait_for_dataset(port)
             assert await memory.read(0, "k") == stored(begin + 2)
             assert memory.losses_detected == 0
         await memory.stop()
