@@ -38,7 +38,6 @@ x-node-environment: &node-environment
   CACHE_PEERS: ${CACHE_PEERS-}
   CLUSTER_ID: ${CLUSTER_ID-}
   CLUSTER_SECRET: ${CLUSTER_SECRET-}
-  TLS: ${TLS-}
   AUTH_TOKENS: ${AUTH_TOKENS-}
   ALLOWED_HOSTS: ${ALLOWED_HOSTS-}
   HEARTBEAT_MS: ${HEARTBEAT_MS-}
@@ -152,7 +151,8 @@ services:
         umask 077
         printf 'requirepass %s\n' "$$REDIS_PASSWORD" > /tmp/auth.conf
         exec redis-server /tmp/auth.conf --dir /data --bind '* -::*' --appendonly yes \
-          --appendfsync always --maxmemory ${REDIS_MAXMEMORY_MIB:-256}mb --maxmemory-policy ${REDIS_MAXMEMORY_POLICY:-noeviction} --save ''
+          --appendfsync always --maxmemory ${REDIS_MAXMEMORY_MIB:-256}mb --maxmemory-policy ${REDIS_MAXMEMORY_POLICY:-noeviction} --save '' \
+          $$REDIS_TLS_ARGS
     environment:
       REDIS_PASSWORD: "${REDIS_PASSWORD:?is not set; cp .env.example .env}"
     tmpfs: ["/tmp:size=16m,mode=1777"]

@@ -1,15 +1,34 @@
 """The containers' health check: 0 when this node answers /readyz with 200.
 
-A bare socket and no imports besides: it runs every few seconds in eight containers.
+It imports as little as possible, because it runs every few seconds in eight containers.
 Run with `python -I -S healthcheck.py [PORT]`.
 """
 
+import os
 import socket
 import sys
 
+
+def connect(port: int) -> socket.socket:
+    plain = socket.create_connection(("127.0.0.1", port), timeout=3)
+    mode = os.environ.get("TLS", "")
+    if mode_file := os.environ.get("TLS_FILE"):
+        with open(mode_file, encoding="utf-8-sig") as file:
+            mode = file.read()
+    if mode.strip().lower() in ("", "off"):
+        return plain
+    import ssl
+
+    # The check sends no secret, and the node's certificate need not name the loopback address.
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
+    return context.wrap_socket(plain)
+
+
 port = int(sys.argv[1]) if len(sys.argv) > 1 else 8000
 try:
-    with socket.create_connection(("127.0.0.1", port), timeout=3) as connection:
+    with connect(port) as connection:
         connection.sendall(b"GET /readyz HTTP/1.0\r\nHost: localhost\r\n\r\n")
         answer = b""
         while chunk := connection.recv(4096):

@@ -14,6 +14,7 @@ cache nodes. Any other host is treated as a single ingress in front of all roles
 | `DSS_LOCK_NODES`, `DSS_QUEUE_NODES`, `DSS_CACHE_NODES` | local node counts (3, 3, 2) |
 | `DSS_HOST_HEADER` | the Host header, for an ingress that is reached by IP address |
 | `DSS_TOKEN` | the bearer token |
+| `DSS_CA_FILE` | the CA bundle for https:// URLs; makes the local cluster's URLs use TLS |
 
 Any unexpected status (including 503) or violated guarantee counts as a failure. A timeout on a
 contended lock (409 `lock_timeout`) is expected, and is reported under its own name.
@@ -61,7 +62,8 @@ def base_urls(host: str, role: str, environ: dict[str, str] | None = None) -> li
     default = "2" if role == "cache" else "3"
     count = int(env.get(f"DSS_{role.upper()}_NODES", default))
     # Use the IP address: nodes listen on IPv4, and localhost may resolve to ::1 first.
-    return [f"http://127.0.0.1:{port}" for port in range(first, first + count)]
+    scheme = "https" if env.get("DSS_CA_FILE") else parts.scheme
+    return [f"{scheme}://127.0.0.1:{port}" for port in range(first, first + count)]
 
 
 @functools.cache
@@ -86,10 +88,15 @@ def probe(url: str) -> tuple[int, dict[str, Any]]:
     import requests  # must be imported after Locust, which patches ssl
 
     try:
-        response = requests.get(url, headers=common_headers(), timeout=10)
+        response = requests.get(url, headers=common_headers(), timeout=10, verify=trusted_cas())
         return response.status_code, response.json()
     except requests.RequestException:
         return 0, {}
+
+
+def trusted_cas() -> str | bool:
+    """Return the `verify` argument of requests: DSS_CA_FILE, or else the public CAs."""
+    return os.path.expanduser(os.environ.get("DSS_CA_FILE", "").strip()) or True
 
 
 def common_headers() -> dict[str, bytes]:
@@ -121,6 +128,7 @@ class DssUser(HttpUser):
         self.base = random.choice(self.urls)
         self.id = uuid.uuid4().hex[:12]
         self.client.headers.update(common_headers())
+        self.client.verify = trusted_cas()
         self.set_up()
 
     def set_up(self) -> None:

@@ -92,6 +92,7 @@ class Stack:
     env_file: Path
     excluded: tuple[str, ...] = ()
     env: dict[str, str] = field(default_factory=dict)
+    tls: bool = False
 
     def write_env(self, **changes: str) -> None:
         """Write a copy of `.env.example` with new secrets and the given overrides."""
@@ -111,6 +112,7 @@ class Stack:
     def compose(self, *args: str, timeout: float = 120.0) -> subprocess.CompletedProcess[str]:
         return run_command(
             "docker", "compose", "-p", self.project, "-f", str(COMPOSE_FILE),
+            *["-f", str(COMPOSE_FILE.with_suffix(".tls.yml"))] * self.tls,
             "--env-file", str(self.env_file), *args, timeout=timeout,
         )  # fmt: skip
 

@@ -17,6 +17,7 @@ from pathlib import Path
 from urllib.parse import quote
 
 import pytest
+from cluster_process import dss
 from compose_stack import (
     BUILD_S,
     COMPOSE_FILE,
@@ -113,6 +114,26 @@ def test_broken_raft_peers__every_start_exits_78_with_one_error_line(
         }
     finally:
         broken.compose("down", "-v", "--remove-orphans")
+
+
+def test_tls_override__every_service_is_healthy_and_plaintext_is_refused(
+    built: Stack, tmp_path: Path
+) -> None:
+    secure = Stack("dss-e2e-tls", tmp_path / ".env", built.excluded, tls=True)
+    certs = tmp_path / "certs"
+    secure.write_env(TLS_DIR=str(certs))
+    assert dss("certs", "issue", str(certs), "--env-file", str(secure.env_file)).returncode == 0
+    trust = {"DSS_CA_FILE": str(certs / "ca.crt")}
+    try:
+        secure.up()
+        assert dss("cache", "set", "price", "42", env=trust).returncode == 0
+        assert dss("cache", "get", "price", env=trust).stdout.strip() == "42"
+        assert "TLS require" in dss("status", env=trust).stdout
+        assert http("GET", f"{LOCK[0]}/healthz").json["code"] == "tls_required"
+        query = f"{PROMETHEUS}/api/v1/query?query={quote('dss_tls_reload_failed == 0')}"
+        wait_until("all are scraped", lambda: len(http("GET", query).json["data"]["result"]) == 8)
+    finally:
+        secure.compose("down", "-v", "--remove-orphans")
 
 
 @pytest.mark.smoke

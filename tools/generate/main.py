@@ -15,6 +15,7 @@ from dss.base.errors import EXIT_FAILED, EXIT_USAGE
 from dss.topology.model import DSSCluster
 from dss.topology.render_grafana import render_dashboards
 from dss.topology.render_prometheus import (
+    ScrapeTls,
     render_dashboard_provider,
     render_datasource,
     render_prometheus,
@@ -22,7 +23,7 @@ from dss.topology.render_prometheus import (
 )
 from tools.generate.render_chart import chart_files
 from tools.generate.render_cli import render_cli_page
-from tools.generate.render_compose import render_compose
+from tools.generate.render_compose import TLS_MOUNT, render_compose, render_compose_tls
 from tools.generate.render_env import render_configuration_page, render_env
 from tools.generate.render_fields import render_fields_page
 from tools.generate.render_limits import render_limits_page
@@ -39,6 +40,10 @@ def generated_files(cluster: DSSCluster) -> dict[str, str]:
             ".env.example": render_env(cluster),
             "docker/docker-compose.yml": render_compose(cluster),
             "docker/prometheus/prometheus.yml": render_prometheus(cluster),
+            "docker/docker-compose.tls.yml": render_compose_tls(cluster),
+            "docker/prometheus/prometheus-tls.yml": render_prometheus(
+                cluster, tls=ScrapeTls(f"{TLS_MOUNT}/ca.crt")
+            ),
             "docker/prometheus/rules.yml": render_rules(cluster),
             "docker/grafana/provisioning/datasources/prometheus.yml": render_datasource(),
             "docker/grafana/provisioning/dashboards/dss.yml": render_dashboard_provider(),

@@ -1,6 +1,6 @@
-"""Render docker/docker-compose.yml: the nodes, Redis, Prometheus and Grafana.
+"""Render docker/docker-compose.yml (the nodes, Redis, Prometheus and Grafana) and its TLS override.
 
-The file is built from text templates, so that it can use YAML anchors and comments.
+The files are built from text templates, so that they can use YAML anchors and comments.
 """
 
 from __future__ import annotations
@@ -84,7 +84,8 @@ _SUPPORT: Final = """\
         umask 077
         printf 'requirepass %s\\n' "$$REDIS_PASSWORD" > /tmp/auth.conf
         exec redis-server /tmp/auth.conf --dir /data --bind '* -::*' --appendonly yes \\
-          --appendfsync always --maxmemory {maxmemory}mb --maxmemory-policy {policy} --save ''
+          --appendfsync always --maxmemory {maxmemory}mb --maxmemory-policy {policy} --save '' \\
+          $$REDIS_TLS_ARGS
     environment:
       REDIS_PASSWORD: "${{REDIS_PASSWORD:?is not set; cp .env.example .env}}"
     tmpfs: ["/tmp:size=16m,mode=1777"]
@@ -107,9 +108,7 @@ _SUPPORT: Final = """\
     user: "65534:65534"
     command:
       - --config.file=/etc/prometheus/prometheus.yml
-      - --storage.tsdb.path=/prometheus
-      - --storage.tsdb.retention.time=7d
-      - --storage.tsdb.retention.size=1GB
+{prometheus_storage}
     tmpfs: ["/tmp:size=16m,mode=1777"]
     networks: [front, internal]
     ports: ["127.0.0.1:{prometheus_port}:{prometheus_port}"]
@@ -171,6 +170,70 @@ networks:
 volumes:
 """
 
+TLS_MOUNT: Final = "/etc/dss/tls"
+
+_TLS: Final = """\
+# Adds TLS to docker-compose.yml. First run: dss certs issue certs --env-file .env
+x-tls-environment: &tls-environment
+  TLS: ${{TLS:-require}}
+  TLS_CERT_FILE: {mount}/tls.crt
+  TLS_KEY_FILE: {mount}/tls.key
+  TLS_CA_FILE: {mount}/ca.crt
+
+services:
+{nodes}
+  redis:
+    environment:
+      REDIS_TLS_ARGS: >-
+        --port 0 --tls-port {redis_port} --tls-auth-clients no
+        --tls-cert-file {mount}/tls.crt --tls-key-file {mount}/tls.key
+    healthcheck:
+      test:
+        - CMD-SHELL
+        - REDISCLI_AUTH="$$REDIS_PASSWORD" redis-cli --tls --insecure ping | grep -q PONG
+{redis_volume}
+  prometheus:
+    command:
+      - --config.file=/etc/prometheus/prometheus-tls.yml
+{prometheus_storage}
+{prometheus_volume}"""
+
+_TLS_VOLUME: Final = """\
+    volumes:
+      - type: bind
+        source: ${{TLS_DIR:-../certs}}/{name}
+        target: {mount}
+        read_only: true
+        bind: {{create_host_path: false}}
+"""
+
+_PROMETHEUS_STORAGE: Final = """\
+      - --storage.tsdb.path=/prometheus
+      - --storage.tsdb.retention.time=7d
+      - --storage.tsdb.retention.size=1GB"""
+
+
+def render_compose_tls(cluster: DSSCluster) -> str:
+    """Return the override file that gives each service its own directory of certificates."""
+
+    def volume(name: str) -> str:
+        return _TLS_VOLUME.format(name=name, mount=TLS_MOUNT)
+
+    def node(member: Member) -> str:
+        url = f"rediss://:${{REDIS_PASSWORD-}}@redis:{REDIS_PORT}/0?ssl_ca_certs={TLS_MOUNT}/ca.crt"
+        memory = f'      MEMORY_URL: "{url}"\n' if member.role == "cache" else ""
+        environment = f"    environment:\n      <<: *tls-environment\n{memory}"
+        return f"  {member.id}:\n{environment}{volume(member.id)}"
+
+    return HEADER + _TLS.format(
+        mount=TLS_MOUNT,
+        nodes="\n".join(map(node, cluster.members())),
+        redis_port=REDIS_PORT,
+        redis_volume=volume("redis"),
+        prometheus_storage=_PROMETHEUS_STORAGE,
+        prometheus_volume=volume("prometheus"),
+    )
+
 
 def render_compose(cluster: DSSCluster) -> str:
     """Return the text of the Compose file. Raise ConfigProblem if `cluster` is invalid."""
@@ -186,6 +249,7 @@ def render_compose(cluster: DSSCluster) -> str:
         prometheus=cluster.monitoring.prometheus.image,
         grafana=cluster.monitoring.grafana.image,
         prometheus_port=PROMETHEUS_PORT,
+        prometheus_storage=_PROMETHEUS_STORAGE,
         grafana_port=GRAFANA_PORT,
     )
     head = _NODE.format(

@@ -10,12 +10,14 @@ from collections.abc import Iterator
 from typing import Final
 
 from dss.base.errors import ConfigProblem
+from dss.cli.processes import load_env_file
 from dss.local.certificates import CertificateDirectory
 from dss.topology.authority import Subject
 from dss.topology.config import Settings, report
 from dss.topology.variables import PEER_LISTS
 
 _HOST: Final = re.compile(r"(\*\.)?[A-Za-z0-9._:-]{1,253}")
+_PUBLISHED_HOSTS: Final = ("127.0.0.1", "localhost")
 
 
 def issue(args: argparse.Namespace) -> int:
@@ -23,19 +25,24 @@ def issue(args: argparse.Namespace) -> int:
     for host in args.host:
         if not _HOST.fullmatch(host) or "//" in host:
             raise ConfigProblem(f"--host {host!r}: expected an ASCII host name or an IP address.")
-    settings = Settings(os.environ, ("cluster",))
+    is_compose = args.env_file is not None
+    stack = load_env_file(args.env_file).values if is_compose else {}
+    settings = Settings({**stack, **os.environ}, ("cluster",))
+    hosts = (*args.host, *(_PUBLISHED_HOSTS if is_compose else ()))
     if problems := [each for each in settings.problems if each.variable in PEER_LISTS]:
         raise ConfigProblem(
             f"{report(problems)}\nThe certificates are issued for the nodes in the peer lists, so "
-            "set the same lists as on the nodes."
+            "set the same lists as on the nodes, or pass --env-file for Compose."
         )
     subjects = [
-        Subject(peer.id, role, (peer.host, *args.host))
+        Subject(peer.id, role, (peer.host, *hosts))
         for name, role in PEER_LISTS.items()
         for peer in settings.peers(name) or ()
     ]
+    if is_compose:
+        subjects += [Subject(name, name, (name,)) for name in ("redis", "prometheus")]
     with _directory(args) as directory:
-        for name, reason in directory.issue(subjects, force=args.force).items():
+        for name, reason in directory.issue(subjects, force=args.force, mounted=is_compose).items():
             print(f"{name}: issued, because {reason}" if reason else f"{name}: still valid")
         print(f"For clients: export DSS_CA_FILE={directory.bundle.absolute()}")
     return 0

@@ -489,6 +489,10 @@ def _add_certs(commands: Commands) -> None:
         help="another name or IP address for every certificate, such as a load balancer's; "
         "can be repeated",
     )  # fmt: skip
+    issue.add_argument(
+        "--env-file", type=Path, metavar="FILE",
+        help="issue the certificates of the Compose stack that this .env file configures",
+    )  # fmt: skip
     issue.add_argument("--force", action="store_true", help="replace every certificate and key")
     add(
         "add-ca", "create a new CA, and add it to the bundles",

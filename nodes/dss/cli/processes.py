@@ -6,6 +6,7 @@ import argparse
 import json
 import os
 import sys
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from dss.base.errors import EXIT_CONFIG, ConfigProblem
@@ -13,6 +14,7 @@ from dss.cli.suggestions import command, program
 
 if TYPE_CHECKING:
     from dss.topology.config import Problem
+    from dss.topology.envfile import EnvFile
 
 
 def node(args: argparse.Namespace) -> int:
@@ -71,6 +73,20 @@ def _certificate_problems() -> list[Problem]:
     return []
 
 
+def load_env_file(path: Path) -> EnvFile:
+    """Read a Compose `.env` file. Raises ConfigProblem if it cannot be read."""
+    from dss.topology.envfile import read_env_file
+
+    try:
+        return read_env_file(path, os.environ)
+    except FileNotFoundError:
+        # .env.example exists only in a source checkout.
+        hint = f". Create it: cp .env.example {path}" if os.path.exists(".env.example") else ""
+        raise ConfigProblem(f"{path} does not exist{hint}") from None
+    except (OSError, ValueError) as error:
+        raise ConfigProblem(f"{path}: {getattr(error, 'strerror', None) or error}") from None
+
+
 def config_check(args: argparse.Namespace) -> int:
     """Print every configuration problem on its own line. Return exit code 78 if there is any."""
     from dss.topology.config import check, report
@@ -80,20 +96,10 @@ def config_check(args: argparse.Namespace) -> int:
         problems = check(os.environ) or _certificate_problems()
         source = "the environment"
     else:
-        from dss.topology.envfile import read_env_file
         from dss.topology.stack import check_env_file, env_file_warnings
 
         source = str(args.env_file)
-        try:
-            env = read_env_file(args.env_file, os.environ)
-        except FileNotFoundError:
-            # .env.example exists only in a source checkout.
-            hint = (
-                f". Create it: cp .env.example {source}" if os.path.exists(".env.example") else ""
-            )
-            raise ConfigProblem(f"{source} does not exist{hint}") from None
-        except (OSError, ValueError) as error:
-            raise ConfigProblem(f"{source}: {getattr(error, 'strerror', None) or error}") from None
+        env = load_env_file(args.env_file)
         problems = check_env_file(env, os.environ)
         warnings = env_file_warnings(env, os.environ)
     if args.json:

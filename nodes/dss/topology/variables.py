@@ -256,7 +256,7 @@ VARIABLES: Final[tuple[Variable, ...]] = (
         "valid until every node has the new one, and for 10 minutes at most.",
     ),
     Variable(
-        name="TLS", field="tls", scope="cluster", default="off",
+        name="TLS", field="tls", scope="node", default="off",
         parse=_choice("off", "allow", "require"), expected="off, allow or require",
         example="require",
         description="Whether both ports use TLS. allow accepts plaintext too, and is the step "
