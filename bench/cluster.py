@@ -39,15 +39,24 @@ _decode = msgspec.json.decode
 class Cluster:
     """A `dss up` cluster of 3 lock, 3 queue and 2 cache nodes, with its data in `folder`."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, *, tls: bool = False) -> None:
         offsets = (*LOCK_OFFSETS, *QUEUE_OFFSETS, *CACHE_OFFSETS)
         base = free_base_port([*offsets, *(offset + PEER_OFFSET for offset in offsets)])
-        self.lock = [f"http://127.0.0.1:{base + offset}" for offset in LOCK_OFFSETS]
-        self.queue = [f"http://127.0.0.1:{base + offset}" for offset in QUEUE_OFFSETS]
-        self.cache = [f"http://127.0.0.1:{base + offset}" for offset in CACHE_OFFSETS]
+        host = "https://127.0.0.1" if tls else "http://127.0.0.1"
+        self.lock = [f"{host}:{base + offset}" for offset in LOCK_OFFSETS]
+        self.queue = [f"{host}:{base + offset}" for offset in QUEUE_OFFSETS]
+        self.cache = [f"{host}:{base + offset}" for offset in CACHE_OFFSETS]
         dss = [sys.executable, "-m", "dss.cli.main"]
         self.up = ChildProcess(
-            [*dss, "up", "--data-dir", str(folder / "dss"), "--base-port", str(base)],
+            [
+                *dss,
+                "up",
+                "--data-dir",
+                str(folder / "dss"),
+                "--base-port",
+                str(base),
+                *["--tls"] * tls,
+            ],
             folder / "dss-up.log",
         )
 

@@ -17,6 +17,9 @@ from typing import IO, Any
 
 import aiohttp
 
+from dss.base.trust import client_context
+from dss.client.transport.http import http_session
+
 START_TIMEOUT_S = 180.0
 TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
@@ -125,7 +128,7 @@ async def wait_ready(urls: Sequence[str], process: ChildProcess) -> None:
     """Wait until every URL returns 200. Raise if `process` exits, or after START_TIMEOUT_S."""
     until = time.monotonic() + START_TIMEOUT_S
     waiting = dict.fromkeys(urls, "not polled yet")
-    async with aiohttp.ClientSession() as http:
+    async with http_session({}, client_context()) as http:
         while waiting:
             process.check()
             for url in list(waiting):

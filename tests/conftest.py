@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tls_files import TLS_EVERYWHERE, shared_directory
 
 ROOT = Path(__file__).parents[1]
 PROCESSES = ROOT / "tests/processes"
@@ -19,11 +20,13 @@ WORKERS_MAX = 8
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Ignore the SDK's warning that a lock is still held.
+    """Apply TEST_TLS, and ignore the SDK's warning that a lock is still held.
 
     Tests call `await client.lock(name).acquire()` without a release, to keep a lock busy.
     """
     config.addinivalue_line("filterwarnings", "ignore:lock .* is still held:ResourceWarning")
+    if TLS_EVERYWHERE:
+        os.environ["DSS_CA_FILE"] = str(shared_directory().bundle)
 
 
 @pytest.hookimpl(optionalhook=True)
@@ -74,6 +77,8 @@ def restore_log_levels() -> Iterator[None]:
 @pytest.fixture
 def released(tmp_path: Path) -> Path:
     """Return a directory with the released `dss` package, taken from the repository's history."""
+    if TLS_EVERYWHERE:
+        pytest.skip(f"the release {RELEASED} has no TLS")
     packed = subprocess.run(["git", "-C", ROOT, "archive", RELEASED, "nodes"], capture_output=True)
     if packed.returncode:
         pytest.skip(f"the repository has no commit {RELEASED}: fetch its whole history")

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 import psutil
 from free_ports import free_base_port
 from http_requests import http
+from tls_files import TLS_EVERYWHERE, copy_authority
 from waiting import wait_until
 
 ROLE_OFFSET = {"lock": 0, "queue": 10, "cache": 20}
@@ -35,7 +36,11 @@ def environment() -> dict[str, str]:
         "ALLOW_", "AUTH_", "CACHE_", "CLUSTER_", "DATA_", "DSS_", "MAKE", "MEMORY_", "NODE_",
         "QUEUE_", "RAFT_", "TEST_",
     )  # fmt: skip
-    return {name: value for name, value in os.environ.items() if not name.startswith(prefixes)}
+    return {
+        name: value
+        for name, value in os.environ.items()
+        if not name.startswith(prefixes) or (TLS_EVERYWHERE and name == "DSS_CA_FILE")
+    }
 
 
 def dss(*arguments: str, env: dict[str, str] | None = None, timeout: float = 60) -> Any:
@@ -72,6 +77,8 @@ def request(
 class Cluster:
     """A cluster run by `dss up`. `stop()` may be called at any time, and ends all its nodes."""
 
+    tls = TLS_EVERYWHERE
+
     def __init__(
         self,
         data_dir: Path,
@@ -88,8 +95,10 @@ class Cluster:
     def start(self, *, wait: bool = True) -> None:
         counts = [word for role, n in self.counts.items() for word in (f"--{role}", str(n))]
         self.lines = []
+        if TLS_EVERYWHERE:
+            copy_authority(self.data_dir / "tls")
         self.process = subprocess.Popen(
-            [sys.executable, "-m", "dss.cli.main", "up", *counts,
+            [sys.executable, "-m", "dss.cli.main", "up", *counts, *["--tls"] * self.tls,
              "--base-port", str(self.base_port), "--data-dir", str(self.data_dir)],
             stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
             env={**environment(), **self.env},
@@ -149,7 +158,7 @@ class Cluster:
         return self.base_port + ROLE_OFFSET[role] + int(ordinal)
 
     def url(self, name: str) -> str:
-        return f"http://127.0.0.1:{self.port(name)}"
+        return f"{'https' if self.tls else 'http'}://127.0.0.1:{self.port(name)}"
 
     def urls(self, role: str) -> list[str]:
         return [self.url(name) for name in self.names(role)]

@@ -1,4 +1,4 @@
-"""Send HTTP requests to real processes, using only the standard library."""
+"""Send HTTP requests to real processes. For https:// URLs, DSS_CA_FILE names the CA."""
 
 from __future__ import annotations
 
@@ -8,6 +8,8 @@ import urllib.error
 import urllib.request
 from dataclasses import dataclass
 from typing import Any
+
+from dss.base.trust import client_context
 
 
 @dataclass
@@ -52,7 +54,9 @@ def http(
     for name, value in (headers or {}).items():
         request.add_header(name, value)
     try:
-        with urllib.request.urlopen(request, timeout=timeout_s) as response:
+        with urllib.request.urlopen(
+            request, timeout=timeout_s, context=client_context()
+        ) as response:
             return HttpResponse(response.status, response.read(), dict(response.headers))
     except urllib.error.HTTPError as error:
         with error:

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 
 from cluster_process import READY_S, Cluster, request
+from tls_files import TLS_EVERYWHERE, shared_settings
 from waiting import T, wait_until
 
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -70,7 +71,7 @@ class NodeProcesses(Cluster):
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
-            env=self.env_of(name),
+            env=self.env_of(name) | (shared_settings(name) if TLS_EVERYWHERE else {}),
             start_new_session=True,
             preexec_fn=_die_with_parent if sys.platform == "linux" else None,
         )

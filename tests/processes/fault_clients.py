@@ -15,6 +15,9 @@ from urllib.parse import quote, urlsplit
 import aiohttp
 import msgspec
 
+from dss.base.trust import client_context
+from dss.client.transport.http import http_session
+
 UNKNOWN = 0
 """The status of a request that got no response, but may have reached the node."""
 NOT_SENT = 599
@@ -107,9 +110,12 @@ class HttpClient:
                 return connection
             self._disconnect(url)  # idle for too long, or closed by the node
         parts = urlsplit(url)
-        connection = http.client.HTTPConnection(
-            str(parts.hostname), parts.port, timeout=self._timeout_s
-        )
+        if parts.scheme == "https":
+            connection = http.client.HTTPSConnection(
+                parts.netloc, timeout=self._timeout_s, context=client_context()
+            )
+        else:
+            connection = http.client.HTTPConnection(parts.netloc, timeout=self._timeout_s)
         connection.connect()
         self._connections[url] = connection
         return connection
@@ -187,7 +193,7 @@ class StreamClient:
 
     async def _connected(self) -> aiohttp.ClientWebSocketResponse:
         if self._http is None:
-            self._http = aiohttp.ClientSession()
+            self._http = http_session({}, client_context())
         if self._stream is None:
             self._stream = await self._http.ws_connect(f"{self._url}/v1/locks:stream")
         return self._stream
