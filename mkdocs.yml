@@ -57,6 +57,7 @@ nav:
   - Running a cluster:
       - operations/production.md
       - operations/security.md
+      - operations/tokens.md
       - operations/compose.md
       - operations/systemd.md
       - operations/kubernetes.md

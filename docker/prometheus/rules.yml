@@ -182,3 +182,21 @@ groups:
       summary: '{{ $labels.node }} rejects a member whose disk was replaced'
       description: A member of a Raft group restarted under its usual node id, but its DATA_DIR is empty or is not the one that it used before. That member must not vote, so the Raft group has one voter fewer.
       runbook: docs/operations/runbook.md#dssdiskreplaced
+  - alert: DssNoValidTokens
+    expr: dss_auth_tokens == 0
+    for: 0s
+    labels:
+      severity: critical
+    annotations:
+      summary: '{{ $labels.node }} has no valid token and refuses all requests'
+      description: The node's token file was emptied or deleted, or all its tokens have expired. The node has closed its clients' connections, and keeps replicating.
+      runbook: docs/operations/runbook.md#dssnovalidtokens
+  - alert: DssTokensNotReloaded
+    expr: dss_auth_tokens_reload_failed == 1
+    for: 1m
+    labels:
+      severity: warning
+    annotations:
+      summary: '{{ $labels.node }} cannot reload its token file'
+      description: The token file is invalid or unreadable. The node still accepts its previous tokens, including any that the last edit was meant to revoke.
+      runbook: docs/operations/runbook.md#dsstokensnotreloaded

@@ -28,6 +28,7 @@ from dss.api.node_status import NodeReporter, ServiceStatus
 from dss.api.plaintext import PlaintextClients
 from dss.api.routes import Route
 from dss.api.stream import ADMISSION_CHECK, close_streams, evict_streams
+from dss.api.token_monitor import TokenMonitor
 from dss.base import limits
 from dss.base.errors import EXIT_CONFIG, EXIT_FAILED, ConfigProblem, CorruptData, DssError
 from dss.base.ids import LOCK_GROUP, META_GROUP
@@ -122,6 +123,11 @@ class Node:
         self._ending = web_app.ShutdownFlag()
         self._traffic = Traffic(self.registry)
         self._services: list[Service] = []
+        self._tokens: TokenMonitor | None = None
+        if config.auth_tokens:
+            guard = Guard(config.auth_tokens)
+            self._tokens = TokenMonitor(guard, config.auth_tokens_file, self.registry)
+            self._services.append(self._tokens)
         self._routes: list[Route] = []
         self._members: RaftMembers | None = None
         self._locks: LockService | None = None
@@ -210,6 +216,7 @@ class Node:
             links=links,
             host=host,
             readiness=self.readiness,
+            tokens_reload_failed=lambda: self._tokens is not None and self._tokens.reload_failed,
             service=service_status,
             memory_limit=self._memory_limit
             if config.role == "queue"
@@ -263,7 +270,7 @@ class Node:
 
     async def _listen(self, links: Links, stack: contextlib.AsyncExitStack) -> web.AppRunner:
         config = self.config
-        guard = self._watch_settings(links)
+        self._watch_settings(links)
         app = web_app.build_app(
             config=config,
             routes=self._routes,
@@ -272,7 +279,7 @@ class Node:
             cluster=lambda scheme: cluster.cluster_view(
                 self._peer_lists.applied_to(self._nodes(), links), links.links(), scheme
             ),
-            guard=guard,
+            guard=self._tokens.guard if self._tokens is not None else None,
             shutdown=self._ending,
             traffic=self._traffic,
             tls=self._tls,
@@ -293,17 +300,9 @@ class Node:
         stack.push_async_callback(runner.cleanup)
         return runner
 
-    def _watch_settings(self, links: Links) -> Guard | None:
-        """Set up reloading of the API tokens, the cluster secret and the peer lists.
-
-        Return the guard that authenticates requests, or None if authentication is disabled.
-        """
+    def _watch_settings(self, links: Links) -> None:
+        """Set up reloading of the cluster secret and the peer lists."""
         config = self.config
-        guard = Guard(config.auth_tokens) if config.auth_tokens else None
-
-        def reload_tokens(text: str) -> bool:
-            assert guard is not None
-            return guard.replace(parse_watched("AUTH_TOKENS", config.auth_tokens_file, text))
 
         def reload_secret(text: str) -> bool:
             secret = parse_watched("CLUSTER_SECRET", config.cluster_secret_file, text)
@@ -315,15 +314,10 @@ class Node:
                 self._cache.set_nodes([peer.id for peer in peers])
 
         self._services += self._peer_lists.watch(reload_cache_nodes)
-        if config.auth_tokens_file:
-            self._services.append(
-                WatchedFile("AUTH_TOKENS", config.auth_tokens_file, reload_tokens)
-            )
         if config.cluster_secret_file:
             self._services.append(
                 WatchedFile("CLUSTER_SECRET", config.cluster_secret_file, reload_secret)
             )
-        return guard
 
     def _make_host(self, data_dir: DataDir, links: Links) -> Host:
         config = self.config

@@ -8,6 +8,8 @@ from typing import Any
 
 import msgspec
 
+from dss.api.audit import AuditLog
+from dss.api.callers import Caller
 from dss.base.errors import DssError, NoQuorum, RemoteError, Unavailable
 from dss.base.ids import LOCK_GROUP
 from dss.core.locks.commands import LOG_CODEC
@@ -168,6 +170,7 @@ class ListSink:
     """A fake client stream that records the responses and push notifications sent to it."""
 
     def __init__(self, capacity: int = 4_096) -> None:
+        self.caller = Caller(None, "127.0.0.1", AuditLog())
         self.capacity = capacity
         self.unread_bytes = 0
         self.timed_request = 0

@@ -138,6 +138,8 @@ _GROUPS: Final = {
     "Cluster": (
         Row("NODES_PER_ROLE_MAX", "nodes per role", "nodes"),
         Row("PARTITIONS_MAX", "queue partitions", "partitions"),
+        Row("AUTH_TOKENS_MAX", "bearer tokens", "tokens"),
+        Row("SCOPE_PREFIXES_MAX", "prefixes in a token's scope", "prefixes"),
         Row("ENTRY_BYTES_MAX", "log entry"),
         Row("UNCOMMITTED_BYTES_MAX", "uncommitted writes per Raft group", note=True),
         Row("SNAPSHOT_BYTES_MAX", "snapshot of a Raft group"),

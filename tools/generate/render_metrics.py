@@ -12,6 +12,7 @@ from unittest.mock import Mock
 
 from dss.api.app import latency_histogram
 from dss.api.tls_status import register_metrics as register_tls_metrics
+from dss.api.token_monitor import TokenMonitor
 from dss.consensus import metrics as raft_metrics
 from dss.core.queueing.views import STATES
 from dss.observe.metrics import ProcessMonitor, Registry
@@ -32,6 +33,7 @@ the standard `process_…` metrics.
 ## Metrics
 """
 _NOTES: Final = {
+    "Tokens": "A node exports these metrics only if `AUTH_TOKENS` is set.",
     "Raft": "Lock and queue nodes export the Raft metrics. Raft group 0 holds the cluster's "
     "metadata, group 1 the locks, and groups 16 and up the queue partitions.",
     "Queue nodes": "In the queue metrics, the label `state` is one of "
@@ -63,6 +65,7 @@ def node_metrics() -> dict[str, list[Metric]]:
     return {
         "Every node": _registered(_register_common),
         "TLS": _registered(lambda registry, mock: register_tls_metrics(registry, mock, mock)),
+        "Tokens": _registered(lambda registry, guard: TokenMonitor(guard, "", registry)),
         "Raft": _registered(raft_metrics.register),
         "Lock nodes": _registered(register_lock_metrics),
         "Queue nodes": _registered(queue_metrics.register),
@@ -76,7 +79,7 @@ def _register_common(registry: Registry, _: object) -> None:
     StreamMetrics(registry)
 
 
-def _registered(register: Callable[[Registry, Any], None]) -> list[Metric]:
+def _registered(register: Callable[[Registry, Any], object]) -> list[Metric]:
     registry = Registry()
     register(registry, Mock())
     return [Metric(f.name, f.kind, f.labels, f.help) for f in registry._families.values()]

@@ -200,6 +200,24 @@ groups:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: the operator cannot resolve a stuck election'
       description: All of the operator's remediation steps failed, or it reached its limit of actions per hour. The operator takes no further action.
       runbook: docs/operations/runbook.md#dssremediationgaveup
+  - alert: DssNoValidTokens
+    expr: dss_auth_tokens == 0
+    for: 0s
+    labels:
+      severity: critical
+    annotations:
+      summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: {{ $labels.node }} has no valid token and refuses all requests'
+      description: The node's token file was emptied or deleted, or all its tokens have expired. The node has closed its clients' connections, and keeps replicating.
+      runbook: docs/operations/runbook.md#dssnovalidtokens
+  - alert: DssTokensNotReloaded
+    expr: dss_auth_tokens_reload_failed == 1
+    for: 1m
+    labels:
+      severity: warning
+    annotations:
+      summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: {{ $labels.node }} cannot reload its token file'
+      description: The token file is invalid or unreadable. The node still accepts its previous tokens, including any that the last edit was meant to revoke.
+      runbook: docs/operations/runbook.md#dsstokensnotreloaded
   - alert: DssClusterNotReady
     expr: dss_operator_cluster_ready == 0
     for: 2m

@@ -5,7 +5,11 @@ Shared by all roles:
 * `app.py`: builds and serves a node's application
 * `routes.py`: the description of a route
 * `problem.py`: request validation, JSON responses and problem documents
-* `auth.py`: bearer tokens and the cross-origin check
+* `auth.py`: bearer tokens, the authorization of requests, and the cross-origin check
+* `permissions.py`: what each operation requires of a scoped token
+* `token_monitor.py`: the reloading and expiry of tokens
+* `callers.py`: a request's token and address, for handlers
+* `audit.py`: the audit log
 * `hosts.py`: protection against DNS rebinding
 * `connections.py`: connection limits and timeouts
 * `openapi.py`, `docs.html`: `/openapi.json` and `/docs`
@@ -21,6 +25,7 @@ Locks:
 
 * `locks.py`: HTTP routes of sessions and locks
 * `lock_schemas.py`: their request and response schemas
+* `lock_scopes.py`: hides the locks outside a token's scope
 * `lock_events.py`: `/v1/locks:events`
 * `lock_stream.py`: `/v1/locks:stream`
 
@@ -39,6 +44,7 @@ Cache:
 * `cache.py`: HTTP routes
 * `cache_schemas.py`: request and response schemas
 * `cache_keys.py`: keys in paths and queries
+* `cache_listing.py`: lists the keys within a token's scope
 * `cache_operations.py`: the table of operations that HTTP and the stream share
 * `cache_stream.py`: `/v1/cache:stream`
 * `cache_near.py`: the stream's operations for client-side caching

@@ -20,17 +20,28 @@ import msgspec
 from aiohttp import web
 from aiohttp.hdrs import AUTHORIZATION
 
-from dss.api import console, console_proxy
-from dss.api.auth import GUARDED_PREFIX, Guard, check_origin
+from dss.api import console, console_proxy, permissions
+from dss.api.audit import AuditLog
+from dss.api.auth import GUARDED_PREFIX, Guard, Token, authorize, check_origin
 from dss.api.cache_keys import unsafe_path_error
+from dss.api.callers import AUDIT_LOG, TOKEN, caller_of
 from dss.api.cluster import ClusterLookup, ClusterView, node_url
 from dss.api.connections import Site
 from dss.api.hosts import HostAllowlist
+from dss.api.permissions import ANY_TOKEN
 from dss.api.plaintext import PlaintextClients
 from dss.api.problem import problem_response, result_response
-from dss.api.routes import CALLER, CALLER_ROLE, IS_ADMIN, Handler, Route
+from dss.api.routes import Handler, Route
 from dss.api.stream import STREAM_METRICS, drain_streams
-from dss.base.errors import DssError, Invalid, TooLarge, Unavailable, WrongRole
+from dss.base.errors import (
+    DssError,
+    Forbidden,
+    Invalid,
+    TooLarge,
+    Unauthenticated,
+    Unavailable,
+    WrongRole,
+)
 from dss.base.limits import BODY_BYTES_MAX
 from dss.base.names import has_dot_segment
 from dss.observe.logs import log_unexpected
@@ -38,7 +49,6 @@ from dss.observe.metrics import CONTENT_TYPE as METRICS_TYPE
 from dss.observe.metrics import Histogram, Registry
 from dss.observe.traffic import Traffic
 from dss.topology.nodes import NodeConfig
-from dss.topology.tokens import ADMIN
 from dss.transport.tls import Tls
 
 SHUTDOWN_S: Final = 2.0
@@ -162,6 +172,8 @@ def build_app(
     all_routes = [*routes, *node_routes]
     app = web.Application(client_max_size=BODY_BYTES_MAX)
     app[STREAM_METRICS] = traffic.streams
+    app[AUDIT_LOG] = AuditLog()
+    app.on_cleanup.append(_flush_audit_log)
     for route in all_routes:
         handler = _instrumented(
             route.handler,
@@ -205,6 +217,10 @@ def build_app(
     return app
 
 
+async def _flush_audit_log(app: web.Application) -> None:
+    app[AUDIT_LOG].end_window()
+
+
 def _add_console(
     app: web.Application,
     proxy: console_proxy.ConsoleProxy,
@@ -217,8 +233,11 @@ def _add_console(
     """Add the routes of the web console. They are not part of the API."""
     app.on_cleanup.append(proxy.close)
     for method in console_proxy.METHODS:
-        # The destination cannot check the browser's Host and Origin, so this node does.
-        like = Route(method=method, path=GUARDED_PREFIX, handler=proxy.forward, summary="")
+        # The destination cannot check the browser's Host and Origin, so this node does. The
+        # destination checks the token's scope.
+        like = Route(
+            method=method, path=GUARDED_PREFIX, handler=proxy.forward, summary="", action=ANY_TOKEN
+        )
         check = _access_check(guard, hosts, like)
         handler = _instrumented(proxy.forward, "/ui/api", method, registry, shutdown, check)
         app.router.add_route(method, console_proxy.PATH, handler)
@@ -294,8 +313,8 @@ async def drain(runner: web.AppRunner) -> None:
         await asyncio.sleep(0.01)
 
 
-Check = Callable[[web.Request], object]
-"""An access check for a request. It raises Unauthenticated or Forbidden."""
+Check = Callable[[web.Request], Token | None]
+"""An access check for a request. It returns the token, or raises Unauthenticated or Forbidden."""
 
 
 def _access_check(guard: Guard | None, hosts: HostAllowlist, route: Route) -> Check | None:
@@ -315,13 +334,12 @@ def _access_check(guard: Guard | None, hosts: HostAllowlist, route: Route) -> Ch
                 check_origin(request.headers)
 
         return check_host_and_origin
-    check, admin = guard.check, route.admin
+    permission, role = permissions.for_route(route.action), route.role
 
-    def check_access(request: web.Request) -> None:
-        token = check(request.headers.get(AUTHORIZATION), admin=admin, writes=writes)
-        request[CALLER] = token.name
-        request[CALLER_ROLE] = token.role
-        request[IS_ADMIN] = token.role == ADMIN
+    def check_access(request: web.Request) -> Token:
+        token = request[TOKEN] = guard.authenticate(request.headers.get(AUTHORIZATION))
+        authorize(token, permission, request.match_info, role)
+        return token
 
     return check_access
 
@@ -339,7 +357,8 @@ def _unmatched_access_check(guard: Guard | None, hosts: HostAllowlist) -> Check:
         if guard is None:
             hosts.check(request.headers)
         else:
-            guard.check(request.headers.get(AUTHORIZATION), admin=False)
+            token = request[TOKEN] = guard.authenticate(request.headers.get(AUTHORIZATION))
+            authorize(token, permissions.unrestricted, None)
 
     return check_access
 
@@ -380,10 +399,14 @@ def _instrumented(
     async def handle(request: web.Request) -> web.StreamResponse:
         started = perf_counter()
         response: web.StreamResponse
+        token, transport = None, request.transport
         try:
-            if check is not None:
-                check(request)
+            if check is not None and (token := check(request)) and transport is not None:
+                token.connections[transport] = transport.abort
             response = await handler(request)
+        except (Unauthenticated, Forbidden) as denial:
+            caller_of(request).audit_denial(f"{method} {route}", denial)
+            response = _error_response(request, denial)
         except DssError as error:
             response = _error_response(request, error)
         except web.HTTPRequestEntityTooLarge:
@@ -399,6 +422,9 @@ def _instrumented(
             response = _error_response(
                 request, DssError("internal error; the node's log has the cause")
             )
+        finally:
+            if token is not None:
+                token.connections.pop(transport, None)
         status = response.status
         if shutdown.is_set:
             response.force_close()
@@ -445,6 +471,7 @@ def _node_routes(readiness: Callable[[], str | None], cluster: ClusterLookup) ->
         ),
         Route(
             method="GET", path="/v1/cluster", handler=get_cluster, response=ClusterView,
+            action=ANY_TOKEN,
             summary="List all nodes with their role, URL and link state",
         ),
     ]  # fmt: skip

@@ -1,4 +1,6 @@
-"""Authentication for /v1: bearer tokens (RFC 6750), compared by their SHA-256 digests.
+"""Authentication and authorization for /v1: bearer tokens (RFC 6750), their roles and scopes.
+
+`authorize` makes every access decision, for HTTP requests and for the requests on a stream.
 
 `/healthz`, `/readyz`, `/metrics`, `/openapi.json` and `/docs` need no token, because probes and
 Prometheus have none and these routes expose no secrets. A node without tokens still rejects
@@ -7,71 +9,175 @@ cross-origin writes from browsers.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import time
+from collections.abc import Callable, Mapping, Sequence
 from hashlib import sha256
 from hmac import compare_digest
-from typing import Final
+from typing import Any, Final
 from urllib.parse import urlsplit
 
+from dss.api import audit
+from dss.api.permissions import Permission, Requirement
 from dss.base.errors import Forbidden, Unauthenticated
+from dss.base.limits import NAME_BYTES_MAX
 from dss.topology.nodes import TokenSpec
-from dss.topology.tokens import ADMIN, VIEWER
+from dss.topology.scopes import Scope
+from dss.topology.tokens import ADMIN, CLIENT, VIEWER
 
 SCHEME: Final = "bearer "
 GUARDED_PREFIX: Final = "/v1"
+NO_TOKENS: Final = "AUTH_TOKENS has no valid token, so this node refuses all requests"
 _AUTH_HINT: Final = (
     'send "Authorization: Bearer <token>" (the SDK, dss and Locust take it from DSS_TOKEN)'
 )
+_RANKS: Final = {VIEWER: 0, CLIENT: 1, ADMIN: 2}
+_PREFIXES_SHOWN_MAX: Final = 5
+
+
+class Token:
+    """A configured token. A reload updates it in place, so that open streams get its new rights.
+
+    Attributes:
+        scope: None if the token may use all actions and names that its role allows.
+        connections: maps each connection on which the token has a request or stream in progress to
+            a function that closes the connection.
+    """
+
+    __slots__ = ("connections", "name", "role", "scope", "until", "until_s")
+
+    def __init__(self, spec: TokenSpec) -> None:
+        self.connections: dict[object, Callable[[], None]] = {}
+        self._apply(spec)
+
+    def _apply(self, spec: TokenSpec) -> None:
+        self.name = spec.name
+        self.role = spec.role
+        self.scope = None if spec.allow is None else Scope(spec.allow)
+        self.until = spec.until
+        self.until_s = None if spec.until is None else spec.until.timestamp()
+
+    @property
+    def is_expired(self) -> bool:
+        return self.until_s is not None and time.time() >= self.until_s
+
+    def update(self, spec: TokenSpec) -> None:
+        """Apply the token's new entry. Close its connections if it has lost any right."""
+        role, scope = self.role, self.scope
+        self._apply(spec)
+        keeps_scope = self.scope is None or (scope is not None and self.scope.includes(scope))
+        if _RANKS[self.role] < _RANKS[role] or not keeps_scope:
+            self.close_connections("narrowed")
+
+    def close_connections(self, reason: str) -> None:
+        """Close the token's streams, and abort its HTTP requests, such as long polls."""
+        connections, self.connections = self.connections, {}
+        for close in connections.values():
+            close()
+        if connections:
+            audit.write("connections_closed", by=self.name, reason=reason, count=len(connections))
 
 
 class Guard:
-    """Checks each request's bearer token against the currently valid tokens."""
+    """Holds the configured tokens, and finds the one that a request presents."""
 
-    def __init__(self, tokens: Sequence[TokenSpec]) -> None:
-        self._digests: list[tuple[bytes, TokenSpec]] = []
-        self.replace(tokens)
+    def __init__(self, specs: Sequence[TokenSpec]) -> None:
+        self._specs: tuple[TokenSpec, ...] = ()
+        self._tokens: dict[bytes, Token] = {}
+        self.replace(specs)
 
-    def replace(self, tokens: Sequence[TokenSpec]) -> bool:
-        """Replace the valid tokens, starting with the next request. Return True if they changed."""
-        before = self._digests
-        self._digests = [(bytes.fromhex(token.sha256), token) for token in tokens]
-        return self._digests != before
+    def replace(self, specs: Sequence[TokenSpec]) -> bool:
+        """Replace the tokens, and return True if they changed. Without any, nobody has access."""
+        if tuple(specs) == self._specs:
+            return False
+        previous, self._tokens, self._specs = self._tokens, {}, tuple(specs)
+        for spec in specs:
+            digest = bytes.fromhex(spec.sha256)
+            token = self._tokens[digest] = (
+                previous.pop(digest) if digest in previous else Token(spec)
+            )
+            token.update(spec)
+        for token in previous.values():
+            token.close_connections("removed")
+        self.close_expired()
+        return True
 
-    def check(self, authorization: str | None, *, admin: bool, writes: bool = False) -> TokenSpec:
-        """Authenticate a request, and return its token's name and role as a TokenSpec.
+    def close_expired(self) -> None:
+        """Close the connections of the tokens that have expired."""
+        for token in self._tokens.values():
+            if token.is_expired:
+                token.close_connections("expired")
 
-        Args:
-            authorization: the value of the Authorization header.
-            admin: True if the route requires an admin token.
-            writes: True if the route can change state, which a viewer token may not.
+    def valid_tokens(self) -> list[Token]:
+        return [token for token in self._tokens.values() if not token.is_expired]
+
+    def authenticate(self, authorization: str | None) -> Token:
+        """Return the token in an Authorization header. The caller must then call `authorize`.
 
         Raises:
             Unauthenticated: the token is missing or unknown.
-            Forbidden: the token's role does not allow the route.
         """
+        if not self._tokens:
+            raise Unauthenticated(f"{NO_TOKENS}: its administrator must restore AUTH_TOKENS_FILE")
         if authorization is None:
             raise Unauthenticated(f"no token: {_AUTH_HINT}")
         if authorization[: len(SCHEME)].lower() != SCHEME:
             raise Unauthenticated(f"the Authorization header is not a bearer token: {_AUTH_HINT}")
-        token = authorization[len(SCHEME) :].strip()
-        digest = sha256(token.encode("utf-8", "surrogateescape")).digest()
-        found: TokenSpec | None = None
+        value = authorization[len(SCHEME) :].strip()
+        digest = sha256(value.encode("utf-8", "surrogateescape")).digest()
+        found: Token | None = None
         # Compare all tokens, so that the timing does not reveal which one matched.
-        for known, spec in self._digests:
+        for known, token in self._tokens.items():
             if compare_digest(known, digest):
-                found = spec
+                found = token
         if found is None:
             raise Unauthenticated("the token is not known here, or not any more")
-        if admin and found.role != ADMIN:
-            raise Forbidden(
-                f"the token {found.name!r} is a {found.role} token; this route needs an admin token"
-            )
-        if writes and found.role == VIEWER:
-            raise Forbidden(
-                f"the token {found.name!r} is a read-only viewer token; this route needs a client "
-                "or admin token"
-            )
         return found
+
+
+def authorize(token: Token, permission: Permission | None, args: Any, role: str = VIEWER) -> None:
+    """Check a request against a token's expiry, role and scope.
+
+    Args:
+        permission: the operation's requirements. None denies the operation to scoped tokens.
+        args: the request's arguments, for `permission`.
+        role: the lowest role that may use the operation.
+
+    Raises:
+        Unauthenticated: the token has expired.
+        Forbidden: the token's role or scope does not allow the request.
+    """
+    if token.until is not None and token.is_expired:
+        raise Unauthenticated(
+            f"the token {token.name!r} expired at {token.until.isoformat()}: use a new one"
+        )
+    if _RANKS[token.role] < _RANKS[role]:
+        held = "read-only viewer" if role == CLIENT else token.role
+        needed = "a client or admin" if role == CLIENT else "an admin"
+        raise Forbidden(
+            f"the token {token.name!r} is a {held} token; this route needs {needed} token"
+        )
+    scope = token.scope
+    if scope is None:
+        return
+    if permission is None:
+        raise Forbidden(
+            f"the token {token.name!r} has a scope; this operation needs a token without `allow`"
+        )
+    for need in permission(args):
+        if not (scope.within if need.partial else scope.allows)(need.action, need.name):
+            raise _out_of_scope(token.name, scope, need)
+
+
+def _out_of_scope(token_name: str, scope: Scope, need: Requirement) -> Forbidden:
+    name, prefixes = need.name[:NAME_BYTES_MAX], scope.prefixes[need.action]
+    message = f"the token {token_name!r} does not allow {need.action}"
+    if prefixes:
+        shown = ", ".join(map(repr, prefixes[:_PREFIXES_SHOWN_MAX]))
+        more = ", …" if len(prefixes) > _PREFIXES_SHOWN_MAX else ""
+        message += f" on {name!r}, only on names that start with {shown}{more}"
+    else:
+        message += ": add this action to the token's `allow`, or use another token"
+    return Forbidden(message, action=need.action, name=name)
 
 
 def check_origin(headers: Mapping[str, str]) -> None:

@@ -10,16 +10,21 @@ from __future__ import annotations
 import base64
 import binascii
 import re
+from collections.abc import Awaitable
 from typing import Any, Final
 
 import msgspec
 from aiohttp import web
 
 from dss.api import cache_schemas as schemas
+from dss.api import permissions
 from dss.api.cache_keys import KEY_QUERY, VALUE_PATH, read_key
-from dss.api.cache_operations import OPERATIONS, is_not_modified
+from dss.api.cache_listing import list_keys
+from dss.api.cache_operations import OPERATIONS, Response, is_not_modified
 from dss.api.cache_schemas import DEFAULT_CONTENT_TYPE
 from dss.api.cache_stream import stream_route
+from dss.api.callers import caller_of
+from dss.api.permissions import ANY_TOKEN
 from dss.api.problem import (
     check_utf8,
     field_error,
@@ -36,6 +41,7 @@ from dss.services.cache.errors import require_success
 from dss.services.cache.peek import peek
 from dss.services.cache.service import CacheService
 from dss.services.cache.views import CacheStats, DeletedPage, Keys, LineView
+from dss.topology.scopes import CACHE_READ, CACHE_WRITE
 
 IF_MATCH: Final = "If-Match"
 IF_NONE_MATCH: Final = "If-None-Match"
@@ -80,63 +86,70 @@ def routes(service: CacheService) -> list[Route]:
         stream_route(service),
         Route(
             method="GET", path="/v1/cache:stats", handler=handlers.stats, response=CacheStats,
+            action=ANY_TOKEN,
             summary="Get this node's hits, misses, line states, evictions and invalidations",
         ),
         Route(
             method="POST", path="/v1/cache:get", handler=handlers.get_many,
-            request=schemas.GetMany, response=schemas.Results,
+            request=schemas.GetMany, response=schemas.Results, action=CACHE_READ,
             summary="Read up to 1,000 keys",
         ),
         Route(
             method="POST", path="/v1/cache:set", handler=handlers.set_many,
-            request=schemas.SetMany, response=schemas.Results,
+            request=schemas.SetMany, response=schemas.Results, action=CACHE_WRITE,
             summary="Write up to 1,000 keys; each write succeeds or fails independently",
         ),
         Route(
             method="POST", path="/v1/cache:incr", handler=handlers.operation("incr"),
             request=schemas.Increment, response=schemas.Counted, errors=(404, *_TRANSIENT),
+            action=CACHE_WRITE,
             summary="Add to an integer atomically",
         ),
         Route(
             method="POST", path="/v1/cache:touch", handler=handlers.operation("touch"),
             request=schemas.Touch, response=schemas.Version, errors=(404, *_TRANSIENT),
+            action=CACHE_WRITE,
             summary="Set a new TTL without sending the value again",
         ),
         Route(
             method="POST", path="/v1/cache:claim", handler=handlers.claim, waits=True,
             request=schemas.ClaimValue, response=schemas.Claimed, errors=(409, *_TRANSIENT),
+            action=CACHE_WRITE,
             summary="Read a value; on a miss, one client gets a lease to load it (single-flight)",
         ),
         Route(
             method="POST", path="/v1/cache:forget", handler=handlers.operation("forget"),
             request=schemas.Forget, response=schemas.Forgotten, errors=(409, *_TRANSIENT),
+            action=CACHE_WRITE,
             summary="Invalidate every value that has any of these tags",
         ),
         Route(
             method="POST", path="/v1/cache:delete", handler=handlers.operation("delete_many"),
-            request=schemas.GetMany, response=schemas.Results,
+            request=schemas.GetMany, response=schemas.Results, action=CACHE_WRITE,
             summary="Delete up to 1,000 keys",
         ),
         Route(
             method="GET", path="/v1/cache:keys", handler=handlers.keys,
-            query=_KEYS_QUERY, response=Keys, errors=_TRANSIENT,
+            query=_KEYS_QUERY, response=Keys, errors=_TRANSIENT, action=CACHE_READ,
             summary="List one page of the keys that start with a prefix, in no particular order",
         ),
         Route(
             method="POST", path="/v1/cache:delete-prefix",
             handler=handlers.operation("delete_prefix"),
             request=schemas.DeletePrefix, response=DeletedPage, errors=_TRANSIENT,
+            action=CACHE_WRITE,
             summary="Delete one page of the keys that start with a prefix; continue with `next`",
         ),
         *_value_routes(handlers, "/v1/cache/{key}", {}),
         *_value_routes(handlers, VALUE_PATH, KEY_QUERY),
         Route(
             method="GET", path="/v1/cache/{key}/line", handler=handlers.line, response=LineView,
+            action=CACHE_READ,
             summary="Get a key's MESI state on this node, and its home, owner, sharers and version",
         ),
         Route(
             method="GET", path="/v1/cache:line", handler=handlers.line,
-            query=KEY_QUERY, response=LineView,
+            query=KEY_QUERY, response=LineView, action=CACHE_READ,
             summary="Same as /v1/cache/{key}/line, for any key",
         ),
     ]  # fmt: skip
@@ -150,7 +163,7 @@ def _value_routes(handlers: _Handlers, path: str, query: dict[str, str]) -> list
     get = Route(
         method="GET", path=path, handler=handlers.get,
         query=query | _GET_QUERY, headers=_CONDITION_HEADERS,
-        response=bytes, also={304: None}, errors=(404, 412, *_TRANSIENT),
+        response=bytes, also={304: None}, errors=(404, 412, *_TRANSIENT), action=CACHE_READ,
         summary="Read a value as the raw body, with its content type, its version as the ETag, "
         f"and its remaining TTL, if any, in {TTL_HEADER}",
     )  # fmt: skip
@@ -163,13 +176,14 @@ def _value_routes(handlers: _Handlers, path: str, query: dict[str, str]) -> list
             method="PUT", path=path, handler=handlers.put,
             query=query | _PUT_QUERY, headers=_CONDITION_HEADERS, request=bytes,
             response=schemas.Version, also={201: schemas.Version}, errors=(409, 412, *_TRANSIENT),
+            action=CACHE_WRITE,
             summary="Store the raw body with its Content-Type; acknowledged once the backing store "
             "has the value",
         ),
         Route(
             method="DELETE", path=path, handler=handlers.delete,
             query=query | _DELETE_QUERY, headers=_CONDITION_HEADERS,
-            status=204, errors=(404, 412, *_TRANSIENT),
+            status=204, errors=(404, 412, *_TRANSIENT), action=CACHE_WRITE,
             summary="Delete a value; with `claim`, release that load lease instead",
         ),
     ]  # fmt: skip
@@ -181,18 +195,23 @@ class _Handlers:
     def __init__(self, service: CacheService) -> None:
         self._service = service
 
+    def _run(self, request: web.Request, name: str, args: Any) -> Awaitable[Response]:
+        caller = caller_of(request)
+        caller.authorize(permissions.CACHE.get(name), args)
+        return OPERATIONS[name].run(self._service, args, caller)
+
     def operation(self, name: str) -> Handler:
         """Return a handler for an operation whose request and response are plain JSON."""
-        operation = OPERATIONS[name]
+        schema = OPERATIONS[name].schema
 
         async def handle(request: web.Request) -> web.Response:
-            args = await read_json(request, operation.schema)
-            return result_response(*await operation.run(self._service, args))
+            args = await read_json(request, schema)
+            return result_response(*await self._run(request, name, args))
 
         return handle
 
     async def get(self, request: web.Request) -> web.Response:
-        key = read_key(request)
+        key = _readable_key(request)
         if request.rel_url.raw_query_string and _parse_peek(request):
             result = require_success(await peek(self._service, key))
         else:
@@ -227,7 +246,7 @@ class _Handlers:
                 field="claim",
             )
         args.claim = request.query.get("claim", "")
-        status, body = await OPERATIONS["set"].run(self._service, args)
+        status, body = await self._run(request, "set", args)
         response = result_response(status, body)
         if body.version:  # 0 means that the key has no value after this write
             response.headers["ETag"] = f'"{body.version}"'
@@ -236,14 +255,14 @@ class _Handlers:
     async def delete(self, request: web.Request) -> web.Response:
         args = schemas.DeleteArgs(read_key(request), *_parse_conditions(request))
         if "claim" not in request.query:
-            return result_response(*await OPERATIONS["delete"].run(self._service, args))
+            return result_response(*await self._run(request, "delete", args))
         failed = request.query.get("failed", "").lower() == "true"
         release = schemas.ClaimBackArgs(args.key, request.query["claim"], failed)
-        return result_response(*await OPERATIONS["claim_back"].run(self._service, release))
+        return result_response(*await self._run(request, "claim_back", release))
 
     async def get_many(self, request: web.Request) -> web.Response:
         args = await read_json(request, schemas.GetMany)
-        status, body = await OPERATIONS["get_many"].run(self._service, args)
+        status, body = await self._run(request, "get_many", args)
         for item in body.results:
             if item["ok"]:
                 item |= _json_value(item.pop("value"))
@@ -253,11 +272,11 @@ class _Handlers:
     async def set_many(self, request: web.Request) -> web.Response:
         items = (await read_json(request, schemas.SetMany)).items
         args = schemas.SetManyArgs([_decode_item(item) for item in items])
-        return result_response(*await OPERATIONS["set_many"].run(self._service, args))
+        return result_response(*await self._run(request, "set_many", args))
 
     async def claim(self, request: web.Request) -> web.Response:
         args = await read_json(request, schemas.ClaimValue)
-        status, body = await OPERATIONS["claim"].run(self._service, args)
+        status, body = await self._run(request, "claim", args)
         if body.claim and is_disconnected(request):
             load_leases.release(self._service, args.key, body.claim)
         value = {} if body.value is None else _json_value(body.value)
@@ -271,13 +290,23 @@ class _Handlers:
             args = msgspec.convert(query, schemas.ListKeys, strict=False)
         except msgspec.ValidationError as error:
             raise field_error(str(error), "the query") from error
-        return result_response(*await OPERATIONS["keys"].run(self._service, args))
+        caller = caller_of(request)
+        caller.authorize(permissions.CACHE["keys"], args)
+        return result_response(200, await list_keys(self._service, args, caller))
 
     async def line(self, request: web.Request) -> web.Response:
-        return result_response(200, await self._service.line(read_key(request)))
+        return result_response(200, await self._service.line(_readable_key(request)))
 
     async def stats(self, request: web.Request) -> web.Response:
         return result_response(200, self._service.stats())
+
+
+def _readable_key(request: web.Request) -> str:
+    """Return the key of a read. A key in the path has already been authorized with the route."""
+    key = read_key(request)
+    if "key" not in request.match_info:
+        caller_of(request).authorize(permissions.CACHE["get"], schemas.GetArgs(key))
+    return key
 
 
 def _parse_conditions(request: web.Request) -> tuple[schemas.Condition, schemas.Condition]:

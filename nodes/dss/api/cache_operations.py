@@ -4,7 +4,8 @@ Each operation has a request schema, a function that validates the request and s
 services/cache/, and a function that renders the result. A transport only decodes the request and
 encodes the response.
 
-`get` is not in the table. It is the hot path, so each transport has its own handler for it.
+`get` is not in the table. It is the hot path, so each transport has its own handler for it. `keys`
+is in cache_listing.py, because its result depends on the caller.
 """
 
 from __future__ import annotations
@@ -15,8 +16,10 @@ from typing import Any, Final
 import msgspec
 
 from dss.api import cache_schemas as schemas
+from dss.api.audit import CACHE_KEYS_DELETED, CACHE_TAGS_INVALIDATED
 from dss.api.cache_keys import check_key
 from dss.api.cache_schemas import DEFAULT_CONTENT_TYPE, check_put, check_tags, check_ttl
+from dss.api.callers import Caller
 from dss.api.problem import ErrorReply
 from dss.base import limits
 from dss.base.errors import Invalid, TooLarge
@@ -43,10 +46,25 @@ class Operation(msgspec.Struct, frozen=True):
     """Builds the response from the request and the result of `start`, or raises the result's
     error.
     """
+    audit_event: str = ""
+    """The operation's event in the audit log, if it deletes anything."""
 
-    async def run(self, service: CacheService, args: Any) -> Response:
-        """Validate and execute a request, and return its response."""
-        return self.render(args, await self.start(service, args))
+    def run(self, service: CacheService, args: Any, caller: Caller) -> Awaitable[Response]:
+        """Validate and start a request, and return its pending response."""
+        started = self.start(service, args)
+        if self.audit_event and caller.is_audited(self.audit_event):
+            return self.finish_audited(args, started, caller)
+        return self._finish(args, started)
+
+    def finish_audited(
+        self, args: Any, started: Awaitable[Any], caller: Caller
+    ) -> Awaitable[Response]:
+        """Return the pending response of a started request, which writes an audit line."""
+        names = {field: getattr(args, field, None) for field in ("key", "keys", "prefix", "tags")}
+        return caller.audit_outcome(self.audit_event, self._finish(args, started), **names)
+
+    async def _finish(self, args: Any, started: Awaitable[Any]) -> Response:
+        return self.render(args, await started)
 
 
 # --- validating and starting --------------------------------------------------------------
@@ -127,10 +145,6 @@ def _set_many(service: CacheService, args: schemas.SetManyArgs) -> Awaitable[lis
 
 def _delete_many(service: CacheService, args: schemas.GetMany) -> Awaitable[list[CacheResult]]:
     return operations.delete_many(service, _checked_keys(args))
-
-
-def _keys(service: CacheService, args: schemas.ListKeys) -> Awaitable[object]:
-    return prefixes.list_keys(service, args.prefix, args.after, args.limit)
 
 
 def _delete_prefix(service: CacheService, args: schemas.DeletePrefix) -> Awaitable[object]:
@@ -228,18 +242,21 @@ def _batch_item(key: str, result: CacheResult) -> dict[str, Any]:
 
 OPERATIONS: Final[dict[str, Operation]] = {
     "set": Operation(schemas.SetArgs, _set, _render_set),
-    "delete": Operation(schemas.DeleteArgs, _delete, _render_no_content),
+    "delete": Operation(schemas.DeleteArgs, _delete, _render_no_content, CACHE_KEYS_DELETED),
     "incr": Operation(schemas.Increment, _increment, _render_counter),
     "touch": Operation(schemas.Touch, _touch, _render_touch),
     "claim": Operation(schemas.ClaimValue, _claim, _render_claim),
     "claim_back": Operation(schemas.ClaimBackArgs, _claim_back, _render_no_content),
-    "forget": Operation(schemas.Forget, _forget, lambda args, _: (200, schemas.Forgotten())),
+    "forget": Operation(
+        schemas.Forget, _forget, lambda args, _: (200, schemas.Forgotten()), CACHE_TAGS_INVALIDATED
+    ),
     "get_many": Operation(schemas.GetMany, _get_many, render_values),
     "set_many": Operation(schemas.SetManyArgs, _set_many, _render_set_many),
-    "delete_many": Operation(schemas.GetMany, _delete_many, _render_delete_many),
-    "keys": Operation(schemas.ListKeys, _keys, lambda args, page: (200, page)),
+    "delete_many": Operation(
+        schemas.GetMany, _delete_many, _render_delete_many, CACHE_KEYS_DELETED
+    ),
     "delete_prefix": Operation(
-        schemas.DeletePrefix, _delete_prefix, lambda args, page: (200, page)
+        schemas.DeletePrefix, _delete_prefix, lambda args, page: (200, page), "cache_prefix_deleted"
     ),
 }
 """The cache operations, keyed by their name in the WebSocket stream protocol."""

@@ -21,6 +21,8 @@ from dss.services.cache.prefixes import COPIES_CURSOR_PREFIX
 
 DEFAULT_CONTENT_TYPE: Final = "application/octet-stream"
 CONTENT_TYPE_MAX: Final = 256
+CURSOR_DIGEST_CHARS: Final = 16
+"""The length of the part that cache_listing.py puts in front of a cursor for a scoped token."""
 _CONTROL_CHARACTER: Final = re.compile(r"[\x00-\x08\x0a-\x1f\x7f]")
 
 Key = Annotated[str, msgspec.Meta(min_length=1, max_length=limits.NAME_BYTES_MAX)]
@@ -203,7 +205,7 @@ class ListKeys(msgspec.Struct, forbid_unknown_fields=True):
     """List one page of the keys that start with `prefix`."""
 
     prefix: Prefix = ""
-    after: Annotated[str, msgspec.Meta(max_length=limits.NAME_BYTES_MAX)] = ""
+    after: Annotated[str, msgspec.Meta(max_length=CURSOR_DIGEST_CHARS + limits.NAME_BYTES_MAX)] = ""
     """The `next` cursor of the previous page, or "" for the first page."""
     limit: Annotated[int, msgspec.Meta(ge=1, le=limits.BATCH_ITEMS_MAX)] = limits.BATCH_ITEMS_MAX
 

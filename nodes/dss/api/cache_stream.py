@@ -31,7 +31,9 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any, Final
 
+from dss.api import permissions
 from dss.api.cache_keys import check_key
+from dss.api.cache_listing import list_keys
 from dss.api.cache_near import NearCacheOps
 from dss.api.cache_operations import (
     OPERATIONS,
@@ -47,8 +49,10 @@ from dss.api.cache_schemas import (
     ClaimValue,
     GetArgs,
     GetMany,
+    ListKeys,
     Version,
 )
+from dss.api.permissions import ANY_TOKEN
 from dss.api.routes import Route
 from dss.api.stream import StreamConnection, session_handler
 from dss.api.stream_dispatch import Op, StreamDispatcher
@@ -67,6 +71,7 @@ class CacheStream(StreamDispatcher):
     """Handles the cache requests of one WebSocket connection."""
 
     waiting_op = "claim"
+    permissions = permissions.CACHE
 
     def __init__(self, service: CacheService, connection: StreamConnection) -> None:
         self._near = NearCacheOps(service, connection, self._get_key)
@@ -83,6 +88,7 @@ class CacheStream(StreamDispatcher):
             "get": (GetArgs, self._get),
             "get_many": (GetMany, self._get_many),
             "claim": (ClaimValue, self._claim),
+            "keys": (ListKeys, self._keys),
             **self._near.ops(),
         }
 
@@ -95,8 +101,17 @@ class CacheStream(StreamDispatcher):
 
     def _start(self, operation: Operation, request_id: int, args: Any, size: int) -> bool:
         """Start a cache operation, and respond to the client when it completes."""
-        future = asyncio.ensure_future(operation.start(self._service, args))
+        started = operation.start(self._service, args)
+        if operation.audit_event and self.connection.caller.is_audited(operation.audit_event):
+            audited = operation.finish_audited(args, started, self.connection.caller)
+            task = asyncio.ensure_future(audited)
+            return self.finish_when_done(request_id, task, lambda done: done)
+        future = asyncio.ensure_future(started)
         return self.finish_when_done(request_id, future, partial(operation.render, args))
+
+    def _keys(self, request_id: int, args: ListKeys, size: int) -> bool:
+        future = asyncio.ensure_future(list_keys(self._service, args, self.connection.caller))
+        return self.finish_when_done(request_id, future, lambda page: (200, page))
 
     def _get(self, request_id: int, args: GetArgs, size: int) -> bool:
         key = args.key
@@ -166,6 +181,7 @@ def stream_route(service: CacheService) -> Route:
         handler=session_handler(partial(CacheStream, service)),
         status=101,
         errors=(400,),
+        action=ANY_TOKEN,
         summary="Open a WebSocket that carries msgpack arrays of [request_id, op, args]",
     )
 

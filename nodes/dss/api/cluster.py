@@ -8,8 +8,10 @@ from typing import Annotated, Any
 import msgspec
 from aiohttp import web
 
+from dss.api.callers import caller_of
+from dss.api.permissions import ANY_TOKEN
 from dss.api.problem import path_name, query_number, read_json, result_response
-from dss.api.routes import Route, caller_of
+from dss.api.routes import Route
 from dss.base.errors import WrongRole
 from dss.base.levels import BASE_LEVEL
 from dss.base.limits import (
@@ -302,7 +304,9 @@ def member_routes(config: NodeConfig, members: RaftMembers | None) -> list[Route
         return result_response(200, await service(request).add(body.node_id))
 
     async def remove(request: web.Request) -> web.Response:
-        return result_response(200, await service(request).remove(path_name(request, "node_id")))
+        node_id = path_name(request, "node_id")
+        removal = caller_of(request).audit_removal(node_id, service(request).remove(node_id))
+        return result_response(200, await removal)
 
     errors = (409, 421, 503, 504)
     return [
@@ -333,7 +337,8 @@ def event_routes(admin: RaftAdmin) -> list[Route]:
 
     async def record_restart(request: web.Request) -> web.Response:
         report = await read_json(request, RestartReport)
-        groups = admin.record_restart(**msgspec.structs.asdict(report), caller=caller_of(request))
+        caller = caller_of(request).name
+        groups = admin.record_restart(**msgspec.structs.asdict(report), caller=caller)
         return result_response(200, RestartRecorded(groups))
 
     return [
@@ -342,7 +347,7 @@ def event_routes(admin: RaftAdmin) -> list[Route]:
             query={
                 "group_id": "Only list the events of this Raft group.",
                 "since_ms": "Only list the events after this Unix time, in ms.",
-            },
+            }, action=ANY_TOKEN,
             summary="List this node's recent role changes, votes, backoffs and restarts",
         ),
         Route(
@@ -370,6 +375,7 @@ def routes(admin: RaftAdmin) -> list[Route]:
     return [
         Route(
             method="GET", path="/v1/raft/status", handler=status, response=RaftStatus,
+            action=ANY_TOKEN,
             summary="Get this node's peer links and Raft groups: role, term, leader, indexes",
         ),
         Route(

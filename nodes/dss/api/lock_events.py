@@ -16,10 +16,14 @@ from typing import Any, Final
 import msgspec
 from aiohttp import web
 
+from dss.api import permissions
+from dss.api.callers import caller_of
 from dss.api.routes import Route
 from dss.base.errors import Invalid, NoQuorum, Overloaded
 from dss.base.limits import EVENTS_COMMENT_S, NAME_BYTES_MAX
+from dss.core.locks.commands import FollowEvents
 from dss.services.locks.events import RETRY_MS, LockEvents
+from dss.topology.scopes import LOCK_READ
 
 LAST_EVENT_ID: Final = "Last-Event-ID"
 _HEADERS: Final = {
@@ -42,6 +46,7 @@ def routes(events: LockEvents) -> list[Route]:
         prefix = request.query.get("prefix", "")
         if len(prefix) > NAME_BYTES_MAX:
             raise Invalid(f"prefix has at most {NAME_BYTES_MAX} characters")
+        caller_of(request).authorize(permissions.LOCKS["events"], FollowEvents(prefix))
         since = _since(request)
         reconnect = request.query.get("reconnect", "false")
         if reconnect not in ("true", "false"):
@@ -63,7 +68,8 @@ def routes(events: LockEvents) -> list[Route]:
         Route(
             method="GET", path="/v1/locks:events", handler=handle, query=_QUERY, errors=(429, 503),
             headers={LAST_EVENT_ID: "Overrides `since`. Browsers send it when they reconnect."},
-            waits=True, summary="Stream lock grants, releases and waits as server-sent events",
+            waits=True, action=LOCK_READ,
+            summary="Stream lock grants, releases and waits as server-sent events",
         ),
     ]  # fmt: skip
 
@@ -81,12 +87,13 @@ def _since(request: web.Request) -> int | None:
 async def _stream(
     request: web.Request, events: LockEvents, prefix: str, since: int | None
 ) -> web.StreamResponse:
+    within = caller_of(request).prefixes(LOCK_READ)
     response = web.StreamResponse(headers=_HEADERS)
     await response.prepare(request)
     number = events.newest if since is None else since
     # Send an id immediately, so that a client can resume even before its first event.
     await response.write(f"retry: {RETRY_MS}\nid: {number}\n: connected\n\n".encode())
-    async with aclosing(events.follow(number, prefix, EVENTS_COMMENT_S)) as batches:
+    async with aclosing(events.follow(number, prefix, within, EVENTS_COMMENT_S)) as batches:
         async for number, found in batches:
             if found:
                 await response.write(b"".join(map(_event, found)))

@@ -5,9 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+import msgspec
+
+from dss.api import lock_scopes, permissions
 from dss.api.stream import StreamConnection
+from dss.base.errors import Forbidden, Unauthenticated
+from dss.core.locks.commands import CLIENT_CODEC
 from dss.services.locks.disconnects import Waiting
-from dss.services.locks.redaction import redact_result
 from dss.services.locks.service import LockService
 
 
@@ -18,19 +22,31 @@ class LockStream:
     Implements `api.stream.StreamSession` and `services.locks.service.LockSink`.
     """
 
-    __slots__ = ("_connection", "_ended", "_service", "_waits")
+    __slots__ = ("_connection", "_decode", "_ended", "_service", "_waits")
 
     def __init__(self, service: LockService, connection: StreamConnection) -> None:
         self._service = service
         self._connection = connection
         self._waits: dict[int, Waiting] = {}
         self._ended = False
+        # A token that gains a scope loses its connections, so other tokens never need the check.
+        is_scoped = connection.caller.scope is not None
+        self._decode = self._decode_and_authorize if is_scoped else CLIENT_CODEC.decode_args
 
     def submit(self, payload: bytes) -> None:
         """Pass one message from the client to the lock service."""
-        self._service.submit_stream(self, payload)
+        self._service.submit_stream(self, payload, self._decode)
         if self._connection.timed_request in self._waits:
             self._connection.skip_timing()
+
+    def _decode_and_authorize(self, op: str, args: bytes | msgspec.Raw) -> Any:
+        command, caller = CLIENT_CODEC.decode_args(op, args), self._connection.caller
+        try:
+            caller.authorize(permissions.LOCKS.get(op), command)
+        except (Forbidden, Unauthenticated) as error:
+            caller.audit_denial(op, error)
+            raise
+        return lock_scopes.restrict(command, caller)
 
     def end(self) -> None:
         """Handle the client's disconnect.
@@ -61,7 +77,7 @@ class LockStream:
             if self._ended and wait is not None and status == 200:
                 self._service.disconnects.on_undelivered_grant(wait, body)
         if status == 409:
-            status, body = redact_result((status, body))
+            status, body = lock_scopes.redact((status, body), self._connection.caller)
         self._connection.respond(request_id, status, body)
 
     @property

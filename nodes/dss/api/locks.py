@@ -8,20 +8,22 @@ a grace period.
 from __future__ import annotations
 
 import asyncio
-import logging
+from hashlib import blake2b
 from typing import Any, Final
 
 import msgspec
 from aiohttp import web
 
-from dss.api import lock_events
+from dss.api import lock_events, lock_scopes, permissions
 from dss.api import lock_schemas as schemas
+from dss.api.callers import caller_of
 from dss.api.lock_schemas import read_command
 from dss.api.lock_stream import LockStream
+from dss.api.permissions import ANY_TOKEN
 from dss.api.problem import is_disconnected, path_name, result_response
-from dss.api.routes import IS_ADMIN, Route, caller_of
+from dss.api.routes import Route
 from dss.api.stream import session_handler
-from dss.base.errors import Invalid
+from dss.base.errors import DssError, Invalid
 from dss.base.limits import LABEL_CHARS_MAX
 from dss.core.locks.commands import (
     Acquire,
@@ -44,10 +46,10 @@ from dss.core.locks.commands import (
     VerifyToken,
     Write,
 )
-from dss.observe.logs import event
 from dss.services.locks.disconnects import Waiting
-from dss.services.locks.redaction import redact_result
 from dss.services.locks.service import LockService
+from dss.topology.scopes import LOCK_ACQUIRE, LOCK_BREAK, LOCK_READ
+from dss.topology.tokens import ADMIN
 
 KEY_HEADER: Final = "Idempotency-Key"
 KEY_HEADERS: Final = {
@@ -63,15 +65,23 @@ expired session or a lock timeout.
 DISCONNECT_POLL_INTERVAL_S: Final = 1.0
 """How often a handler that waits for a lock checks whether its client is still connected."""
 
-_log = logging.getLogger("dss.locks")
-
 
 def idempotency_key(request: web.Request) -> str:
-    """Return the Idempotency-Key header, or "" if absent. Raise Invalid if it is malformed."""
+    """Return the Idempotency-Key header, or "" if absent. Raise Invalid if it is malformed.
+
+    Each scoped token has keys of its own. Otherwise it could repeat another client's key, and
+    receive that client's session id.
+    """
     key = request.headers.get(KEY_HEADER, "")
-    if key and (len(key) > LABEL_CHARS_MAX or not key.isascii() or not key.isprintable()):
+    if not key:
+        return key
+    if len(key) > LABEL_CHARS_MAX or not key.isascii() or not key.isprintable():
         raise Invalid(f"{KEY_HEADER} has at most {LABEL_CHARS_MAX} printable ASCII characters")
-    return key
+    caller = caller_of(request)
+    if caller.scope is None:
+        return key
+    key = f"{caller.name}:{key}"
+    return key if len(key) <= LABEL_CHARS_MAX else blake2b(key.encode(), digest_size=32).hexdigest()
 
 
 def _key_of(request: web.Request, command: Write) -> str:
@@ -123,7 +133,7 @@ class _Handlers:
         result = await pending
         if not disconnected and is_disconnected(request):
             self._service.disconnects.on_http_disconnect(command, pending, bool(key))
-        return result_response(*redact_result(result))
+        return result_response(*lock_scopes.redact(result, caller_of(request)))
 
     # --- sessions -----------------------------------------------------------------------
 
@@ -147,7 +157,9 @@ class _Handlers:
         return await self._wait(request, await read_command(request, Acquire))
 
     async def acquire_many(self, request: web.Request) -> Any:
-        return await self._wait(request, await read_command(request, AcquireMany))
+        command = await read_command(request, AcquireMany)
+        caller_of(request).authorize(permissions.LOCKS["acquire_many"], command)
+        return await self._wait(request, command)
 
     async def release(self, request: web.Request) -> web.Response:
         return await self._write(request, await read_command(request, Release))
@@ -167,19 +179,20 @@ class _Handlers:
     async def break_lock(self, request: web.Request) -> web.Response:
         """Force-release a lock (administrators only).
 
-        The node's log and the lock's history record which caller forced the release.
+        The audit log and the lock's history record which caller forced the release.
         """
         name = path_name(request)
-        by = caller_of(request)
+        caller = caller_of(request)
         reason = request.query.get("reason", "")
         if len(reason) > LABEL_CHARS_MAX:
             raise Invalid(f"reason has at most {LABEL_CHARS_MAX} characters")
-        command = Break(name, by, reason)
-        status, body = await self._service.write(command, idempotency_key(request))
-        event(
-            _log, "lock_broken", lock=name, by=by, reason=reason, status=status,
-            broken=body.get("broken", []),
-        )  # fmt: skip
+        command, key = Break(name, caller.name, reason), idempotency_key(request)
+        try:
+            status, body = await self._service.write(command, key)
+        except DssError as error:  # after a 504, the lock may still have been released
+            status, body = error.status, error.body()
+        broken = body.get("broken", [])
+        caller.audit("lock_broken", lock=name, reason=reason, status=status, broken=broken)
         return result_response(status, body)
 
     # --- reads --------------------------------------------------------------------------
@@ -188,8 +201,13 @@ class _Handlers:
         return result_response(*await self._service.read(query))
 
     async def _read_lock(self, request: web.Request, query: GetLock) -> web.Response:
-        """Read one lock. Session ids are redacted unless the caller is an administrator."""
-        unredacted = bool(request.get(IS_ADMIN))
+        """Read one lock. Session ids are redacted unless the caller is an unscoped administrator.
+
+        A session's id gives access to all its locks, including those outside a token's scope.
+        """
+        caller = caller_of(request)
+        unredacted = caller.token is not None and caller.token.role == ADMIN and not caller.scope
+        query = lock_scopes.restrict(query, caller)
         return result_response(*await self._service.read(query, unredacted=unredacted))
 
     async def get_lock(self, request: web.Request) -> web.Response:
@@ -209,10 +227,12 @@ class _Handlers:
             query = msgspec.convert(dict(request.query), ListLocks, strict=False)
         except msgspec.ValidationError as error:
             raise Invalid(f"query: {error}") from error
-        return await self._read(query)
+        caller = caller_of(request)
+        caller.authorize(permissions.LOCKS["list"], query)
+        return await self._read(lock_scopes.restrict(query, caller))
 
     async def list_waits(self, request: web.Request) -> web.Response:
-        return await self._read(ListWaits())
+        return await self._read(lock_scopes.restrict(ListWaits(), caller_of(request)))
 
 
 LIST_QUERY: Final = {
@@ -239,24 +259,24 @@ def _session_routes(handlers: _Handlers) -> list[Route]:
         Route(
             method="POST", path="/v1/sessions", handler=handlers.create_session, status=201,
             request=schemas.REQUESTS[SessionCreate], response=schemas.SessionAnswer,
-            errors=_WRITE_ERRORS, headers=KEY_HEADERS,
+            errors=_WRITE_ERRORS, headers=KEY_HEADERS, action=LOCK_ACQUIRE,
             summary="Create a session, which holds locks until it ends or its TTL expires",
         ),
         Route(
             method="GET", path="/v1/sessions/{session}", handler=handlers.get_session,
-            response=schemas.SessionDetail, errors=(404, 503),
+            response=schemas.SessionDetail, errors=(404, 503), action=LOCK_ACQUIRE,
             summary="Get a session and the locks that it holds",
         ),
         Route(
             method="POST", path="/v1/sessions/{session}/keepalive", handler=handlers.keepalive,
             response=schemas.SessionAnswer,
-            errors=_SESSION_WRITE_ERRORS, headers=KEY_HEADERS,
+            errors=_SESSION_WRITE_ERRORS, headers=KEY_HEADERS, action=LOCK_ACQUIRE,
             summary="Keep a session alive by restarting its TTL",
         ),
         Route(
             method="DELETE", path="/v1/sessions/{session}", handler=handlers.end_session,
             response=schemas.Empty,
-            errors=_SESSION_WRITE_ERRORS, headers=KEY_HEADERS,
+            errors=_SESSION_WRITE_ERRORS, headers=KEY_HEADERS, action=LOCK_ACQUIRE,
             summary="End a session and release its locks",
         ),
     ]  # fmt: skip
@@ -267,50 +287,50 @@ def _lock_routes(handlers: _Handlers) -> list[Route]:
         Route(
             method="POST", path="/v1/locks/{name}/acquire", handler=handlers.acquire,
             request=schemas.REQUESTS[Acquire], response=schemas.AcquireAnswer,
-            errors=_SESSION_WRITE_ERRORS, headers=KEY_HEADERS, waits=True,
+            errors=_SESSION_WRITE_ERRORS, headers=KEY_HEADERS, waits=True, action=LOCK_ACQUIRE,
             summary="Acquire a lock, waiting for up to wait_ms",
         ),
         Route(
             method="POST", path="/v1/locks:acquire", handler=handlers.acquire_many,
             request=schemas.REQUESTS[AcquireMany], response=schemas.AcquireManyAnswer,
-            errors=_SESSION_WRITE_ERRORS, headers=KEY_HEADERS, waits=True,
+            errors=_SESSION_WRITE_ERRORS, headers=KEY_HEADERS, waits=True, action=LOCK_ACQUIRE,
             summary="Acquire several locks atomically",
         ),
         Route(
             method="POST", path="/v1/locks/{name}/release", handler=handlers.release,
             request=schemas.REQUESTS[Release], response=schemas.Empty,
-            errors=_SESSION_WRITE_ERRORS, headers=KEY_HEADERS,
+            errors=_SESSION_WRITE_ERRORS, headers=KEY_HEADERS, action=LOCK_ACQUIRE,
             summary="Release a lock",
         ),
         Route(
             method="POST", path="/v1/locks/{name}/upgrade", handler=handlers.upgrade,
             request=schemas.REQUESTS[Upgrade], response=schemas.AcquireAnswer,
-            errors=_SESSION_WRITE_ERRORS, headers=KEY_HEADERS, waits=True,
+            errors=_SESSION_WRITE_ERRORS, headers=KEY_HEADERS, waits=True, action=LOCK_ACQUIRE,
             summary="Upgrade a shared lock to exclusive, with a new fencing token",
         ),
         Route(
             method="POST", path="/v1/locks/{name}/downgrade", handler=handlers.downgrade,
             request=schemas.REQUESTS[Downgrade], response=schemas.AcquireAnswer,
-            errors=_SESSION_WRITE_ERRORS, headers=KEY_HEADERS,
+            errors=_SESSION_WRITE_ERRORS, headers=KEY_HEADERS, action=LOCK_ACQUIRE,
             summary="Downgrade an exclusive lock to shared",
         ),
         Route(
             method="POST", path="/v1/locks/{name}/confirm", handler=handlers.confirm,
             request=schemas.REQUESTS[Confirm], response=schemas.AcquireAnswer,
-            errors=_SESSION_WRITE_ERRORS, headers=KEY_HEADERS,
+            errors=_SESSION_WRITE_ERRORS, headers=KEY_HEADERS, action=LOCK_ACQUIRE,
             summary="Confirm a grant that was requested with confirm_ms",
         ),
         Route(
             method="POST", path="/v1/locks/{name}/cancel", handler=handlers.cancel,
             request=schemas.REQUESTS[Cancel], response=schemas.CancelAnswer,
-            errors=_SESSION_WRITE_ERRORS, headers=KEY_HEADERS,
+            errors=_SESSION_WRITE_ERRORS, headers=KEY_HEADERS, action=LOCK_ACQUIRE,
             summary="Cancel a wait for a lock",
         ),
         Route(
             method="DELETE", path="/v1/locks/{name}", handler=handlers.break_lock, admin=True,
             response=schemas.BreakAnswer,
             query={"reason": "Recorded in the lock's history."},
-            errors=(404, *_WRITE_ERRORS), headers=KEY_HEADERS,
+            errors=(404, *_WRITE_ERRORS), headers=KEY_HEADERS, action=LOCK_BREAK,
             summary="Force-release a lock from all of its holders (audited)",
         ),
     ]  # fmt: skip
@@ -320,36 +340,39 @@ def _read_routes(handlers: _Handlers, service: LockService) -> list[Route]:
     return [
         Route(
             method="GET", path="/v1/locks/{name}", handler=handlers.get_lock,
-            response=schemas.LockDetail, errors=(503,),
+            response=schemas.LockDetail, errors=(503,), action=LOCK_READ,
             summary="Get a lock's holders and waiters",
         ),
         Route(
             method="GET", path="/v1/locks/{name}/explain", handler=handlers.explain,
-            response=schemas.LockExplanation, errors=(503,),
+            response=schemas.LockExplanation, errors=(503,), action=LOCK_READ,
             summary="Explain what blocks a lock's waiters",
         ),
         Route(
             method="GET", path="/v1/locks/{name}/history", handler=handlers.history,
-            response=schemas.LockHistoryAnswer, errors=(503,),
+            response=schemas.LockHistoryAnswer, errors=(503,), action=LOCK_READ,
             summary="List a lock's recent holders and their fencing tokens",
         ),
         Route(
             method="POST", path="/v1/locks/{name}/verify", handler=handlers.verify,
             request=schemas.REQUESTS[VerifyToken], response=schemas.VerifyAnswer, errors=(503,),
+            action=LOCK_READ,
             summary="Check whether a fencing token is currently valid",
         ),
         Route(
             method="GET", path="/v1/locks", handler=handlers.list_locks, response=schemas.LockPage,
-            query=LIST_QUERY, errors=(409, 503), summary="List held locks in name order",
+            query=LIST_QUERY, errors=(409, 503), action=LOCK_READ,
+            summary="List held locks in name order",
         ),
         Route(
             method="GET", path="/v1/locks:waits", handler=handlers.list_waits,
-            response=schemas.WaitGraph, errors=(409, 503),
+            response=schemas.WaitGraph, errors=(409, 503), action=LOCK_READ,
             summary="Get the wait-for graph: who waits for which lock, and who holds it",
         ),
         Route(
             method="GET", path="/v1/locks:stream", status=101, errors=(400, 503),
             handler=session_handler(lambda connection: LockStream(service, connection)),
+            action=ANY_TOKEN,
             summary="Open a WebSocket for batched msgpack requests: [request_id, op, args]",
         ),
     ]  # fmt: skip

@@ -8,14 +8,18 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 from aiohttp import web
 
 from dss import __version__
+from dss.api.auth import Token
+from dss.api.callers import caller_of
+from dss.api.permissions import ANY_TOKEN
 from dss.api.problem import query_number, result_response
-from dss.api.routes import CALLER, CALLER_ROLE, Route
+from dss.api.routes import Route
 from dss.api.tls_status import NodeTls
 from dss.base.ids import LOCK_GROUP
 from dss.base.limits import LEADERLESS_SHOWN_MAX, TRAFFIC_STEP_MS
@@ -78,13 +82,17 @@ class NodeGroups(msgspec.Struct):
     """
 
 
-class NodeCaller(msgspec.Struct):
+class NodeCaller(msgspec.Struct, omit_defaults=True):
     """The token that was sent with the request."""
 
     name: str
     """The token's name."""
     role: str
     """The token's role: `admin`, `client` or `viewer`."""
+    allow: dict[str, tuple[str, ...]] | None = None
+    """The name prefixes on which the token may perform each action. Absent if it has no scope."""
+    until: datetime | None = None
+    """The time at which the token expires. Absent if it does not."""
 
 
 class NodeTraffic(msgspec.Struct):
@@ -119,6 +127,8 @@ class NodeStatus(msgspec.Struct, kw_only=True, omit_defaults=True):
     """True if the node requires a bearer token."""
     caller: NodeCaller | None = None
     """The caller's token. Absent if the node requires none."""
+    tokens_reload_failed: bool = False
+    """True if the token file is invalid or unreadable, so the node uses its previous tokens."""
     memory: NodeMemory
     """The memory of the node's process."""
     disk: NodeDisk | None
@@ -192,6 +202,7 @@ class NodeReporter:
         nodes: returns the node's settings, with the current list of the cluster's nodes.
         host: None on a cache node, which has no Raft groups.
         readiness: returns None if the node is ready, or else the reason why it is not.
+        tokens_reload_failed: returns True while the node cannot reload its token file.
     """
 
     def __init__(
@@ -202,6 +213,7 @@ class NodeReporter:
         links: Transport,
         host: Host | None,
         readiness: Callable[[], str | None],
+        tokens_reload_failed: Callable[[], bool],
         service: Callable[[], ServiceStatus],
         memory_limit: int | None,
         traffic: Traffic,
@@ -213,6 +225,7 @@ class NodeReporter:
         self._links = links
         self._host = host
         self._readiness = readiness
+        self._tokens_reload_failed = tokens_reload_failed
         self._service = service
         self._memory_limit = memory_limit
         self._traffic = traffic
@@ -238,6 +251,7 @@ class NodeReporter:
             not_ready_reason=reason,
             auth=caller is not None,
             caller=caller,
+            tokens_reload_failed=self._tokens_reload_failed(),
             memory=NodeMemory(resident_bytes(), self._memory_limit),
             disk=NodeDisk(*disk) if disk is not None else None,
             capacity=service.capacity,
@@ -294,11 +308,19 @@ def _peer_lag(led: list[Group]) -> dict[str, int]:
     return lags
 
 
+def _describe(token: Token) -> NodeCaller:
+    allow = None
+    if token.scope is not None:
+        allow = {action: some for action, some in token.scope.prefixes.items() if some}
+    return NodeCaller(token.name, token.role, allow, token.until)
+
+
 def routes(reporter: NodeReporter) -> list[Route]:
     """Return the route that reports a node's status."""
 
     async def status(request: web.Request) -> web.Response:
-        caller = NodeCaller(request[CALLER], request[CALLER_ROLE]) if CALLER in request else None
+        token = caller_of(request).token
+        caller = None if token is None else _describe(token)
         since_ms = query_number(request, "since_ms")
         return result_response(200, await reporter.status(caller, since_ms))
 
@@ -306,6 +328,7 @@ def routes(reporter: NodeReporter) -> list[Route]:
         Route(
             method="GET", path="/v1/node", handler=status, response=NodeStatus,
             query={"since_ms": "Add `traffic` with the samples after this Unix time; 0 for all."},
+            action=ANY_TOKEN,
             summary="Get this node's health: readiness, memory, disk, Raft groups and traffic",
         ),
     ]  # fmt: skip

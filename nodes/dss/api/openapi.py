@@ -20,6 +20,7 @@ import msgspec
 
 from dss import __version__
 from dss.api.auth import GUARDED_PREFIX
+from dss.api.permissions import ANY_TOKEN
 from dss.api.problem import JSON_TYPE, PROBLEM_TYPE
 from dss.api.reference import cache, cluster, locks, queues
 from dss.api.reference.docstrings import describe_schemas
@@ -32,6 +33,7 @@ from dss.api.reference.model import (
     Reply,
 )
 from dss.api.routes import Route
+from dss.topology.tokens import VIEWER
 
 OPERATIONS: Final = locks.OPERATIONS | queues.OPERATIONS | cache.OPERATIONS | cluster.OPERATIONS
 """The description of each operation, by method and path, such as `GET /v1/locks`."""
@@ -153,7 +155,7 @@ def _operation(route: Route, schemas: dict[Any, dict[str, Any]], tokens: bool) -
     operation: dict[str, Any] = {
         "operationId": operation_id(route),
         "summary": route.summary,
-        "description": f"{doc.description} {ADMIN_NOTE}" if route.admin else doc.description,
+        "description": " ".join([doc.description, *_access_notes(route)]),
         "tags": [_tag(route.path)],
     }
     if parameters := _parameters(route):
@@ -172,7 +174,7 @@ def _operation(route: Route, schemas: dict[Any, dict[str, Any]], tokens: bool) -
         errors |= {413, 422}
     if tokens and route.path.startswith(GUARDED_PREFIX):
         operation["security"] = [{"token": []}]
-        errors |= {401, 403} if route.admin or route.writes else {401}
+        errors |= {401} if route.action == ANY_TOKEN and route.role == VIEWER else {401, 403}
     elif route.writes and route.path.startswith(GUARDED_PREFIX):
         errors.add(403)
     responses = operation["responses"] = {}
@@ -187,6 +189,13 @@ def _operation(route: Route, schemas: dict[Any, dict[str, Any]], tokens: bool) -
             "description": (ERRORS | doc.errors).get(status, HTTPStatus(status).phrase),
         }
     return operation
+
+
+def _access_notes(route: Route) -> list[str]:
+    notes = [ADMIN_NOTE] if route.admin else []
+    if route.action not in (None, ANY_TOKEN):
+        notes.append(f"A scoped token needs `{route.action}`.")
+    return notes
 
 
 def _parameters(route: Route) -> list[dict[str, Any]]:

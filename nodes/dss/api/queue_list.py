@@ -7,10 +7,12 @@ from typing import Annotated, ClassVar, Final, Literal
 
 import msgspec
 
+from dss.api.callers import Caller
 from dss.api.queue_schemas import QueueStats
 from dss.base.errors import Invalid
 from dss.base.limits import LIST_ITEMS_MAX, NAME_BYTES_MAX
 from dss.services.queues.service import QueueService
+from dss.topology.scopes import QUEUE_DESCRIBE
 
 _Text = Annotated[str, msgspec.Meta(max_length=NAME_BYTES_MAX)]
 
@@ -64,14 +66,15 @@ class QueuePage(msgspec.Struct):
     """The number of queues whose names start with `prefix`, on all pages."""
 
 
-async def list_queues(service: QueueService, args: ListRequest) -> QueuePage:
+async def list_queues(service: QueueService, args: ListRequest, caller: Caller) -> QueuePage:
     """Return a page of queues. The full statistics are read only for the queues on that page.
 
     In name order, the cursor is the last name of the previous page. In the other orders it is a
     position, because the figures change between requests.
     """
     entries = {one.name: one for one in await service.list_queues()}
-    names = [name for name in entries if name.startswith(args.prefix)]
+    prefixes = caller.prefixes(QUEUE_DESCRIBE, args.prefix)
+    names = [name for name in entries if name.startswith(prefixes)]
     figure = _SORT_FIGURES.get(args.sort)
     if figure is None:
         start = bisect_right(names, args.cursor or "")

@@ -7,6 +7,7 @@ from typing import Annotated
 import msgspec
 from aiohttp import web
 
+from dss.api.callers import caller_of
 from dss.api.problem import path_name, read_json, result_response
 from dss.api.routes import Route
 from dss.base.limits import NAME_BYTES_MAX
@@ -49,7 +50,10 @@ def routes(nodes: QueueNodes) -> list[Route]:
     async def remove(request: web.Request) -> web.Response:
         body = await read_json(request, ChangeQueueNodeRequest)
         node_id = path_name(request, "node_id")
-        return result_response(200, await nodes.remove(node_id, dry_run=body.dry_run))
+        removal = nodes.remove(node_id, dry_run=body.dry_run)
+        if not body.dry_run:
+            removal = caller_of(request).audit_removal(node_id, removal)
+        return result_response(200, await removal)
 
     async def replace(request: web.Request) -> web.Response:
         return result_response(200, await nodes.replace(path_name(request, "node_id")))

@@ -14,6 +14,8 @@ from typing import Any, Final
 import msgspec
 
 from dss.api import queue_browsing as browsing
+from dss.api.audit import MESSAGES_WITHDRAWN
+from dss.api.callers import Caller
 from dss.api.queue_browsing import BodyRenderer, Count, Id, Ids
 from dss.api.queue_schemas import (
     AckRequest,
@@ -110,21 +112,32 @@ class Operation(msgspec.Struct, frozen=True):
     """The request schema and the handler of a queue management operation, such as purge."""
 
     schema: Any
-    run: Callable[[QueueService, str, Any, BodyRenderer], Awaitable[Result]]
+    handler: Callable[[QueueService, str, Any, BodyRenderer], Awaitable[Result]]
+    audit_event: str = ""
+    """The operation's event in the audit log, if it deletes anything."""
+
+    def run(
+        self, service: QueueService, queue: str, args: Any, render: BodyRenderer, caller: Caller
+    ) -> Awaitable[Result]:
+        work = self.handler(service, queue, args, render)
+        if not self.audit_event or not caller.is_audited(self.audit_event):
+            return work
+        fields = {name: value or None for name, value in msgspec.to_builtins(args).items()}
+        return caller.audit_outcome(self.audit_event, work, queue=queue, **fields)
 
 
 OPERATIONS: Final[dict[str, Operation]] = {
     "queue.get": Operation(NoArgs, _get),
-    "queue.delete": Operation(NoArgs, _delete),
+    "queue.delete": Operation(NoArgs, _delete, "queue_deleted"),
     "queue.stats": Operation(NoArgs, _stats),
     "queue.consumers": Operation(NoArgs, _consumers),
-    "withdraw": Operation(WithdrawRequest, _withdraw),
-    "purge": Operation(NoArgs, _purge),
+    "withdraw": Operation(WithdrawRequest, _withdraw, MESSAGES_WITHDRAWN),
+    "purge": Operation(NoArgs, _purge, "queue_purged"),
     "peek": Operation(browsing.PeekRequest, browsing.list_messages),
     "dead.list": Operation(browsing.DeadPageRequest, browsing.list_dead),
     "dead.reasons": Operation(browsing.ReasonsRequest, browsing.list_reasons),
     "dead.redrive": Operation(browsing.RedriveRequest, browsing.redrive),
-    "dead.drop": Operation(browsing.DropDeadRequest, browsing.drop_dead),
+    "dead.drop": Operation(browsing.DropDeadRequest, browsing.drop_dead, "dead_letters_dropped"),
 }
 
 

@@ -15,6 +15,7 @@ import msgspec
 from aiohttp import web
 from msgspec import UNSET, UnsetType
 
+from dss.api.permissions import ANY_TOKEN
 from dss.api.problem import read_query, reject_cursor, result_response
 from dss.api.routes import Route
 from dss.core.ring.ring import LOAD_PERCENT_MAX, VIRTUAL_NODES, fraction, node_points
@@ -115,11 +116,12 @@ def routes(service: QueueService) -> list[Route]:
     return [
         Route(
             method="GET", path="/v1/ring", handler=ring, query=_QUERY, response=RingView,
+            action=ANY_TOKEN,
             summary="List the nodes on the hash ring and their share of the partitions",
         ),
         Route(
             method="GET", path="/v1/partitions", handler=partitions, query=_QUERY,
-            response=PartitionPage,
+            response=PartitionPage, action=ANY_TOKEN,
             summary="List each partition's assigned replicas and its leader",
         ),
     ]  # fmt: skip

@@ -31,7 +31,8 @@ from typing import Any, Final
 
 import msgspec
 
-from dss.api import queue_compact, queue_operations
+from dss.api import permissions, queue_compact, queue_operations
+from dss.api.permissions import ANY_TOKEN
 from dss.api.problem import check_name, field_error
 from dss.api.queue_list import ListRequest, list_queues
 from dss.api.queue_operations import OPERATIONS, SETTLEMENTS, note_settlement
@@ -103,6 +104,7 @@ class QueueStream(StreamDispatcher):
     """Handles the queue requests of one WebSocket connection."""
 
     waiting_op = "receive"
+    permissions = permissions.QUEUES
 
     def __init__(
         self, service: QueueService, sends: SendBatches, connection: StreamConnection
@@ -188,7 +190,7 @@ class QueueStream(StreamDispatcher):
 
     def _list(self, request_id: int, args: ListRequest, size: int) -> bool:
         async def page() -> Result:
-            return 200, await list_queues(self._service, args)
+            return 200, await list_queues(self._service, args, self.connection.caller)
 
         return self._respond_later(request_id, page())
 
@@ -202,7 +204,8 @@ class QueueStream(StreamDispatcher):
             converted = msgspec.convert(args, operation.schema)
         except msgspec.ValidationError as error:
             raise field_error(str(error), f"the args of {op}") from error
-        work = operation.run(self._service, queue, converted, render_stream_body)
+        caller = self.connection.caller
+        work = operation.run(self._service, queue, converted, render_stream_body, caller)
         return self._respond_later(request_id, work)
 
     def _respond_later(self, request_id: int, work: Awaitable[Result]) -> bool:
@@ -390,6 +393,7 @@ def stream_route(service: QueueService) -> Route:
         handler=session_handler(partial(QueueStream, service, SendBatches(service))),
         status=101,
         errors=(400, 503),
+        action=ANY_TOKEN,
         summary="Open a WebSocket that carries msgpack arrays of [request_id, op, args]",
     )
 

@@ -15,7 +15,8 @@ from typing import Any, Final
 import msgspec
 from aiohttp import web
 
-from dss.api import queue_operations, queue_ring
+from dss.api import permissions, queue_operations, queue_ring
+from dss.api.callers import caller_of
 from dss.api.problem import (
     is_disconnected,
     path_name,
@@ -55,11 +56,20 @@ from dss.api.queue_schemas import (
     render_settled,
 )
 from dss.api.queue_stream import stream_route
+from dss.api.queue_stream_schemas import SettingsArgs
 from dss.api.routes import Handler, Route
 from dss.base.client_identity import parse_identity
 from dss.core.queueing.commands import QueueSettings
 from dss.services.queues.consumers import Client, ConsumerList
 from dss.services.queues.service import QueueService
+from dss.topology.scopes import (
+    QUEUE_CREATE,
+    QUEUE_DESCRIBE,
+    QUEUE_MANAGE,
+    QUEUE_PEEK,
+    QUEUE_RECEIVE,
+    QUEUE_SEND,
+)
 
 _LIST_QUERY: Final = {
     "prefix": "List only the queues whose names start with this text",
@@ -101,14 +111,15 @@ class _Handlers:
         self._service = service
 
     async def put(self, request: web.Request) -> web.Response:
-        return await self._set(request, queue_operations.put)
+        return await self._set(request, "queue.put", queue_operations.put)
 
     async def change(self, request: web.Request) -> web.Response:
-        return await self._set(request, queue_operations.change)
+        return await self._set(request, "queue.change", queue_operations.change)
 
-    async def _set(self, request: web.Request, change: Callable[..., Any]) -> web.Response:
+    async def _set(self, request: web.Request, op: str, change: Callable[..., Any]) -> web.Response:
         name = path_name(request)
         fields = await read_json(request, dict[str, Any])
+        caller_of(request).authorize(permissions.QUEUES[op], SettingsArgs(name, fields))
         return result_response(*await change(self._service, name, fields))
 
     def operation(self, op: str) -> Handler:
@@ -126,15 +137,19 @@ class _Handlers:
                 args = read_query(request, operation.schema)
             else:
                 args = await read_json(request, operation.schema)
+            caller = caller_of(request)
+            fields = {"queue": name, **msgspec.structs.asdict(args)}
+            caller.authorize(permissions.QUEUES.get(op), fields)
             return result_response(
-                *await operation.run(self._service, name, args, _render_http_body)
+                *await operation.run(self._service, name, args, _render_http_body, caller)
             )
 
         return handle
 
     async def list_queues(self, request: web.Request) -> web.Response:
-        args = read_query(request, ListRequest)
-        return result_response(200, await list_queues(self._service, args))
+        args, caller = read_query(request, ListRequest), caller_of(request)
+        caller.authorize(permissions.QUEUES["queue.list"], args)
+        return result_response(200, await list_queues(self._service, args, caller))
 
     async def send(self, request: web.Request) -> web.Response:
         name = path_name(request)
@@ -186,65 +201,74 @@ def routes(service: QueueService) -> list[Route]:
         return Route(
             method="POST", path=f"{queue}/{op}", handler=handlers.settlement(op), summary=summary,
             request=SETTLEMENTS[op].schema, response=SettledAnswer, errors=write_errors,
+            action=QUEUE_RECEIVE,
         )  # fmt: skip
 
     return [
         Route(
             method="PUT", path=queue, handler=handlers.put, request=QueueSettings,
             status=201, response=QueueDetail, also={200: QueueDetail}, errors=write_errors,
+            action=QUEUE_MANAGE,
             summary="Create a queue (201) or replace its settings; omitted ones get their "
             "defaults, except `ordered`, `partitions` and `paused`, which keep their values",
         ),
         Route(
             method="PATCH", path=queue, handler=handlers.change, request=QueueSettings,
             status=201, response=QueueDetail, also={200: QueueDetail}, errors=write_errors,
+            action=QUEUE_CREATE,
             summary="Create a queue (201) or update some settings; omitted ones keep their values",
         ),
         Route(
             method="GET", path=queue, handler=handlers.operation("queue.get"),
-            response=QueueDetail, errors=read_errors, summary="Get a queue's settings",
+            response=QueueDetail, errors=read_errors, action=QUEUE_DESCRIBE,
+            summary="Get a queue's settings",
         ),
         Route(
             method="DELETE", path=queue, handler=handlers.operation("queue.delete"),
-            status=204, errors=(404, 503, 504), summary="Delete a queue and its messages",
+            status=204, errors=(404, 503, 504), action=QUEUE_MANAGE,
+            summary="Delete a queue and its messages",
         ),
         Route(
             method="GET", path="/v1/queues", handler=handlers.list_queues,
-            query=_LIST_QUERY, response=QueuePage, errors=(503,),
+            query=_LIST_QUERY, response=QueuePage, errors=(503,), action=QUEUE_DESCRIBE,
             summary="List queues with their message counts, ages and numbers of consumers",
         ),
         Route(
             method="GET", path=f"{queue}/consumers", handler=handlers.operation("queue.consumers"),
-            response=ConsumerList, errors=read_errors,
+            response=ConsumerList, errors=read_errors, action=QUEUE_DESCRIBE,
             summary="List the clients that are receiving from a queue",
         ),
         Route(
             method="GET", path=f"{queue}/stats", handler=handlers.operation("queue.stats"),
-            response=QueueStats, errors=read_errors, summary="Get a queue's message counts",
+            response=QueueStats, errors=read_errors, action=QUEUE_DESCRIBE,
+            summary="Get a queue's message counts",
         ),
         Route(
             method="POST", path=f"{queue}/messages", handler=handlers.send, request=SendRequest,
             status=201, response=SentMessage, also={200: BatchResults}, errors=write_errors,
+            action=QUEUE_SEND,
             summary="Send one message (201) or a batch (200, a result per message)",
         ),
         Route(
             method="GET", path=f"{queue}/messages", handler=handlers.operation("peek"),
-            query=_PEEK_QUERY, response=PeekedMessages, errors=read_errors,
+            query=_PEEK_QUERY, response=PeekedMessages, errors=read_errors, action=QUEUE_PEEK,
             summary="Peek at the oldest or the newest messages without receiving them",
         ),
         Route(
             method="POST", path=f"{queue}/withdraw", handler=handlers.operation("withdraw"),
             request=WithdrawRequest, response=SettledAnswer, errors=write_errors,
+            action=QUEUE_MANAGE,
             summary="Delete the given messages, unless a consumer has leased them",
         ),
         Route(
             method="POST", path=f"{queue}/purge", handler=handlers.operation("purge"),
-            response=Count, errors=write_errors,
+            response=Count, errors=write_errors, action=QUEUE_MANAGE,
             summary="Delete all messages that no consumer has leased",
         ),
         Route(
             method="POST", path=f"{queue}/receive", handler=handlers.receive, waits=True,
             request=ReceiveRequest, response=ReceivedMessages, errors=(404, 429, 503, 504),
+            action=QUEUE_RECEIVE,
             summary="Receive messages and lease them for the visibility timeout; waits up to "
             "wait_ms for the first one",
         ),
@@ -255,22 +279,22 @@ def routes(service: QueueService) -> list[Route]:
         settlement("extend", "Extend the visibility timeout of received messages"),
         Route(
             method="GET", path=f"{queue}/dead", handler=handlers.operation("dead.list"),
-            query=_DEAD_QUERY, response=DeadPage, errors=read_errors,
+            query=_DEAD_QUERY, response=DeadPage, errors=read_errors, action=QUEUE_PEEK,
             summary="List dead letters, oldest first",
         ),
         Route(
             method="GET", path=f"{queue}/dead/reasons", handler=handlers.operation("dead.reasons"),
-            query=_REASONS_QUERY, response=DeadReasons, errors=read_errors,
+            query=_REASONS_QUERY, response=DeadReasons, errors=read_errors, action=QUEUE_PEEK,
             summary="Count the dead letters by cause and reason",
         ),
         Route(
             method="POST", path=f"{queue}/dead/redrive", handler=handlers.operation("dead.redrive"),
-            request=RedriveRequest, response=Count, errors=write_errors,
+            request=RedriveRequest, response=Count, errors=write_errors, action=QUEUE_MANAGE,
             summary="Send dead letters again, to their own queue or to another one",
         ),
         Route(
             method="POST", path=f"{queue}/dead/drop", handler=handlers.operation("dead.drop"),
-            request=DropDeadRequest, response=Count, errors=write_errors,
+            request=DropDeadRequest, response=Count, errors=write_errors, action=QUEUE_MANAGE,
             summary="Delete dead letters",
         ),
         stream_route(service),

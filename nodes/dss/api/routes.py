@@ -3,32 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Any, Final
+from typing import Any
 
 import msgspec
 from aiohttp import web
 
-from dss.base.limits import LABEL_CHARS_MAX
+from dss.topology.tokens import ADMIN, CLIENT, VIEWER
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
-
-CALLER: Final[Any] = web.RequestKey("caller", str) if hasattr(web, "RequestKey") else "caller"
-"""The key under which an aiohttp request stores the name of the caller's token. The entry is absent
-if authentication is disabled. (aiohttp before 3.14 has no typed keys.)
-"""
-CALLER_ROLE: Final[Any] = web.RequestKey("role", str) if hasattr(web, "RequestKey") else "role"
-"""The key under which an aiohttp request stores the role of the caller's token. The entry is absent
-if authentication is disabled.
-"""
-IS_ADMIN: Final[Any] = web.RequestKey("admin", bool) if hasattr(web, "RequestKey") else "admin"
-"""The key under which an aiohttp request stores whether the caller has an admin token. The entry is
-absent if authentication is disabled.
-"""
-
-
-def caller_of(request: web.Request) -> str:
-    """Return who sent a request, for an audit record: the token's name, or else the address."""
-    return str(request.get(CALLER) or request.remote or "unknown")[:LABEL_CHARS_MAX]
 
 
 class Route(msgspec.Struct, frozen=True, kw_only=True):
@@ -56,6 +38,12 @@ class Route(msgspec.Struct, frozen=True, kw_only=True):
     """
     admin: bool = False
     """True if the route requires an admin token when authentication is enabled."""
+    action: str | None = None
+    """The action that a scoped token needs, or ANY_TOKEN. None denies the route to scoped tokens.
+
+    The action is checked for the path parameter `name` or `key`. The handler must authorize names
+    from the query or the body, and must filter listings (see permissions.py).
+    """
     waits: bool = False
     """True if a request can wait for other clients, so that its duration is not a latency."""
     query: dict[str, str] = {}
@@ -67,3 +55,8 @@ class Route(msgspec.Struct, frozen=True, kw_only=True):
     def writes(self) -> bool:
         """True if the route changes state, or opens a WebSocket whose requests can change state."""
         return self.method not in ("GET", "HEAD") or self.path.endswith(":stream")
+
+    @property
+    def role(self) -> str:
+        """The lowest role of a token that may use the route."""
+        return ADMIN if self.admin else CLIENT if self.writes else VIEWER

@@ -12,6 +12,8 @@ Close codes:
 * 1002: a violation of RFC 6455.
 * 1003: a text message.
 * 1007: a message that does not follow this protocol.
+* 1008: the client's token has expired, or was removed or narrowed. Requests without a response may
+  have been executed.
 * 1009: a message larger than STREAM_MESSAGE_BYTES_MAX.
 * 1011: an internal error.
 * 1012: the node is shutting down. Requests without a response may have been executed.
@@ -24,6 +26,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Sequence
+from functools import partial
 from time import perf_counter
 from typing import Any, Final, Protocol, cast
 from weakref import WeakSet
@@ -31,6 +34,7 @@ from weakref import WeakSet
 import msgspec
 from aiohttp import web
 
+from dss.api.callers import Caller, caller_of
 from dss.api.routes import Handler
 from dss.api.websocket_handshake import upgrade
 from dss.base.client_identity import parse_identity
@@ -68,10 +72,12 @@ class StreamSession(Protocol):
         """Clean up after the connection has closed. Called once; later responses are discarded."""
 
 
+POLICY_VIOLATION: Final = 1008
 SERVICE_RESTART: Final = 1012
 INTERNAL_ERROR: Final = 1011
 _SHUTDOWN_REASON: Final = "this node is shutting down"
 _ISOLATED_REASON: Final = "this node is cut off from the other nodes"
+_REVOKED_REASON: Final = "the token has expired, or was removed or narrowed"
 ISOLATION_GRACE_S: Final = 0.1
 """How long a node that is cut off from the cluster lets accepted requests finish. After that, the
 node reports their outcome as unknown. Most requests fail within this time with a definite "not
@@ -104,6 +110,7 @@ class StreamConnection:
         "_submit",
         "_websocket",
         "app",
+        "caller",
         "compact",
         "draining",
         "identity",
@@ -113,8 +120,9 @@ class StreamConnection:
         "wants_hints",
     )
 
-    def __init__(self, app: web.Application, transport: asyncio.Transport) -> None:
+    def __init__(self, app: web.Application, transport: asyncio.Transport, caller: Caller) -> None:
         self.app = app
+        self.caller = caller
         self.transport = transport
         self.identity = ("", "")
         """The id and the name that the client sent in its handshake, each "" if it sent none."""
@@ -328,9 +336,13 @@ def session_handler(create_session: Callable[[StreamConnection], StreamSession])
             raise error
         response = await upgrade(request)
         transport = request.transport
-        if transport is None:  # the client disconnected during the handshake
+        if transport is None or transport.is_closing():  # it closed during the handshake
             return response
-        connection = StreamConnection(request.app, transport)
+        caller = caller_of(request)
+        connection = StreamConnection(request.app, transport, caller)
+        if caller.token is not None:  # app.py removes the entry when this handler returns
+            revoke = partial(connection.close, POLICY_VIOLATION, _REVOKED_REASON)
+            caller.token.connections[transport] = revoke
         connection.compact = request.headers.get(ENCODING_HEADER) == COMPACT_ENCODING
         connection.reads_secrets = SECRETS_HEADER in request.headers
         connection.wants_hints = HINTS_HEADER in request.headers

@@ -11,13 +11,14 @@ import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from functools import cache, partial
-from typing import Any, Final, TypeVar
+from typing import Any, ClassVar, Final, TypeVar
 
 import msgspec
 
+from dss.api.permissions import Permission
 from dss.api.problem import field_error
 from dss.api.stream import StreamConnection
-from dss.base.errors import DssError, Invalid, Overloaded
+from dss.base.errors import DssError, Forbidden, Invalid, Overloaded, Unauthenticated
 from dss.base.limits import STREAM_IN_FLIGHT_BYTES_MAX, STREAM_IN_FLIGHT_MAX
 from dss.core.machine import DECODE_ERRORS
 from dss.observe.logs import log_unexpected
@@ -53,10 +54,17 @@ class StreamDispatcher:
 
     waiting_op = ""
     """The operation whose requests can wait for other clients, and are therefore not timed."""
+    permissions: ClassVar[Mapping[str, Permission]] = {}
+    """What each operation requires of a scoped token. The other operations are denied to it."""
 
     def __init__(self, connection: StreamConnection) -> None:
         self.connection = connection
-        self._ops = {op: (_decoder(schema), handle) for op, (schema, handle) in self.ops().items()}
+        # A token that gains a scope loses its connections, so other tokens never need the check.
+        is_scoped = connection.caller.scope is not None
+        self._ops = {
+            op: (_decoder(schema), partial(self._authorized, op, handle) if is_scoped else handle)
+            for op, (schema, handle) in self.ops().items()
+        }
         self._loop = asyncio.get_running_loop()
         self._sizes: dict[int, int] = {}
         """The encoded size of each request that is waiting for its response, by request id."""
@@ -113,6 +121,17 @@ class StreamDispatcher:
         except DECODE_ERRORS as error:
             raise Invalid(f"the args of {op}: {error}") from error
         return handle(request_id, args, len(raw))
+
+    def _authorized(
+        self, op: str, handle: OpHandler, request_id: int, args: Any, size: int
+    ) -> bool:
+        caller = self.connection.caller
+        try:
+            caller.authorize(self.permissions.get(op), args)
+        except (Forbidden, Unauthenticated) as error:
+            caller.audit_denial(op, error)
+            raise
+        return handle(request_id, args, size)
 
     def finish(self, request_id: int, status: int, body: Any) -> None:
         """Respond to a request that finished after its handler had returned.

@@ -70,14 +70,14 @@ class TooLarge(DssError):
 
 
 class Unauthenticated(DssError):
-    """The bearer token is missing or unknown. Retry with a valid token."""
+    """The bearer token is missing, unknown or expired. Retry with a valid token."""
 
     code = "unauthenticated"
     status = 401
 
 
 class Forbidden(DssError):
-    """The request needs an administrator's token, or came from a web page of another origin."""
+    """The token's role or scope does not allow the request, or a foreign web page sent it."""
 
     code = "forbidden"
     status = 403

@@ -252,6 +252,17 @@ approaches the kernel's limit for an environment variable.
 AUTH_TOKENS_MAX: Final = 100
 """The number of API tokens. To prevent timing attacks, every request is compared with all of them.
 """
+SCOPE_PREFIXES_MAX: Final = 32
+"""The number of name prefixes in a token's `allow`. Each request is compared with all of them."""
+AUDIT_WINDOW_S: Final = 60.0
+AUDIT_LINES_MAX: Final = 100
+"""The audit lines per minute that one token can cause with denials, or with one frequent kind of
+deletion. A flood would otherwise fill the disk and slow down the node.
+"""
+AUDIT_NAMES_MAX: Final = 10
+"""The keys or ids that one audit line lists. A batch can have a thousand."""
+AUDIT_TEXT_CHARS_MAX: Final = 512
+"""The length of a text in an audit line. A denial's reason can quote the client's request."""
 SETTING_FILE_POLL_S: Final = 2.0
 """How often a node checks its setting files, such as tokens and the cluster secret, for changes."""
 PEM_FILE_BYTES_MAX: Final = MIB

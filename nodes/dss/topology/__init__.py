@@ -10,6 +10,7 @@ A node's configuration:
 * `variables.py`: the table of environment variables
 * `config.py`: loads and validates them; `nodes.py` defines the result
 * `peers.py`, `tokens.py`: parsers for peer lists and bearer tokens, built on `jsonlist.py`
+* `scopes.py`: the actions and name prefixes that a token allows
 * `memory_url.py`: the parser for the backing store's URL
 * `envfile.py`, `references.py`: a Compose-compatible `.env` parser, with variable expansion
 * `stack.py`: validates the Compose stack's `.env`

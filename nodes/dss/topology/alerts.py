@@ -382,6 +382,31 @@ ALERTS: Final = (
         operator=True,
     ),
     Alert(
+        name="DssNoValidTokens",
+        expr="dss_auth_tokens == 0",
+        pending_for="0s",
+        severity="critical",
+        summary="{{ $labels.node }} has no valid token and refuses all requests",
+        meaning="The node's token file was emptied or deleted, or all its tokens have expired. "
+        "The node has closed its clients' connections, and keeps replicating.",
+        check="Look at the file named by `AUTH_TOKENS_FILE` on that node, and at the node's clock.",
+        action="Restore the file, or [create a token](tokens.md#creating-tokens). The node "
+        "recovers within two seconds. Do not restart it first, because it does not start with an "
+        "empty file.",
+    ),
+    Alert(
+        name="DssTokensNotReloaded",
+        expr="dss_auth_tokens_reload_failed == 1",
+        pending_for="1m",
+        severity="warning",
+        summary="{{ $labels.node }} cannot reload its token file",
+        meaning="The token file is invalid or unreadable. The node still accepts its previous "
+        "tokens, including any that the last edit was meant to revoke.",
+        check="Search the node's log for `AUTH_TOKENS`. The error has the line and the column.",
+        action="Correct the [file](tokens.md#creating-tokens) before the node restarts, because "
+        "the node does not start with an invalid file.",
+    ),
+    Alert(
         name="DssClusterNotReady",
         expr="dss_operator_cluster_ready == 0",
         pending_for="2m",

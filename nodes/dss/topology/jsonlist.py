@@ -1,7 +1,7 @@
-"""A strict parser for JSON arrays of flat objects that reports the position of every error.
+"""A strict parser for JSON arrays of objects that reports the position of every error.
 
 The standard decoder reports the position of a syntax error, but not of an invalid field. This
-parser handles the array and its objects itself, and uses the standard decoder only for scalars.
+parser handles the array and its objects itself, and uses the standard decoder only for values.
 """
 
 from __future__ import annotations
@@ -13,7 +13,6 @@ from typing import Any, ClassVar, Final
 import msgspec
 
 _SPACE: Final = " \t\r\n"
-_DECODER: Final = json.JSONDecoder()
 _TYPE_NAMES: Final = {"[": "an array", "{": "an object", '"': "a string"}
 
 Fields = dict[str, tuple[Any, int]]
@@ -32,6 +31,20 @@ class _ParseAborted(Exception):
     """Raised internally when a syntax error makes further parsing impossible."""
 
 
+class _DuplicateField(Exception):
+    """Raised internally when a nested object has the same field twice."""
+
+
+def _unique_fields(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    fields = dict(pairs)
+    if len(fields) < len(pairs):
+        raise _DuplicateField
+    return fields
+
+
+_DECODER: Final = json.JSONDecoder(object_pairs_hook=_unique_fields)
+
+
 def show(value: object) -> str:
     """Format a value for an error message: as JSON, on one line, truncated to 60 characters."""
     text = json.dumps(value)
@@ -42,12 +55,16 @@ class ListReader:
     """Base class that parses one JSON array. Subclasses validate and collect its objects.
 
     Attributes:
-        fields: the exact set of field names that every object must have.
+        fields: the names of the fields that every object must have.
+        optional: the names of the other fields that an object may have.
+        nested: the fields whose value may be an array or an object.
         noun: what to call one object in messages, such as `node`.
         secret: if True, messages never quote values from the text.
     """
 
     fields: ClassVar[tuple[str, ...]]
+    optional: ClassVar[tuple[str, ...]] = ()
+    nested: ClassVar[tuple[str, ...]] = ()
     noun: ClassVar[str]
     secret: ClassVar[bool] = False
 
@@ -160,7 +177,7 @@ class ListReader:
                     self.at, f"expected a field name in double quotes, found {self._found()}"
                 )
             name_at = self.at
-            name = self._scalar("a field name")
+            name = self._value("a field name")
             shown = show(name)
             if self._peek() != ":":
                 raise self._stop(
@@ -169,11 +186,12 @@ class ListReader:
             self.at += 1
             self._peek()
             value_at = self.at
-            value = self._scalar(f"a value for {shown}")
+            value = self._value(f"a value for {shown}", nested=name in self.nested)
+            known = self.fields + self.optional
             if name in fields:
                 self.fault(name_at, f"the field {shown} appears twice in the object")
-            elif name not in self.fields:
-                self.fault(name_at, f"unknown field {shown}: expected {', '.join(self.fields)}")
+            elif name not in known:
+                self.fault(name_at, f"unknown field {shown}: expected {', '.join(known)}")
             else:
                 fields[name] = (value, value_at)
             mark = self._peek()
@@ -186,13 +204,13 @@ class ListReader:
             if mark == "}":
                 return fields
 
-    def _scalar(self, expected: str) -> Any:
+    def _value(self, expected: str, *, nested: bool = False) -> Any:
         mark = self._peek()
-        if mark in ("[", "{"):
+        if mark in ("[", "{") and not nested:
             raise self._stop(
                 self.at, f"expected {expected} (a string or a number), found {self._found()}"
             )
-        if mark and mark not in '"-0123456789tfn':
+        if mark and mark not in '[{"-0123456789tfn':
             raise self._stop(self.at, f"expected {expected}, found {self._found()}")
         try:
             value, self.at = _DECODER.raw_decode(self.text, self.at)
@@ -203,9 +221,15 @@ class ListReader:
                 message = "the string that starts here has no closing '\"'"
             elif error.msg.startswith("Invalid control"):
                 message = "a string has a line break or a control character"
+            elif mark in ("[", "{"):
+                message = f"expected {expected}, found invalid JSON: {error.msg.lower()}"
             else:
                 message = f"expected {expected}, found {self._found()}"
             raise self._stop(error.pos, message) from None
+        except _DuplicateField:
+            raise self._stop(self.at, f"expected {expected}, found a field twice") from None
+        except RecursionError:
+            raise self._stop(self.at, f"expected {expected}, found too much nesting") from None
         except ValueError:  # the number exceeds Python's limit on digits
             raise self._stop(
                 self.at, f"expected {expected}, found a number that is too long"

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from datetime import datetime
 from typing import Final
 
 import msgspec
 
 from dss.base.levels import FEATURE_LEVEL
+from dss.topology.scopes import Rule
 
 ROLE_URI: Final = "urn:dss:role:"
 """The prefix of the subject alternative name that limits a certificate to one node role."""
@@ -24,7 +26,7 @@ class NodeSpec(msgspec.Struct, frozen=True):
     peer_port: int
 
 
-class TokenSpec(msgspec.Struct, frozen=True):
+class TokenSpec(msgspec.Struct, frozen=True, omit_defaults=True):
     """An accepted bearer token, identified by the hex SHA-256 digest of its UTF-8 bytes."""
 
     name: str
@@ -34,6 +36,10 @@ class TokenSpec(msgspec.Struct, frozen=True):
     """`admin` may call every route, and `client` all except the admin routes. `viewer` may call
     only those routes of `client` that do not write.
     """
+    allow: tuple[Rule, ...] | None = None
+    """The token's scope. None allows everything that the role allows."""
+    until: datetime | None = None
+    """The time at which the token expires, if any."""
 
 
 class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):

@@ -1,4 +1,4 @@
-"""Parse AUTH_TOKENS, a JSON array of `{name, sha256, role}`.
+"""Parse AUTH_TOKENS, a JSON array of `{name, sha256, role}` with optional `allow` and `until`.
 
 Nodes are configured with each token's SHA-256, never with the token itself. Tokens are long and
 random, so a slow password hash would add no security.
@@ -7,11 +7,15 @@ random, so a slow password hash would add no security.
 from __future__ import annotations
 
 import re
-from typing import Any, Final
+from datetime import datetime
+from typing import Annotated, Any, Final
+
+import msgspec
 
 from dss.base.limits import AUTH_TOKENS_MAX, SETTING_FILE_BYTES_MAX
 from dss.topology.jsonlist import Fault, Fields, ListReader
 from dss.topology.nodes import TokenSpec
+from dss.topology.scopes import Rule, rules_problem
 
 ADMIN: Final = "admin"
 CLIENT: Final = "client"
@@ -19,6 +23,12 @@ VIEWER: Final = "viewer"
 ROLES: Final = (ADMIN, CLIENT, VIEWER)
 _NAME: Final = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._-]{0,62}[A-Za-z0-9])?")
 _SHA256: Final = re.compile(r"[0-9a-f]{64}")
+_EMPTY_LIST: Final = re.compile(r"\s*\[\s*\]\s*")
+_Time = Annotated[datetime, msgspec.Meta(tz=True)]
+
+
+def is_empty_list(text: str) -> bool:
+    return _EMPTY_LIST.fullmatch(text) is not None
 
 
 def parse_tokens(text: str) -> tuple[tuple[TokenSpec, ...], list[Fault]]:
@@ -38,6 +48,8 @@ def parse_tokens(text: str) -> tuple[tuple[TokenSpec, ...], list[Fault]]:
 
 class _TokenReader(ListReader):
     fields = ("name", "sha256", "role")
+    optional = ("allow", "until")
+    nested = ("allow",)
     noun = "token"
     secret = True
 
@@ -46,7 +58,7 @@ class _TokenReader(ListReader):
         self.tokens: list[TokenSpec] = []
 
     def accept(self, fields: Fields) -> None:
-        token = TokenSpec(**{name: fields[name][0] for name in self.fields})
+        token = msgspec.convert({name: value for name, (value, _) in fields.items()}, TokenSpec)
         for other in self.tokens:
             if other.name == token.name:
                 self.fault(fields["name"][1], f'the name "{token.name}" appears twice')
@@ -57,7 +69,10 @@ class _TokenReader(ListReader):
         self.tokens.append(token)
 
     def check(self, name: str, value: Any, at: int) -> None:
-        if not isinstance(value, str):
+        if name == "allow":
+            if problem := _allow_problem(value):
+                self.fault(at, f'"allow": {problem}')
+        elif not isinstance(value, str):
             self.fault(at, f'"{name}" must be a string')
         elif name == "name" and not _NAME.fullmatch(value):
             self.fault(at, '"name" must be 1 to 64 characters of a-z, A-Z, 0-9 and . _ -')
@@ -70,3 +85,21 @@ class _TokenReader(ListReader):
             )
         elif name == "role" and value not in ROLES:
             self.fault(at, f'"role" must be {ADMIN}, {CLIENT} or {VIEWER}')
+        elif name == "until" and parse_time(value) is None:
+            self.fault(at, '"until" must be a time with a time zone, such as 2030-01-31T00:00:00Z')
+
+
+def parse_time(text: str) -> datetime | None:
+    """Parse an RFC 3339 time. Return None if it is malformed or has no time zone."""
+    try:
+        time: datetime = msgspec.convert(text, _Time)
+    except (msgspec.ValidationError, UnicodeEncodeError):
+        return None
+    return time
+
+
+def _allow_problem(value: Any) -> str | None:
+    try:
+        return rules_problem(msgspec.convert(value, tuple[Rule, ...]))
+    except (msgspec.ValidationError, UnicodeEncodeError):
+        return 'expected rules such as [{"actions": ["queue.send"], "prefixes": ["team-a/"]}]'

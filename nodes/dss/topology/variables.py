@@ -267,8 +267,9 @@ VARIABLES: Final[tuple[Variable, ...]] = (
         parse=None, expected="a JSON array of 1 to 100 {name, sha256, role}", example="[{"
         '"name": "ops", "sha256": "<hex SHA-256 of the token>", "role": "admin"}]',
         description="The bearer tokens that may call /v1, each as its SHA-256 and a role (admin, "
-        "client or viewer). If unset, authentication is disabled. AUTH_TOKENS_FILE is checked "
-        "every 2 s, so tokens can be added and revoked without a restart.",
+        "client or viewer), and optionally a scope (allow) and an expiry time (until). If unset, "
+        "authentication is disabled. AUTH_TOKENS_FILE is checked every 2 s, so tokens can be "
+        "added and revoked without a restart.",
     ),
     Variable(
         name="ALLOWED_HOSTS", field="allowed_hosts", scope="cluster", default="",

@@ -15,7 +15,8 @@ from aiohttp import ClientSession, WSServerHandshakeError, web
 from waiting import run
 
 from dss.api.app import build_app, serve
-from dss.api.auth import Guard
+from dss.api.auth import Guard, authorize
+from dss.api.permissions import ANY_TOKEN
 from dss.api.problem import result_response
 from dss.api.reference.catalog import routes_by_role
 from dss.api.routes import Route
@@ -37,7 +38,7 @@ async def plain(request: web.Request) -> web.Response:
 
 
 ROUTES = [
-    Route(method="GET", path="/v1/locks/{name}", handler=plain, summary="Look"),
+    Route(method="GET", path="/v1/locks/{name}", handler=plain, summary="Look", action=ANY_TOKEN),
     Route(method="POST", path="/v1/raft/backoff", handler=plain, summary="Admin", admin=True),
     Route(
         method="GET", path="/v1/locks:stream", summary="Stream", status=101,
@@ -177,10 +178,10 @@ def test_openapi__documents_which_routes_need_which_token() -> None:
 def test_errors__name_the_token_and_never_contain_its_secret() -> None:
     guard = Guard(TOKENS)
     with pytest.raises(Forbidden, match="'app'") as forbidden:
-        guard.check("Bearer client-token", admin=True)
+        authorize(guard.authenticate("Bearer client-token"), None, None, "admin")
     assert "client-token" not in forbidden.value.message
     with pytest.raises(Unauthenticated) as unknown:
-        guard.check("Bearer some-secret-token", admin=False)
+        guard.authenticate("Bearer some-secret-token")
     assert "some-secret" not in unknown.value.message
 
 

@@ -13,7 +13,9 @@ from cache_streams import Setting, run_with_cache_streams
 from raw_stream import RawStream
 from waiting import until
 
+from dss.api.audit import AuditLog
 from dss.api.cache_stream import PATH, CacheStream
+from dss.api.callers import Caller
 from dss.base import limits
 from dss.base.errors import TooLarge
 from dss.base.limits import STREAM_MESSAGE_BYTES_MAX, VALUE_BYTES_MAX
@@ -145,6 +147,7 @@ class FakeConnection:
     """The part of a StreamConnection that StreamDispatcher uses."""
 
     def __init__(self) -> None:
+        self.caller = Caller(None, "127.0.0.1", AuditLog())
         self.pending: list[Any] = []
         self.frames: list[list[Any]] = []
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -18,7 +19,7 @@ class NoOps(StreamDispatcher):
 
 def test_deeply_nested_message__is_invalid() -> None:
     async def main() -> None:
-        connection: Any = None
+        connection = Mock()
         with pytest.raises(Invalid, match=r"a message must be \[\[request_id, op, args\]"):
             NoOps(connection).submit(b"\x91\x93\x01\xa1x" + 100_000 * b"\x91" + b"\x00")
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from datetime import UTC, datetime
 from hashlib import sha256
 from pathlib import Path
 
@@ -12,6 +13,7 @@ from config_examples import good
 from dss.base.errors import ConfigProblem
 from dss.topology.config import check, load_node_config, parse_watched
 from dss.topology.nodes import TokenSpec
+from dss.topology.scopes import Rule
 from dss.topology.tokens import parse_tokens
 
 DIGEST = sha256(b"correct horse").hexdigest()
@@ -29,7 +31,38 @@ def test_good_list__all_tokens_in_order() -> None:
     assert tokens == (TokenSpec("ops", DIGEST, "admin"), TokenSpec("app", other, "client"))
 
 
+RULE = {"actions": ["queue.send"], "prefixes": ["a/"]}
+
+
+def scoped(**changes: object) -> str:
+    return json.dumps([entry(allow=[RULE, RULE | changes])])
+
+
+def test_scope_and_expiry__are_parsed() -> None:
+    [token], faults = parse_tokens(
+        json.dumps([entry(allow=[RULE], until="2030-01-01T01:00:00+01:00")])
+    )
+    assert not faults
+    assert token.allow == (Rule(("queue.send",), ("a/",)),)
+    assert token.until == datetime(2030, 1, 1, tzinfo=UTC)
+
+
 BAD = [
+    (json.dumps([entry(allow=[])]), 1, None, '"allow": expected at least one rule'),
+    (json.dumps([entry(allow=None)]), 1, None, '"allow": expected rules such as'),
+    (scoped(prefix="a/"), 1, None, '"allow": expected rules such as'),
+    (scoped(prefixes="a/"), 1, None, '"allow": expected rules such as'),
+    (scoped(prefixes=[]), 1, None, '"allow": rule 2 has no prefix'),
+    (scoped(prefixes=["a/*"]), 1, None, '"allow": rule 2 has a prefix that ends in "*"'),
+    (scoped(prefixes=["\0tag:"]), 1, None, '"allow": rule 2 has a prefix that is not printable'),
+    (scoped(prefixes=["\ud800"]), 1, None, '"allow": '),
+    (scoped(prefixes=32 * ["a"]), 1, None, '"allow": expected at most 32 prefixes'),
+    (scoped(actions=["send"]), 1, None, '"allow": rule 2 has an unknown action'),
+    ('[{"allow": [{"a": 1, "a": 2}]}]', 1, 12, 'expected a value for "allow", found a field twice'),
+    ('[{"allow":\n [{"a" 1}]}]', 2, 8, 'expected a value for "allow", found invalid JSON'),
+    ('[{"allow": ' + 60_000 * "[", 1, None, 'expected a value for "allow", found '),
+    (json.dumps([entry(until="2030-01-01T00:00:00")]), 1, None, '"until" must be a time with'),
+    (json.dumps([entry(until=1893456000)]), 1, None, '"until" must be a string'),
     ("{}", 1, 1, "expected a JSON array of tokens, starting with '[', found an object"),
     ("[]", 1, 1, "the list is empty, so no client could log in: expected at least one token"),
     (json.dumps([entry(role="root")]), 1, None, '"role" must be admin, client or viewer'),

@@ -62,9 +62,9 @@ PATH_PARAMETERS: Final = {
 
 ERRORS: Final = {
     400: "The request is not a valid WebSocket handshake.",
-    401: "`unauthenticated`: the bearer token is missing or unknown.",
-    403: "`forbidden`: the token's role does not allow the operation or, in a cluster without "
-    "tokens, a web page of another origin sent the request.",
+    401: "`unauthenticated`: the bearer token is missing, unknown or expired.",
+    403: "`forbidden`: the token's role or scope does not allow the operation or, in a cluster "
+    "without tokens, a web page of another origin sent the request.",
     404: "The request names something that does not exist. The code `unknown_route` means that the "
     "path is wrong, for example because a slash in a name is not encoded.",
     409: "The current state does not allow the operation. `code` names the rule.",

@@ -25,6 +25,7 @@ from dss.base.limits import (
     LOCKS_PER_ACQUIRE_MAX,
     NAME_BYTES_MAX,
     PRIORITY_MAX,
+    SCOPE_PREFIXES_MAX,
     SEMAPHORE_PERMITS_MAX,
     SESSION_TTL_MS_DEFAULT,
     SESSION_TTL_MS_MAX,
@@ -42,6 +43,9 @@ Label = Annotated[str, Meta(max_length=LABEL_CHARS_MAX)]
 LockName = Annotated[str, Meta(min_length=1, max_length=NAME_BYTES_MAX)]
 LockNames = Annotated[list[LockName], Meta(min_length=1, max_length=LOCKS_PER_ACQUIRE_MAX)]
 Prefix = Annotated[str, Meta(max_length=NAME_BYTES_MAX)]
+Within = Annotated[tuple[Prefix, ...], Meta(max_length=SCOPE_PREFIXES_MAX)]
+"""The prefixes of the lock names that a read may reveal. A node sets them for a scoped token."""
+EVERY_NAME: Final = ("",)
 TtlMs = Annotated[int, Meta(ge=SESSION_TTL_MS_MIN, le=SESSION_TTL_MS_MAX)]
 WaitMs = Annotated[int, Meta(ge=0, le=WAIT_MS_MAX)]
 ConfirmMs = Annotated[int, Meta(ge=0, le=CONFIRM_MS_MAX)]
@@ -289,7 +293,7 @@ class GetLock(_Command, frozen=True):
 
 
 class ExplainLock(GetLock, frozen=True):
-    pass
+    within: Within = EVERY_NAME
 
 
 class LockHistory(GetLock, frozen=True):
@@ -312,10 +316,13 @@ class ListLocks(_Command, frozen=True):
     cursor: Annotated[str, Meta(max_length=2 * NAME_BYTES_MAX)] = ""
     waiting: bool = False
     """True to list only the locks that have waiters."""
+    within: Within = EVERY_NAME
 
 
 class ListWaits(_Command, frozen=True):
     """List who waits for whom: the edges of the wait-for graph."""
+
+    within: Within = EVERY_NAME
 
 
 class GetSession(_Command, frozen=True):
@@ -334,6 +341,7 @@ class FollowEvents(_Command, frozen=True):
     prefix: Prefix = ""
     since: Count | None = None
     """The number of the last event that the client has seen, or None for new events only."""
+    within: Within = EVERY_NAME
 
 
 class UnfollowEvents(_Command, frozen=True):

@@ -20,6 +20,7 @@ from dss.base.limits import (
     WAIT_EDGES_STEPS_MAX,
     WAITERS_SHOWN_MAX,
 )
+from dss.core.locks.commands import EVERY_NAME
 from dss.core.locks.rejections import format_duration, format_lock_names, ordinal
 from dss.core.locks.state import Lock, LockState, format_label
 from dss.core.locks.wait_graph import Agent, blockers
@@ -85,12 +86,19 @@ def list_held(
 
 
 def list_in_steps(
-    state: LockState, prefix: str, limit: int, cursor: str, log_ms: int, waiting: bool = False
+    state: LockState,
+    prefix: str,
+    limit: int,
+    cursor: str,
+    log_ms: int,
+    waiting: bool = False,
+    within: tuple[str, ...] = EVERY_NAME,
 ) -> Iterator[dict[str, Any] | None]:
     """Compute the same page as `list_held` incrementally, yielding None until the page is ready.
 
     Each step does a bounded amount of work, and the state may change between steps. A lock that is
     held throughout the scan is never missed. With `waiting`, only locks with waiters are listed.
+    A name must start with `prefix`, and also with one of `within`.
     """
     is_listed = state.is_contended if waiting else state.is_held
     names = list(state.lock_names())
@@ -104,6 +112,7 @@ def list_in_steps(
             if name > cursor
             and name.startswith(prefix)
             and not (upper_bound and name > upper_bound)
+            and name.startswith(within)
             and is_listed(name)
         ]
         if len(found) > 4 * limit:
@@ -135,11 +144,13 @@ def list_in_steps(
     yield {"items": items, "next": found[limit - 1] if len(found) > limit else None}
 
 
-def wait_edges(state: LockState, log_ms: int) -> dict[str, Any]:
+def wait_edges(
+    state: LockState, log_ms: int, within: tuple[str, ...] = EVERY_NAME
+) -> dict[str, Any]:
     """Return `{edges, truncated}`, with an edge from each waiter to each holder of its locks.
 
     One lock contributes at most WAITERS_SHOWN_MAX edges, to leave room for the others. Only the
-    oldest WAIT_EDGES_STEPS_MAX waits are considered.
+    oldest WAIT_EDGES_STEPS_MAX waits are considered. A lock's name must start with one of `within`.
     """
 
     @cache
@@ -152,6 +163,8 @@ def wait_edges(state: LockState, log_ms: int) -> dict[str, Any]:
     truncated = False
     waits = ((waiter, name) for waiter in state.all_waiters() for name in waiter.names)
     for waiter, name in islice(waits, WAIT_EDGES_STEPS_MAX):
+        if not name.startswith(within):
+            continue
         lock, agent = state.find_lock(name), (waiter.session, waiter.owner)
         assert lock is not None
         assert lock.waiters is not None
@@ -252,10 +265,13 @@ def history(state: LockState, name: str, log_ms: int) -> dict[str, Any]:
     return {"name": name, "items": items}
 
 
-def explain(state: LockState, name: str, log_ms: int) -> dict[str, Any]:
+def explain(
+    state: LockState, name: str, log_ms: int, within: tuple[str, ...] = EVERY_NAME
+) -> dict[str, Any]:
     """Describe a lock like `describe`, and add what blocks each waiter and holder.
 
     Waiters get `blocked_by`, holders get `waits_for`, and `summary` has human-readable lines.
+    Other locks are named only if they start with one of `within`.
     """
     found = describe(state, name, log_ms)
     lock = state.find_lock(name)
@@ -265,7 +281,9 @@ def explain(state: LockState, name: str, log_ms: int) -> dict[str, Any]:
     for shown, hold in zip(found["holders"], lock.holders.values(), strict=False):
         session = state.find_session(hold.session)
         waits = session.waits.get(hold.owner, {}) if session is not None else {}
-        shown["waits_for"] = list(islice(waits, WAITERS_SHOWN_MAX))
+        shown["waits_for"] = [
+            each for each in islice(waits, WAITERS_SHOWN_MAX) if each.startswith(within)
+        ]
         line = (
             f"held {lock.mode} by {shown['label']} for {format_duration(shown['held_ms'])} "
             f"(token {hold.token})"

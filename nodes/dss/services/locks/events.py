@@ -14,6 +14,7 @@ from dss.base.errors import NoQuorum, Overloaded
 from dss.base.ids import LOCK_GROUP
 from dss.base.limits import EVENT_STREAMS_MAX, STREAM_WATCHES_MAX
 from dss.base.session_ids import displayed_owner
+from dss.core.locks.commands import EVERY_NAME
 from dss.core.locks.history import Hold
 from dss.core.locks.journal import WAITING, JournalEvent, Loss
 from dss.core.locks.machine import LockMachine
@@ -190,13 +191,15 @@ class LockEvents:
         machine = lock_machine(self._consensus)
         return machine.journal.newest if machine is not None else 0
 
-    def since(self, number: int, prefix: str) -> tuple[int, list[dict[str, Any]]]:
+    def since(
+        self, number: int, prefix: str, within: tuple[str, ...] = EVERY_NAME
+    ) -> tuple[int, list[dict[str, Any]]]:
         """Return the next batch of events after event `number`.
 
         Returns:
             The number of the last event scanned, and the events whose lock name starts with
-            `prefix`. A `gap` event replaces events that this node no longer retains; the client
-            must then re-read the locks.
+            `prefix` and with one of `within`. A `gap` event replaces events that this node no
+            longer retains; the client must then re-read the locks.
         """
         machine = lock_machine(self._consensus)
         if machine is None:
@@ -213,12 +216,12 @@ class LockEvents:
         batch = journal.since(number, EVENTS_PER_BATCH)
         for index, entry in enumerate(batch, start=number + 1):
             event = render_event(index, entry, log_ms)
-            if event["name"].startswith(prefix):
+            if event["name"].startswith(prefix) and event["name"].startswith(within):
                 found.append(event)
         return number + len(batch), found
 
     async def follow(
-        self, number: int, prefix: str, quiet_s: float
+        self, number: int, prefix: str, within: tuple[str, ...], quiet_s: float
     ) -> AsyncGenerator[tuple[int, list[dict[str, Any]]], None]:
         """Yield batches of the lock events that follow event `number`, as they occur.
 
@@ -230,7 +233,7 @@ class LockEvents:
         quiet_until = loop.time() + quiet_s
         while not self.stopped:
             before = number
-            number, found = self.since(number, prefix)
+            number, found = self.since(number, prefix, within)
             if found:
                 yield number, found
                 quiet_until = loop.time() + quiet_s

@@ -19,6 +19,7 @@ from dss.base.limits import FORWARDED_READ_RETRY_MS
 from dss.base.session_ids import short_id
 from dss.core.locks.commands import (
     CLIENT_CODEC,
+    EVERY_NAME,
     READ_OPS,
     ExplainLock,
     GetLock,
@@ -31,7 +32,7 @@ from dss.core.locks.commands import (
 )
 from dss.core.locks.machine import LockMachine
 from dss.core.locks.rejections import session_expired
-from dss.core.locks.views import list_in_steps, wait_edges
+from dss.core.locks.views import explain, list_in_steps, wait_edges
 from dss.core.machine import Result, join_items
 from dss.engine.ports import Consensus
 from dss.services.locks.cursors import decode_cursor, encode_cursor
@@ -173,9 +174,11 @@ class LockReads:
 
     async def _list(self, machine: LockMachine, read: ListLocks, log_ms: int) -> dict[str, Any]:
         clock = asyncio.get_running_loop().time
-        after = _resolve_cursor(machine, read.cursor)
+        after = _resolve_cursor(machine, read.cursor, read.within)
         async with self._scan_mutex:  # concurrent scans would each take a slice per loop pass
-            steps = list_in_steps(machine, read.prefix, read.limit, after, log_ms, read.waiting)
+            steps = list_in_steps(
+                machine, read.prefix, read.limit, after, log_ms, read.waiting, read.within
+            )
             slice_end = clock() + TIME_SLICE_S
             while True:
                 page = next(steps)
@@ -215,6 +218,8 @@ class LockReads:
 
 def _needs_newer_leader(read: Read) -> bool:
     """Return True if the releases up to feature level 3 do not support `read`."""
+    if getattr(read, "within", EVERY_NAME) is not EVERY_NAME:
+        return True
     return isinstance(read, ListWaits) or (isinstance(read, ListLocks) and read.waiting)
 
 
@@ -228,9 +233,9 @@ def _older_leader(leader: str) -> Conflict:
 
 def _execute_read(machine: LockMachine, read: Read, log_ms: int) -> Result:
     if isinstance(read, ListWaits):
-        return 200, wait_edges(machine, log_ms)
+        return 200, wait_edges(machine, log_ms, read.within)
     if isinstance(read, ExplainLock):
-        return 200, machine.explain(read.name, log_ms)
+        return 200, explain(machine, read.name, log_ms, read.within)
     if isinstance(read, LockHistory):
         return 200, machine.history(read.name, log_ms)
     if isinstance(read, GetLock):
@@ -247,7 +252,7 @@ def _execute_read(machine: LockMachine, read: Read, log_ms: int) -> Result:
     return 200, session
 
 
-def _resolve_cursor(machine: LockMachine, cursor: str) -> str:
+def _resolve_cursor(machine: LockMachine, cursor: str, within: tuple[str, ...] = EVERY_NAME) -> str:
     """Return the lock name after which the requested page starts.
 
     Raises:
@@ -256,7 +261,8 @@ def _resolve_cursor(machine: LockMachine, cursor: str) -> str:
     if not cursor or machine.level < CHECKED_CURSORS_LEVEL:
         return cursor
     name = decode_cursor(cursor)
-    if name is None and machine.find_lock(cursor) is None:
+    # The error must not reveal whether a lock outside the caller's scope exists.
+    if name is None and (not cursor.startswith(within) or machine.find_lock(cursor) is None):
         raise Invalid(
             f"cursor {cursor[:40]!r} is not the `next` of a page: begin again without a cursor"
         )

@@ -158,10 +158,18 @@ class LockService:
 
     # --- streams ------------------------------------------------------------------------
 
-    def submit_stream(self, sink: LockSink, payload: bytes) -> None:
+    def submit_stream(
+        self,
+        sink: LockSink,
+        payload: bytes,
+        decode: Callable[[str, msgspec.Raw], Any] = CLIENT_CODEC.decode_args,
+    ) -> None:
         """Process one WebSocket message: a msgpack array of `[request_id, op, args]` requests.
 
         If every request is a valid write, the client's bytes are proposed without re-encoding.
+
+        Args:
+            decode: returns the command for an op and its args, or raises DssError to refuse it.
 
         Raises:
             Invalid: the message is malformed or has unusable request ids. The caller must close the
@@ -173,11 +181,10 @@ class LockService:
         request_ids: list[int] = []
         commands: list[Write] = []
         reads: list[tuple[int, Read]] = []
-        decode = CLIENT_CODEC.decode_args
         for request_id, op, args in triples if untouched else triples[:admitted]:
             try:
                 command = decode(op, args)
-            except Invalid as error:
+            except DssError as error:
                 sink.respond(request_id, error.status, error.body())
                 untouched = False
                 continue

@@ -74,7 +74,7 @@ class Subscriptions:
             raise Overloaded(f"{STREAM_EVENTS_MAX} subscriptions are open on this stream: stop one")
         self._events.open_stream()
         index = self._events.newest if command.since is None else command.since
-        work = self._stream_events(sink, number, command.prefix, index)
+        work = self._stream_events(sink, number, command, index)
         task = asyncio.create_task(work, name="dss-lock-subscription")
         task.add_done_callback(lambda _: self._on_done(sink, number, task))
         self._tasks.setdefault(sink, tasks)[number] = task
@@ -99,9 +99,12 @@ class Subscriptions:
             if not tasks:
                 del self._tasks[sink]
 
-    async def _stream_events(self, sink: Subscriber, number: int, prefix: str, index: int) -> None:
+    async def _stream_events(
+        self, sink: Subscriber, number: int, command: FollowEvents, index: int
+    ) -> None:
+        events = self._events.follow(index, command.prefix, command.within, EVENTS_COMMENT_S)
         try:
-            async with aclosing(self._events.follow(index, prefix, EVENTS_COMMENT_S)) as batches:
+            async with aclosing(events) as batches:
                 async for index, found in batches:
                     _push(sink, number, index, "events", events=found)
                     await asyncio.sleep(0)  # a lagging client must not block the event loop

@@ -1,0 +1,95 @@
+"""The audit log: one line for each deletion, purge, force-release and denied request.
+
+The lines go to the node's log under the logger `dss.audit`, whatever LOG_LEVEL is. They name the
+caller's token, and never contain its value.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter
+from collections.abc import Awaitable
+from typing import Any, Final
+
+from dss.base.errors import DssError
+from dss.base.limits import AUDIT_LINES_MAX, AUDIT_NAMES_MAX, AUDIT_TEXT_CHARS_MAX, AUDIT_WINDOW_S
+from dss.core.machine import Result
+from dss.observe.logs import event
+
+ACCESS_DENIED: Final = "access_denied"
+CACHE_KEYS_DELETED: Final = "cache_keys_deleted"
+CACHE_TAGS_INVALIDATED: Final = "cache_tags_invalidated"
+MESSAGES_WITHDRAWN: Final = "messages_withdrawn"
+RATE_LIMITED: Final = frozenset(
+    (ACCESS_DENIED, CACHE_KEYS_DELETED, CACHE_TAGS_INVALIDATED, MESSAGES_WITHDRAWN)
+)
+"""The events that an application or a stranger can cause thousands of times per second."""
+
+_log = logging.getLogger("dss.audit")
+_log.setLevel(logging.INFO)
+
+
+class AuditLog:
+    """Writes a node's audit lines, and limits the rate of the frequent ones.
+
+    Each token has its own limit for each event, so a flood cannot hide the lines of another token.
+    """
+
+    def __init__(self) -> None:
+        self._counts: Counter[tuple[str, str]] = Counter()
+        """The number of rate-limited events in the current window, by event and token name."""
+        self._window: asyncio.TimerHandle | None = None
+
+    def admit(self, name: str, token_name: str) -> bool:
+        """Count an event, and return True if it gets a line of its own.
+
+        Args:
+            token_name: "" if the caller has no known token.
+        """
+        if name not in RATE_LIMITED:
+            return True
+        if self._window is None:
+            self._window = asyncio.get_running_loop().call_later(AUDIT_WINDOW_S, self.end_window)
+        count = self._counts[name, token_name] = self._counts[name, token_name] + 1
+        return count <= AUDIT_LINES_MAX
+
+    def end_window(self) -> None:
+        """Log how many events got no line of their own, and reset the limits."""
+        if self._window is not None:
+            self._window.cancel()
+        counts, self._counts, self._window = self._counts, Counter(), None
+        for (name, token_name), count in counts.items():
+            if count > AUDIT_LINES_MAX:
+                omitted = count - AUDIT_LINES_MAX
+                write("lines_suppressed", by=token_name or None, kind=name, count=omitted)
+
+
+def write(name: str, /, **fields: Any) -> None:
+    """Write one audit line. Fields that are None are omitted, and long ones are shortened."""
+    event(_log, name, **{key: _short(value) for key, value in fields.items() if value is not None})
+
+
+async def write_outcome(name: str, work: Awaitable[Result], /, **fields: Any) -> Result:
+    """Await an operation, and write an audit line with its status.
+
+    A failure is logged too, because a failed purge or a 504 may still have deleted data.
+    """
+    status, body = DssError.status, None
+    try:
+        status, body = await work
+    except DssError as error:
+        status = error.status
+        raise
+    finally:
+        count = getattr(body, "count", getattr(body, "deleted", None))
+        write(name, **fields, status=status, deleted=count)
+    return status, body
+
+
+def _short(value: Any) -> Any:
+    if isinstance(value, str) and len(value) > AUDIT_TEXT_CHARS_MAX:
+        return value[:AUDIT_TEXT_CHARS_MAX] + "…"
+    if isinstance(value, list) and len(value) > AUDIT_NAMES_MAX:
+        return [*value[:AUDIT_NAMES_MAX], f"… and {len(value) - AUDIT_NAMES_MAX} more"]
+    return value
