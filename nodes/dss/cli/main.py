@@ -49,6 +49,7 @@ from dss.cli.options import (
     seconds,
 )
 from dss.cli.queue_options import add_queue
+from dss.cli.tokens import add_tokens
 
 if TYPE_CHECKING:
     from dss.cli.options import Commands
@@ -231,6 +232,7 @@ def build_parser() -> argparse.ArgumentParser:
     _add_node(commands)
     _add_config(commands)
     _add_certs(commands)
+    add_tokens(commands)
     _add_doctor(commands)
     _add_members(commands)
     _add_partitions(commands)
