@@ -8,7 +8,7 @@ from hashlib import sha256
 
 import pytest
 from cluster_process import Cluster
-from console_page import TOKENS, Console
+from console_page import SCOPED_TOKEN, TOKENS, Console
 
 from dss.client.sync import connect
 
@@ -31,6 +31,9 @@ def cluster(tmp_path_factory):
         {"name": f"{role}-1", "role": role, "sha256": sha256(token.encode()).hexdigest()}
         for role, token in TOKENS.items()
     ]
+    allow = [{"actions": ["queue.send", "cache.write"], "prefixes": ["team/"]}]
+    digest = sha256(SCOPED_TOKEN.encode()).hexdigest()
+    tokens.append({"name": "team", "role": "client", "sha256": digest, "allow": allow})
     (folder / "tokens.json").write_text(json.dumps(tokens))
     env = {"AUTH_TOKENS_FILE": str(folder / "tokens.json"), "DSS_TOKEN": TOKENS["admin"]}
     started = Cluster(folder / "data", env=env)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 TOKENS = {role: f"{role}-0123456789abcdef0123456789" for role in ("viewer", "client", "admin")}
+SCOPED_TOKEN = "scoped-0123456789abcdef0123456789"
 HTML = "<img src=x onerror=alert(1)>&amp;\"'#?%"
 
 

@@ -11,7 +11,7 @@ from urllib.parse import quote
 
 import pytest
 from cluster_process import Cluster, dss, request
-from console_page import HTML, TOKENS, expect
+from console_page import HTML, SCOPED_TOKEN, TOKENS, expect
 from waiting import wait_until
 
 pytestmark = pytest.mark.ui
@@ -210,6 +210,27 @@ def test_roles__enable_only_the_actions_that_the_nodes_allow(console, client, ro
     url = f"{console.url}/ui/api/roles/queue/v1/queues/roles/purge"
     reply = request("POST", url, headers={"Authorization": f"Bearer {TOKENS[role]}"})
     assert reply.status == (403 if role == "viewer" else 200)
+
+
+def test_scoped_token__sees_only_its_names_and_actions(console, client, cluster):
+    for name in ("team/a", "rival/a"):
+        client.queue(name).create()
+        client.cache.set(name, 1)
+    page = console.open("", None)
+    console.sign_in(SCOPED_TOKEN)
+    expect(page.get_by_text("Limited to team/…")).to_be_visible()
+    expect(console.card("Nodes").get_by_text("Ready", exact=True)).to_have_count(8)
+    for section in ("cache", "queues"):
+        console.open(section, None)
+        expect(page.get_by_role("link", name="team/a")).to_be_visible()
+        assert "rival" not in page.content()
+    console.open("queues/team%2Fa", None)
+    expect(console.button("Send")).to_be_enabled()
+    expect(console.button("Purge")).to_be_disabled()
+    console.open("cache/rival%2Fa", None)
+    expect(console.card("Value")).to_contain_text("does not allow cache.read")
+    expect(console.button("Delete")).to_be_disabled()
+    assert "by=team" not in (cluster.data_dir / "logs/lock-1.log").read_text()
 
 
 @pytest.mark.smoke

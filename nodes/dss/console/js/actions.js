@@ -1,7 +1,7 @@
 // Buttons that change the cluster: their permission check, confirmation dialog and result message.
 
 import { events } from "./api.js";
-import { ClusterContext } from "./cluster.js";
+import { ClusterContext, useScope } from "./cluster.js";
 import { sentence } from "./format.js";
 import { html, useContext, useEffect, useRef, useState } from "./preact.js";
 
@@ -15,11 +15,13 @@ const emit = (type, detail) => requests.dispatchEvent(new CustomEvent(type, { de
  *
  * With `confirm: {title, text, fields}`, a dialog asks first. The dialog keeps the `run` from the
  * moment of the click, so live updates cannot change what the user confirms. `needs` is the lowest
- * token role that may use the action.
+ * token role that may use the action. `scope` is the `[action, name]` that a scoped token needs.
  */
-export function Action({ label, run, confirm, needs = "client", tone = "", disabled }) {
+export function Action({ label, run, confirm, scope, needs = "client", tone = "", disabled }) {
   const role = useContext(ClusterContext).caller?.role ?? "admin";
-  const allowed = ROLES.indexOf(role) >= ROLES.indexOf(needs);
+  const inScope = useScope()(...scope);
+  const allowed = inScope && ROLES.indexOf(role) >= ROLES.indexOf(needs);
+  const lacking = inScope ? `the role ${needs}` : `the action ${scope[0]} on this name`;
   const [busy, setBusy] = useState(false);
   async function start() {
     if (confirm) return emit("dialog", { ...confirm, label, tone, run });
@@ -29,7 +31,7 @@ export function Action({ label, run, confirm, needs = "client", tone = "", disab
     setBusy(false);
   }
   return html`<button type="button" class=${tone} disabled=${disabled || !allowed} aria-busy=${busy}
-    title=${allowed ? null : `Needs a token with the role ${needs}`} onClick=${start}>
+    title=${allowed ? null : `Needs a token with ${lacking}`} onClick=${start}>
     ${label}
   </button>`;
 }

@@ -135,7 +135,8 @@ export function usePoll(load, dependencies, intervalMs = POLL_MS) {
       if (own !== generation) return;
       data = result.data;
       setState({ key, ...result });
-      timer = setTimeout(poll, intervalMs);
+      // A retry after a 403 would only add denials to the audit log.
+      if (result.error?.status !== 403) timer = setTimeout(poll, intervalMs);
     }
     poll();
     events.addEventListener("refresh", poll);

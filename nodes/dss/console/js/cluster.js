@@ -1,7 +1,7 @@
 // The state of all nodes, which every page can read from `ClusterContext`.
 
 import { anyNode, fromEach } from "./api.js";
-import { createContext } from "./preact.js";
+import { createContext, useContext } from "./preact.js";
 
 export const HISTORY_MS = 15 * 60 * 1000;
 export const ROLES = ["lock", "queue", "cache"];
@@ -27,6 +27,16 @@ export async function loadCluster(previous) {
   }
   const caller = nodes.find((node) => node.data?.caller)?.data.caller;
   return { id: view.cluster_id, servedBy: view.node_id, caller, nodes };
+}
+
+/**
+ * Returns `allows(action, name)` for the signed-in token's scope. Without a name, any one name is
+ * enough. The nodes decide; this only avoids requests that they would deny and log.
+ */
+export function useScope() {
+  const allow = useContext(ClusterContext).caller?.allow;
+  return (action, name) =>
+    !allow || (allow[action] ?? []).some((prefix) => name?.startsWith(prefix) ?? true);
 }
 
 export const withRole = (nodes, role) => nodes.filter((node) => node.role === role);

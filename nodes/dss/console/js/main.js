@@ -4,7 +4,7 @@ import { ActionFeedback } from "./actions.js";
 import { events, POLL_MS, token, usePoll } from "./api.js";
 import { ClusterContext, loadCluster } from "./cluster.js";
 import { badge, code, Empty, Loaded } from "./components.js";
-import { plural, sentence } from "./format.js";
+import { list, plural, sentence } from "./format.js";
 import { CacheKey, CachePage } from "./pages/cache.js";
 import { Lock } from "./pages/lock.js";
 import { Locks } from "./pages/locks.js";
@@ -52,10 +52,17 @@ function Sidebar({ section, poll: { data: cluster, error }, onSignOut }) {
       ${cluster && html`<a href=${link("overview")}>${health(cluster, error)}</a>`}
       ${cluster && html`<p>Cluster <b>${cluster.id}</b>, through ${cluster.servedBy}</p>`}
       ${caller && html`<p>Token <b>${caller.name}</b> (${caller.role})</p>`}
+      ${caller?.allow && html`<p>Limited to ${scopeOf(caller)}</p>`}
+      ${caller?.until && html`<p>Expires ${new Date(caller.until).toLocaleString()}</p>`}
       ${caller && html`<button type="button" onClick=${onSignOut}>Sign out</button>`}
       <${ThemeButton} />
     </footer>
   </aside>`;
+}
+
+function scopeOf({ allow }) {
+  const prefixes = [...new Set(Object.values(allow).flat())].sort();
+  return list(prefixes.map((prefix) => (prefix ? `${prefix}…` : "some actions on all names")));
 }
 
 function health(cluster, error) {

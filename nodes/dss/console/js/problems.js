@@ -38,6 +38,10 @@ function* ofNode({ id, role, data, error, isDown, isOlderRelease }, down) {
     const next = `It reports: ${data.not_ready_reason}. If this lasts, read its log.`;
     yield problem("warn", `${id} is not ready`, next);
   }
+  if (data.tokens_reload_failed) {
+    const next = "It still accepts its previous tokens. Its log says what is wrong with the file.";
+    yield problem("warn", `${id} cannot reload its token file`, next);
+  }
   const cut = data.links_down.filter((peer) => !down.includes(peer));
   if (cut.length) {
     const next = "Check the network between their peer ports, and their CLUSTER_SECRET.";

@@ -45,7 +45,8 @@ function deleteKey(key) {
     text: "The value is deleted from the backing store too.",
   };
   const run = () => cache.delete("cache:value", { key }).then(() => `Deleted ${key}`);
-  return html`<${Action} label="Delete" tone="danger" confirm=${confirm} run=${run} />`;
+  return html`<${Action} label="Delete" scope=${["cache.write", key]} tone="danger"
+    confirm=${confirm} run=${run} />`;
 }
 
 async function deletePrefix(prefix, showProgress) {
@@ -84,7 +85,7 @@ export function CachePage({ parameters: { prefix, cursor } }) {
   const actions = html`
     <${Search} label="Search by prefix" parameter="prefix" value=${prefix} />
     <${Action} label="Delete by prefix" tone="danger" disabled=${!prefix} confirm=${confirm}
-      run=${(_, showProgress) => deletePrefix(prefix, showProgress)} />`;
+      scope=${["cache.write", prefix ?? ""]} run=${(_, showProgress) => deletePrefix(prefix, showProgress)} />`;
   const empty = html`<${Empty} title=${prefix ? "No key matches" : "The cache is empty"}>
     Store a value with ${code("dss cache set KEY VALUE")}, or run ${code("dss demo")}.
   <//>`;

@@ -34,6 +34,7 @@ export function DeadLetters({
   const target = queue.settings.dead_letter_queue;
   const moved = target && !queue.stats.dead;
   const route = moved ? path`queues/${target}` : queue.route;
+  const manage = ["queue.manage", moved ? target : queue.name];
   const scope = { source: moved ? queue.name : source };
   const match = { reason, cause, contains, group, ...scope };
   const isFiltered = [reason, cause, contains, group].some((value) => value != null);
@@ -57,7 +58,8 @@ export function DeadLetters({
   const redrive = (label, what, body) => {
     const text = "They return to their queue with a new set of delivery attempts.";
     const confirm = what && { title: `Redrive ${what}?`, text };
-    return html`<${Action} label=${label} confirm=${confirm} run=${run("redrive", body)} />`;
+    return html`<${Action} label=${label} scope=${manage} confirm=${confirm}
+      run=${run("redrive", body)} />`;
   };
   const everything = isFiltered || match.source ? { match } : { all: true };
   const [suffix, what, body] = ids.length
@@ -71,7 +73,8 @@ export function DeadLetters({
     ${isFiltered && html`<a href=${tab()}>Clear filter</a>`}
     <${Search} label="Search in reasons" parameter="contains" value=${contains} />
     ${redrive(`Redrive ${suffix}`, what, body)}
-    <${Action} label="Delete ${suffix}" tone="danger" confirm=${deletion} run=${run("drop", body)} />`;
+    <${Action} label="Delete ${suffix}" scope=${manage} tone="danger" confirm=${deletion}
+      run=${run("drop", body)} />`;
 
   const groupColumns = [
     ["Reason", (one) => html`<a href=${tab(one.match)}>${reasonOf(one)}</a>`],

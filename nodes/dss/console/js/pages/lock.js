@@ -66,7 +66,7 @@ export function Lock({ name }) {
     <${Header} title=${name} parent=${["locks", "Locks"]}
       badges=${lock && badge(lock.mode ?? "free", lock.mode ? "info" : "good")}>
       <${Action} label="Force-release" needs="admin" tone="danger" confirm=${confirm} run=${release}
-        disabled=${!lock?.holders.length} />
+        scope=${["lock.break", name]} disabled=${!lock?.holders.length} />
     <//>
     <${Loaded} poll=${poll}>${page}<//>`;
 }

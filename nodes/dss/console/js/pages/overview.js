@@ -2,7 +2,7 @@
 
 import { locks, queues, usePoll } from "../api.js";
 import { Chart } from "../chart.js";
-import { ClusterContext, ROLES, withRole } from "../cluster.js";
+import { ClusterContext, ROLES, withRole, useScope } from "../cluster.js";
 import { badge, Card, code, Empty, Header, meter, muted, Table } from "../components.js";
 import { bytes, compact, duration, number, plural, rate, sum } from "../format.js";
 import { html, useContext } from "../preact.js";
@@ -11,17 +11,21 @@ import { bySeverity, lockProblems, nodeProblems, queueProblems } from "../proble
 const WORKLOAD_POLL_MS = 10000;
 const SEVERITY = { bad: "Critical", warn: "Warning", info: "Note" };
 
-async function loadWorkloadProblems() {
+async function loadWorkloadProblems(allows) {
   // An unavailable service is reported among the nodes' problems.
-  const worst = (sort) => queues.get("queues", { sort, limit: 3 }).catch(() => ({ items: [] }));
-  const waits = locks.get("locks:waits").catch(() => ({ edges: [] }));
+  const nothing = { items: [], edges: [] };
+  const read = (action, api, route, query) =>
+    allows(action) ? api.get(route, query).catch(() => nothing) : nothing;
+  const worst = (sort) => read("queue.describe", queues, "queues", { sort, limit: 3 });
+  const waits = read("lock.read", locks, "locks:waits");
   const [dead, old, { edges }] = await Promise.all([worst("dead"), worst("age"), waits]);
   return [...queueProblems(dead.items, old.items), ...lockProblems(edges)];
 }
 
 export function Overview() {
   const { nodes } = useContext(ClusterContext);
-  const workload = usePoll(loadWorkloadProblems, [], WORKLOAD_POLL_MS).data;
+  const allows = useScope();
+  const workload = usePoll(() => loadWorkloadProblems(allows), [], WORKLOAD_POLL_MS).data;
   const problems = bySeverity([...nodeProblems(nodes), ...(workload ?? [])]);
   const row = ({ tone, title, next, href }) =>
     html`<li>

@@ -111,10 +111,12 @@ function Actions({ name, route, settings: { paused }, stats }) {
     title: `Purge ${name}?`,
     text: `This permanently deletes all waiting and delayed messages (now ${waiting}). Messages in flight and dead letters stay.`,
   };
+  const manage = ["queue.manage", name];
   return html`
-    <${Action} label="Send" confirm=${sendDialog} run=${send} />
-    <${Action} label=${paused ? "Resume" : "Pause"} confirm=${!paused && pauseDialog} run=${toggle} />
-    <${Action} label="Purge" tone="danger" confirm=${purgeDialog} run=${purge} />`;
+    <${Action} label="Send" scope=${["queue.send", name]} confirm=${sendDialog} run=${send} />
+    <${Action} label=${paused ? "Resume" : "Pause"} scope=${manage}
+      confirm=${!paused && pauseDialog} run=${toggle} />
+    <${Action} label="Purge" scope=${manage} tone="danger" confirm=${purgeDialog} run=${purge} />`;
 }
 
 function Summary({ queue: { settings, consumers, history } }) {
