@@ -824,6 +824,54 @@ spec:
                           - viewer
                           description: The role of these tokens.
                           default: client
+                        allow:
+                          type: array
+                          x-kubernetes-list-type: atomic
+                          maxItems: 32
+                          items:
+                            type: object
+                            description: Allows some actions on the lock names, queue names and cache keys with some prefixes.
+                            required:
+                            - actions
+                            - prefixes
+                            properties:
+                              actions:
+                                type: array
+                                x-kubernetes-list-type: atomic
+                                maxItems: 15
+                                items:
+                                  type: string
+                                  enum:
+                                  - lock.read
+                                  - lock.acquire
+                                  - lock.break
+                                  - queue.describe
+                                  - queue.peek
+                                  - queue.create
+                                  - queue.send
+                                  - queue.receive
+                                  - queue.manage
+                                  - cache.read
+                                  - cache.write
+                                  - lock.*
+                                  - queue.*
+                                  - cache.*
+                                  - '*'
+                                description: The allowed actions.
+                              prefixes:
+                                type: array
+                                x-kubernetes-list-type: atomic
+                                maxItems: 32
+                                items:
+                                  type: string
+                                  maxLength: 256
+                                description: The prefixes of the allowed names. An empty prefix allows all names.
+                          description: The scope of these tokens. If absent, only their role limits them.
+                        until:
+                          type: string
+                          maxLength: 40
+                          description: When the tokens expire, such as 2030-01-31T00:00:00Z. Empty means never.
+                          default: ''
                     description: Secrets with additional tokens.
                     default: []
                   overlapSeconds:

@@ -14,7 +14,14 @@ from typing import Annotated, Any, Final, Literal
 import msgspec
 from msgspec import Meta
 
-from dss.base.limits import MEMORY_MIB_MAX, NODES_PER_ROLE_MAX, PARTITIONS_MAX
+from dss.base.limits import (
+    MEMORY_MIB_MAX,
+    NAME_BYTES_MAX,
+    NODES_PER_ROLE_MAX,
+    PARTITIONS_MAX,
+    SCOPE_PREFIXES_MAX,
+)
+from dss.topology.scopes import ACTION_PATTERNS
 
 REDIS_IMAGE: Final = "redis:7.2.15-bookworm"
 PROMETHEUS_IMAGE: Final = "prom/prometheus:v2.53.3"
@@ -323,6 +330,22 @@ class IngressSpec(SpecSection, frozen=True, kw_only=True):
     tls: IngressTlsSpec = IngressTlsSpec()
 
 
+class ScopeRule(SpecSection, frozen=True, kw_only=True):
+    """Allows some actions on the lock names, queue names and cache keys with some prefixes."""
+
+    actions: Annotated[
+        list[Annotated[str, Meta(extra_json_schema={"enum": list(ACTION_PATTERNS)})]],
+        Meta(max_length=len(ACTION_PATTERNS), description="The allowed actions."),
+    ]
+    prefixes: Annotated[
+        list[Annotated[str, Meta(max_length=NAME_BYTES_MAX)]],
+        Meta(
+            max_length=SCOPE_PREFIXES_MAX,
+            description="The prefixes of the allowed names. An empty prefix allows all names.",
+        ),
+    ]
+
+
 class TokenSecret(SpecSection, frozen=True, kw_only=True):
     """A Secret in the same namespace. Each of its values is a bearer token."""
 
@@ -330,6 +353,17 @@ class TokenSecret(SpecSection, frozen=True, kw_only=True):
     role: Annotated[
         Literal["client", "admin", "viewer"], Meta(description="The role of these tokens.")
     ] = "client"
+    allow: Annotated[
+        Annotated[list[ScopeRule], Meta(max_length=SCOPE_PREFIXES_MAX)] | None,
+        Meta(description="The scope of these tokens. If absent, only their role limits them."),
+    ] = None
+    until: Annotated[
+        str,
+        Meta(
+            max_length=40,
+            description="When the tokens expire, such as 2030-01-31T00:00:00Z. Empty means never.",
+        ),
+    ] = ""
 
 
 class AuthSpec(SpecSection, frozen=True, kw_only=True):

@@ -8,18 +8,22 @@ writes the time of removal into the name of that list entry, so it needs no othe
 from __future__ import annotations
 
 import asyncio
+import json
 import re
+from datetime import datetime
 from typing import Final
 
 import msgspec
 
 from dss.base.bearer import require_single_line
 from dss.base.errors import Invalid
-from dss.base.limits import AUTH_TOKENS_MAX
+from dss.base.limits import AUTH_TOKENS_MAX, KIB, SETTING_FILE_BYTES_MAX
 from dss.topology.kube.secrets import TOKENS, sha256_of
 from dss.topology.model import ROLES
 from dss.topology.nodes import TokenSpec
-from dss.topology.tokens import VIEWER, parse_tokens
+from dss.topology.scopes import Rule, rules_problem
+from dss.topology.spec import TokenSecret
+from dss.topology.tokens import VIEWER, parse_time, parse_tokens
 from dss_operator.changes.context import ReconcileContext, member_ids
 from dss_operator.events import Event
 from dss_operator.kube import SECRETS, Kube
@@ -37,16 +41,18 @@ USER_TOKENS_MAX: Final = CAPACITY // 2
 
 It is half of what the nodes can hold, so that old and new tokens both fit during a full rotation.
 """
+CAPACITY_BYTES: Final = SETTING_FILE_BYTES_MAX - KIB
+"""The part of the token file that the generated tokens leave for the user-provided ones."""
 VIEWER_LEVEL: Final = 4
-"""The feature level of the first release whose nodes support the viewer role."""
+"""The feature level of the first release whose nodes support viewers, `allow` and `until`."""
 _USER_TOKEN_NAME: Final = re.compile(r"own\.|gone-(\d+)\.")
 
 
 async def supports_viewers(context: ReconcileContext, *, generated: bool) -> bool:
-    """Return True if the nodes may be given tokens with the viewer role.
+    """Return True if the nodes may be given tokens with the viewer role, a scope or an expiry.
 
     A node of an older release rejects a token list that has such a token, and then cannot start.
-    So every node must support the role, and the data must be at VIEWER_LEVEL. From then on, the
+    So every node must support them, and the data must be at VIEWER_LEVEL. From then on, the
     operator refuses older images, so a node that is down later need not be polled.
 
     Args:
@@ -68,6 +74,32 @@ async def supports_viewers(context: ReconcileContext, *, generated: bool) -> boo
     return True
 
 
+def _needs_new_nodes(token: TokenSpec) -> bool:
+    return token.role == VIEWER or token.allow is not None or token.until is not None
+
+
+def _restrictions(source: TokenSecret) -> tuple[tuple[Rule, ...] | None, datetime | None]:
+    """Return the scope and expiry of a Secret's tokens. Raise Invalid if one is invalid."""
+    allow = until = None
+    if source.allow is not None:
+        allow = tuple(Rule(tuple(rule.actions), tuple(rule.prefixes)) for rule in source.allow)
+        if problem := rules_problem(allow):
+            raise Invalid(f"allow: {problem}")
+    if source.until and (until := parse_time(source.until)) is None:
+        raise Invalid("until: expected a time with a time zone, such as 2030-01-31T00:00:00Z")
+    return allow, until
+
+
+def _fitting(tokens: list[TokenSpec]) -> list[TokenSpec]:
+    """Return as many of the first tokens as fit into the token file."""
+    size = 0
+    for count, token in enumerate(tokens):
+        size += len(json.dumps(msgspec.to_builtins(token))) + len(", ")
+        if size > CAPACITY_BYTES:
+            return tokens[:count]
+    return tokens
+
+
 class UserTokens:
     """Tracks the user-provided API tokens of one cluster."""
 
@@ -84,17 +116,18 @@ class UserTokens:
         raise ApiError.
 
         Args:
-            viewers: False to withhold the tokens that have the viewer role.
+            viewers: False to withhold the tokens that have the viewer role, a scope or an expiry.
         """
         if not context.spec.auth.enabled:
             return []
         present = await self._read(context)
-        if not viewers and any(token.role == VIEWER for token in present.values()):
-            present = {value: token for value, token in present.items() if token.role != VIEWER}
+        if not viewers and any(map(_needs_new_nodes, present.values())):
+            present = {value: each for value, each in present.items() if not _needs_new_nodes(each)}
             if context.ever_ready:
                 problem = (
-                    "the viewer tokens of spec.auth.tokenSecrets are ignored until every node is "
-                    f"ready and runs at feature level {VIEWER_LEVEL} or higher"
+                    "the viewer tokens of spec.auth.tokenSecrets are ignored, as are those with "
+                    "allow or until, until every node is ready and runs at feature level "
+                    f"{VIEWER_LEVEL} or higher"
                 )
                 context.findings.degraded.append(("TokensUnusable", problem))
         live = context.observed.owned.get(("Secret", f"{context.ref.name}-auth"), {})
@@ -107,17 +140,34 @@ class UserTokens:
                 if context.now < since + context.spec.auth.overlap_seconds:
                     name = f"gone-{since}.{token.sha256[:12]}"
                     retiring.append(msgspec.structs.replace(token, name=name))
-        await self._confirm(context, present)
-        return [*present.values(), *retiring][:CAPACITY]
+        tokens = _fitting([*present.values(), *retiring][:CAPACITY])
+        if (omitted := len(present) - len(tokens)) > 0:
+            problem = (
+                f"the last {omitted} tokens of spec.auth.tokenSecrets are ignored, because the "
+                f"token list would exceed {CAPACITY_BYTES // KIB} KiB: use fewer prefixes"
+            )
+            context.findings.degraded.append(("TokensUnusable", problem))
+        usable = {
+            value: token
+            for value, token in list(present.items())[: len(tokens)]
+            if token.until is None or token.until.timestamp() > context.now
+        }
+        await self._confirm(context, usable)
+        return tokens
 
     async def _read(self, context: ReconcileContext) -> dict[str, TokenSpec]:
         """Read the API tokens from the user's Secrets, keyed by the token's text.
 
-        A token that appears twice keeps the role of its first appearance.
+        A token that appears twice keeps the role and scope of its first appearance.
         """
         tokens: dict[str, TokenSpec] = {}
         problems = []
         for source in context.spec.auth.token_secrets:
+            try:
+                allow, until = _restrictions(source)
+            except Invalid as error:
+                problems.append(f"the tokens of Secret {source.name} are ignored: {error.message}")
+                continue
             secret = await self._kube.get(SECRETS, context.ref.namespace, source.name)
             if secret is None:
                 problems.append(f"Secret {source.name} of spec.auth.tokenSecrets does not exist")
@@ -142,7 +192,7 @@ class UserTokens:
                 else:
                     digest = sha256_of(value)
                     name = f"own.{source.name}.{key}"[:50] + f".{digest[:12]}"
-                    tokens.setdefault(value, TokenSpec(name, digest, source.role))
+                    tokens.setdefault(value, TokenSpec(name, digest, source.role, allow, until))
         context.findings.degraded += [("TokensUnusable", problem) for problem in problems]
         return tokens
 

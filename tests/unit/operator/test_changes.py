@@ -440,6 +440,58 @@ async def test_viewer_tokens__are_withheld_while_a_rollback_is_possible():
         assert "viewer tokens of spec.auth.tokenSecrets are ignored" in lab.message("Degraded")
 
 
+SCOPE = [{"actions": ["queue.*"], "prefixes": ["shop/"]}]
+
+
+@scenario
+async def test_scoped_and_expiring_tokens__are_withheld_from_older_nodes():
+    lab = await serving()
+    put_secret(lab, shop=FIRST)
+    for restriction in ({"allow": SCOPE}, {"until": "2999-01-01T00:00:00Z"}):
+        lab.want(auth={"tokenSecrets": [{"name": "apps", **restriction}]})
+        await lab.converge()
+        assert not lab.nodes.accepts(FIRST)
+        assert "those with allow or until" in lab.message("Degraded")
+
+
+async def at_level_four():
+    lab = await serving()
+    lab.want(image=NEW)
+    await lab.converge()
+    lab.nodes.data_level = 4
+    await lab.converge()
+    return lab
+
+
+@scenario
+async def test_scoped_token__reaches_the_nodes_and_keeps_its_scope_while_it_retires():
+    lab = await at_level_four()
+    put_secret(lab, shop=FIRST)
+    restrictions = {"allow": SCOPE, "until": "2999-01-01T00:00:00Z"}
+    for secrets in ([{"name": "apps", **restrictions}], []):
+        lab.want(auth={"tokenSecrets": secrets})
+        await lab.converge()
+        assert lab.nodes.accepts(FIRST)
+        assert restrictions.items() <= json.loads(lab.nodes.mounted)[-1].items()
+
+
+@scenario
+async def test_unusable_scopes__are_reported_and_never_break_the_token_list():
+    lab = await at_level_four()
+    put_secret(lab, **{f"key{at}": f"{FIRST}{at}" for at in range(40)})
+    wide = [{"actions": ["*"], "prefixes": [f"{at}{'x' * 200}" for at in range(32)]}]
+    for restriction, problem, count in (
+        ({"allow": []}, "allow: expected at least one rule", 0),
+        ({"until": "tomorrow"}, "until: expected a time", 0),
+        ({"allow": wide}, "the last 31 tokens", 9),
+    ):
+        lab.want(auth={"tokenSecrets": [{"name": "apps", **restriction}]})
+        await lab.converge()
+        tokens, faults = parse_tokens(lab.nodes.mounted)
+        assert (faults, len(tokens)) == ([], 4 + count)
+        assert problem in lab.message("Degraded")
+
+
 @scenario
 async def test_viewer_tokens__arrive_after_the_last_upgrade_and_outlast_an_outage():
     lab = await with_viewer_secret()
