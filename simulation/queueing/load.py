@@ -6,6 +6,7 @@ module checks the guarantees that clients can observe:
 * A message whose send was confirmed is eventually acknowledged or dead-lettered, unless it was
   withdrawn or its TTL expired.
 * A receive that starts after an ack was confirmed never returns that message.
+* A client cannot settle another consumer's message if the receipt has a secret.
 * A send that is retried with the same `dedup_id` adds no second message.
 * A consumer gets the body, key and headers that were sent, also if they are read from a file.
 """
@@ -85,6 +86,7 @@ class QueueWorkload:
         self._spawn(users.dead_letter_janitor(self))
         self._spawn(users.redriver(self))
         self._spawn(users.batcher(self))
+        self._spawn(users.guesser(self))
         self._spawn(users.backlog_producer(self))
         self._spawn(users.backlog_consumer(self))
         for _ in range(self.sim.plan.clients):

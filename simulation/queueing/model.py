@@ -19,6 +19,7 @@ from dss.core.machine import Result, Wake
 from dss.core.queueing.commands import (
     Ack,
     AckRanges,
+    AckReceiptRanges,
     BulkResult,
     Configure,
     Delivered,
@@ -283,6 +284,7 @@ class PartitionModel:
                 continue
             message.leased, message.until_ms = True, self.now_ms + visibility_ms
             message.deliveries += 1
+            message.secret = command.secret if self._level >= BACKLOG_LEVEL else 0
             self._token += self._level >= QUEUES_LEVEL
             delivered.append(
                 Delivered(
@@ -293,6 +295,7 @@ class PartitionModel:
                     key=message.key,
                     tries=message.failed + 1,
                     token=self._token,
+                    secret=message.secret,
                 )
             )
         self.counts["delivered"] += len(delivered)
@@ -301,16 +304,21 @@ class PartitionModel:
     def _settle(self, queue: QueueModel, command: Settling) -> Settled:
         """Apply an ack, nack, reject, release or lease extension to each listed delivery.
 
-        A delivery is reported as stale if its lease has ended or it is listed twice.
+        A delivery is reported as stale if its lease has ended, it is listed twice, or its number is
+        not the lease's secret. The delivery count is valid only for a lease that has no secret.
         """
         stale = []
         seen: dict[int, None] = {}
-        for position, (sequence, delivery) in enumerate(command.deliveries):
+        for position, (sequence, number) in enumerate(command.deliveries):
             message = queue.messages.get(sequence)
-            good = message is not None and message.leased and message.deliveries == delivery
-            if message is None or not good or sequence in seen:
+            if message is None or not message.leased or sequence in seen:
                 stale.append(position)
                 continue
+            if number != (message.secret or message.deliveries):
+                self.counts["guesses_refused"] += number == message.deliveries
+                stale.append(position)
+                continue
+            self.counts["settled_with_secret"] += bool(message.secret)
             seen[sequence] = None
             self._settle_one(queue, command, sequence, message)
         self.counts["stale"] += len(stale)
@@ -409,6 +417,7 @@ _EXPECTED: Final[dict[type[msgspec.Struct], Callable[[PartitionModel, QueueModel
     Send: PartitionModel._send,
     SendBodies: lambda model, queue, command: model._send(queue, command.expand()),
     AckRanges: lambda model, queue, command: model._settle(queue, command.expand()),
+    AckReceiptRanges: lambda model, queue, command: model._settle(queue, command.expand()),
     SendWithOptions: PartitionModel._send_with_options,
     Receive: PartitionModel._receive,
     Withdraw: PartitionModel._withdraw,

@@ -19,6 +19,7 @@ class ModelMessage(msgspec.Struct):
             not count.
         not_before_ms: the earliest delivery time that the producer requested. It is copied to
             `until_ms` once no earlier message with the same ordering key blocks this one.
+        secret: the secret of the message's latest delivery, or 0 if that had none.
         dead_headers: the headers that the message got when it moved to a dead-letter queue.
     """
 
@@ -33,6 +34,7 @@ class ModelMessage(msgspec.Struct):
     priority: int = 0
     dead_headers: dict[str, str] | None = None
     headers: dict[str, str] | None = None
+    secret: int = 0
 
 
 class ModelDeadLetter(msgspec.Struct, frozen=True):

@@ -2,7 +2,7 @@
 
 Each user is a generator. It yields either a time to sleep, or a command, whose result is sent back
 into the generator. Users crash while holding messages, cancel receives in progress, retry after
-timeouts, and present stale receipts. load.py runs them and checks the results.
+timeouts, and present stale or guessed receipts. load.py runs them and checks the results.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import msgspec
 from dss.core.queueing.commands import (
     Ack,
     AckRanges,
+    AckReceiptRanges,
     Configure,
     Delivered,
     DropDead,
@@ -34,6 +35,7 @@ from dss.core.queueing.commands import (
     SendWithOptions,
     Withdraw,
 )
+from dss.core.queueing.receipts import SECRET_MIN
 
 if TYPE_CHECKING:
     from simulation.queueing.load import QueueWorkload
@@ -145,6 +147,16 @@ def _withdraw(load: QueueWorkload, queue: str, sent: Any) -> User:
     yield Withdraw(queue, sequences)
 
 
+def _receive(load: QueueWorkload, queue: str, count: int, visibility_ms: int | None) -> Receive:
+    """Return a receive command. A few have no secret, as if an older node had forwarded them."""
+    secret = SECRET_MIN + load.rng.randrange(SECRET_MIN) if load.rng.random() < 0.9 else 0
+    return Receive(queue, count, visibility_ms, secret=secret)
+
+
+def _receipts(taken: Sequence[Delivered]) -> Deliveries:
+    return tuple((one.sequence, one.receipt_number) for one in taken)
+
+
 def consumer(load: QueueWorkload) -> User:
     """Simulate a consumer that receives messages and randomly acks, nacks or requeues them.
 
@@ -157,11 +169,11 @@ def consumer(load: QueueWorkload) -> User:
         requested_at = load.now
         queue = rng.choice(QUEUES)
         want, visibility_ms = rng.choice([1, 1, 5]), rng.choice([None, None, 50, 2_000])
-        status, taken = yield Receive(queue, want, visibility_ms)
+        status, taken = yield _receive(load, queue, want, visibility_ms)
         if status != 200 or not taken:
             continue
         load.check_received(requested_at, taken)
-        receipts = tuple((one.sequence, one.deliveries) for one in taken)
+        receipts = _receipts(taken)
         old = [*old, *receipts][-OLD_RECEIPTS:]
         if rng.random() < 0.3:  # The receive was cancelled while its response was in transit.
             yield from _release(queue, receipts)
@@ -240,17 +252,55 @@ def batcher(load: QueueWorkload) -> User:
                 if rng.random() < 0.1:
                     yield Withdraw(queue, (body.first + 1,))
         requested_at = load.now
-        status, taken = yield Receive(queue, rng.choice([4, 30]), rng.choice([None, 2_000]))
+        status, taken = yield _receive(load, queue, rng.choice([4, 30]), rng.choice([None, 2_000]))
         if status != 200 or not taken:
             continue
         load.check_received(requested_at, taken)
         for _ in range(3):
-            rows = tuple((one.sequence, rng.randint(1, 5)) for one in rng.choices(taken, k=2))
-            ack = AckRanges(queue, rows)
+            ranges = tuple(
+                (one.sequence, rng.randint(1, 5), one.receipt_number)
+                for one in rng.choices(taken, k=2)
+            )
+            ack: AckRanges | AckReceiptRanges = AckReceiptRanges(queue, ranges)
+            if not taken[0].secret:
+                ack = AckRanges(queue, tuple((first, count) for first, count, _ in ranges))
             status, body = yield ack
             if status == 200:
                 named = ack.expand().deliveries
                 load.record_acked([one for at, one in enumerate(named) if at not in body.stale])
+
+
+def guesser(load: QueueWorkload) -> User:
+    """Try to settle other consumers' messages, with the numbers that a client can learn.
+
+    Those are a message's delivery count, and the secrets of other receives.
+    """
+    rng = load.rng
+    while True:
+        yield rng.expovariate(1.0) * 200.0
+        held = [
+            (name, sequence, message)
+            for name, queue in load.model.queues.items()
+            for sequence, message in queue.messages.items()
+            if message.leased and message.secret
+        ]
+        if not held:
+            continue
+        (name, sequence, message), (_, _, other) = rng.choices(held, k=2)
+        foreign = other.secret if other.secret != message.secret else 0
+        guesses = ((sequence, message.deliveries), (sequence, foreign))
+        command = rng.choice(
+            [
+                Ack(name, guesses),
+                AckReceiptRanges(name, tuple((sequence, 1, number) for _, number in guesses)),
+                Nack(name, guesses),
+                Reject(name, guesses),
+                Release(name, guesses),
+                Extend(name, guesses, 500),
+            ]
+        )
+        status, body = yield command
+        assert status != 200 or body.stale == (0, 1), f"a guess was accepted: {command}"
 
 
 def backlog_producer(load: QueueWorkload) -> User:
@@ -271,10 +321,10 @@ def backlog_consumer(load: QueueWorkload) -> User:
     rng = load.rng
     while True:
         yield rng.expovariate(1.0) * 500.0
-        status, taken = yield Receive(BACKLOG, rng.choice([3, 20]), 2_000)
+        status, taken = yield _receive(load, BACKLOG, rng.choice([3, 20]), 2_000)
         if status != 200 or not taken:
             continue
-        receipts = [(one.sequence, one.deliveries) for one in taken]
+        receipts = list(_receipts(taken))
         if rng.random() < 0.3:
             yield Reject(BACKLOG, (receipts.pop(rng.randrange(len(receipts))),))
         if receipts:
@@ -312,10 +362,9 @@ def drainer(load: QueueWorkload) -> User:
         if queue.settings.paused:
             settings = msgspec.structs.replace(queue.settings, paused=False)
             yield Configure(name, 1, queue.version + 1, settings)
-        status, taken = yield Receive(name, 100, 1_000)
+        status, taken = yield _receive(load, name, 100, 1_000)
         if status == 200 and taken:
-            receipts = tuple((one.sequence, one.deliveries) for one in taken)
-            yield from acknowledge(load, name, receipts)
+            yield from acknowledge(load, name, _receipts(taken))
         for _ in range(20):
             if queue.dead and name in load.drops_dead:
                 yield DropDead(name)

@@ -10,13 +10,15 @@ from unittest import mock
 import msgspec
 
 from dss.core.machine import Result
-from dss.core.queueing import blocks, settlements
+from dss.core.queueing import blocks, receives, settlements
 from dss.core.queueing.blocks import Block
-from dss.core.queueing.commands import Ack, AckRanges, Nack, Release, Withdraw
+from dss.core.queueing.commands import Ack, Delivery, Nack, Release, Withdraw
 from dss.core.queueing.index import MessageIndex, Span
 from dss.core.queueing.machine import QueueMachine
 from dss.core.queueing.queue import Queue
-from dss.core.queueing.records import LEASED, NO_FAILURE, READY, Record
+from dss.core.queueing.receipts import SECRET_MIN
+from dss.core.queueing.records import BACKLOG_LEVEL, LEASED, NO_FAILURE, READY, Record
+from dss.core.queueing.settlements import AnyAck
 from dss.core.queueing.timers import Timers
 
 
@@ -52,7 +54,9 @@ def tries_lost_in_a_snapshot() -> Iterator[None]:
 
     def damage(machine: QueueMachine, queue: Queue) -> None:
         for record in list(queue.messages.records()):
-            queue.messages.update(msgspec.structs.replace(record, tries=record.deliveries))
+            queue.messages.update(
+                msgspec.structs.replace(record, tries=record.deliveries, uncounted=0)
+            )
 
     with _after_restore(damage):
         yield
@@ -75,8 +79,8 @@ def batch_acknowledges_its_first() -> Iterator[None]:
     """Planted bug: acknowledge only the first message of a batch, so the rest are redelivered."""
     original = QueueMachine._ack
 
-    def broken(self: QueueMachine, command: Ack | AckRanges) -> Result:
-        command = command.expand() if isinstance(command, AckRanges) else command
+    def broken(self: QueueMachine, command: AnyAck) -> Result:
+        command = command if isinstance(command, Ack) else command.expand()
         return original(self, Ack(command.queue, command.deliveries[:1]))
 
     with mock.patch.object(QueueMachine, "_ack", broken):
@@ -88,12 +92,13 @@ def stale_receipt_is_accepted() -> Iterator[None]:
     """Planted bug: accept an ack for an earlier delivery, which ends another consumer's lease."""
     original = QueueMachine._ack
 
-    def broken(self: QueueMachine, command: Ack | AckRanges) -> Result:
-        command = command.expand() if isinstance(command, AckRanges) else command
+    def broken(self: QueueMachine, command: AnyAck) -> Result:
+        command = command if isinstance(command, Ack) else command.expand()
         queue = self._queues.get(command.queue)
         held = {one.sequence: one for one in queue.messages.records()} if queue else {}
         newest = tuple(
-            (at, held[at].deliveries if at in held else number) for at, number in command.deliveries
+            (at, held[at].receipt_number if at in held else number)
+            for at, number in command.deliveries
         )
         return original(self, Ack(command.queue, newest))
 
@@ -230,7 +235,8 @@ def redriven_message_keeps_its_tries() -> Iterator[None]:
     def broken(self: QueueMachine, queue: Queue, record: Record, failure: Any) -> None:
         tries = record.tries
         original(self, queue, record, failure)
-        queue.messages.update(msgspec.structs.replace(record, tries=tries))
+        record.discount_tries(-tries)
+        queue.messages.update(record)
 
     with mock.patch.object(QueueMachine, "_enqueue_letter", broken):
         yield
@@ -289,8 +295,8 @@ def range_ack_skips_the_lease_check() -> Iterator[None]:
     """Planted bug: acknowledge a whole range of messages if only its first one is leased."""
     original = settlements._leased_span
 
-    def broken(queue: Queue, first: int, count: int, deliveries: int) -> Span | None:
-        return original(queue, first, count, deliveries) and queue.messages.find(first, count)
+    def broken(queue: Queue, first: int, numbers: list[int]) -> Span | None:
+        return original(queue, first, numbers) and queue.messages.find(first, len(numbers))
 
     with mock.patch.object(settlements, "_leased_span", broken):
         yield
@@ -342,6 +348,58 @@ def sweep_keeps_the_arrival_order() -> Iterator[None]:
         yield
 
 
+@contextlib.contextmanager
+def delivery_count_replaces_the_secret() -> Iterator[None]:
+    """Planted bug: a nack, reject, release or extend accepts the guessable form of any receipt."""
+    original = QueueMachine._leased_records
+
+    def broken(self: QueueMachine, queue: Queue, deliveries: tuple[Delivery, ...]) -> Any:
+        known = {(one.sequence, one.deliveries): one for one in queue.messages.records()}
+        deliveries = tuple(
+            (each[0], known[each].receipt_number) if each in known else each for each in deliveries
+        )
+        return original(self, queue, deliveries)
+
+    with mock.patch.object(QueueMachine, "_leased_records", broken):
+        yield
+
+
+@contextlib.contextmanager
+def secret_lost_in_a_snapshot() -> Iterator[None]:
+    """Planted bug: after a snapshot restore, a lease's receipt number is its delivery count."""
+
+    def damage(machine: QueueMachine, queue: Queue) -> None:
+        for record in [each for each in queue.messages.records() if each.state == LEASED]:
+            span = queue.messages.row(record.sequence)
+            span.block.set(blocks.RECEIPT, span.start, record.deliveries)
+
+    with _after_restore(damage):
+        yield
+
+
+@contextlib.contextmanager
+def secret_is_used_below_level_4() -> Iterator[None]:
+    """Planted bug: store a secret while replicas of an older release may ignore it."""
+    with mock.patch.object(receives, "BACKLOG_LEVEL", 0):
+        yield
+
+
+@contextlib.contextmanager
+def older_receipts_end_at_level_4() -> Iterator[None]:
+    """Planted bug: the rise to feature level 4 invalidates the receipts of current leases."""
+    original = QueueMachine.set_level
+
+    def broken(self: QueueMachine, index: int, log_ms: int, level: int) -> None:
+        original(self, index, log_ms, level)
+        for queue in self._queues.values() if level >= BACKLOG_LEVEL else ():
+            for record in [each for each in queue.messages.records() if each.state == LEASED]:
+                span = queue.messages.row(record.sequence)
+                span.block.set(blocks.RECEIPT, span.start, SECRET_MIN)
+
+    with mock.patch.object(QueueMachine, "set_level", broken):
+        yield
+
+
 BUGS: Final[tuple[Callable[[], Any], ...]] = (
     release_counts_as_an_attempt,
     tries_lost_in_a_snapshot,
@@ -366,4 +424,8 @@ BUGS: Final[tuple[Callable[[], Any], ...]] = (
     snapshot_reuses_a_changed_block,
     simultaneous_timers_exceed_the_limit,
     sweep_keeps_the_arrival_order,
+    delivery_count_replaces_the_secret,
+    secret_lost_in_a_snapshot,
+    secret_is_used_below_level_4,
+    older_receipts_end_at_level_4,
 )

@@ -26,7 +26,8 @@ LEVELS: Final[dict[int, str]] = {
     3: "queues: ordering by key, priorities, message TTLs, deduplication, reading and redriving "
     "dead letters, release without counting an attempt, partial updates of settings, record "
     "batches; cache: another node serves a node's keys during its graceful shutdown",
-    4: "queues: payloads on disk, a number of partitions per queue, max_bytes, and a message whose "
-    "TTL expires after a failed attempt becomes a dead letter",
+    4: "queues: payloads on disk, a number of partitions per queue, max_bytes, receipts that "
+    "cannot be guessed, and a message whose TTL expires after a failed attempt becomes a dead "
+    "letter",
 }
 """The features that each level adds. Every level up to FEATURE_LEVEL must have an entry."""

@@ -64,7 +64,7 @@ async def reject_ready(setting, queue="jobs"):
     while leased := await service.receive(queue, 100, 0, None):
         for one in leased:
             taken = one.delivered
-            text = receipt(one.partition, taken.sequence, taken.deliveries)
+            text = receipt(one.partition, taken.sequence, taken.receipt_number)
             await service.reject(queue, [text], REASONS[int(taken.body)])
 
 

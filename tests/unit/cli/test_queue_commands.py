@@ -99,7 +99,7 @@ def test_dead_letter_ids__may_follow_an_option(
         await dss("queue", "send", "jobs", "first", "second")
         taken = await receipts(dss, "jobs", 2)
         await dss("queue", "reject", "jobs", *taken)
-        code, out, _ = await dss("queue", command, "jobs", "--json", taken[0].removesuffix("-1"))
+        code, out, _ = await dss("queue", command, "jobs", "--json", taken[0].rpartition("-")[0])
         assert (code, json.loads(out)) == (0, {"count": 1})
 
     with_dss(capsys, scenario)

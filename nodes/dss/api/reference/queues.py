@@ -7,7 +7,7 @@ from typing import Any, Final
 from dss.api.reference.model import STREAM, OperationDoc, Reply
 
 _BODY: Final = {"to": "ada@example.com", "template": "welcome"}
-_RECEIPT: Final = "7-1042-1"
+_RECEIPT: Final = "7-1042-6871093254410928317"
 _STORED: Final = {"id": "7-1042", "body": _BODY, "key": "user-42", "age_ms": 61_000}
 _COUNTS: Final = {"name": "emails", "ready": 12, "leased": 3, "delayed": 0, "dead": 1}
 _ITEM: Final = {

@@ -3,7 +3,7 @@
 The files, in reading order:
 
 * `commands.py`: the commands that a partition accepts, and their results.
-* `receipts.py`: the text form of message ids and receipts.
+* `receipts.py`: message ids, and the receipts that only a message's consumer knows.
 * `records.py`: what a partition knows about a message without reading its payload.
 * `machine.py`: `QueueMachine`, which dispatches commands and serves reads.
 * `partition.py`: the shared state and the message state transitions.

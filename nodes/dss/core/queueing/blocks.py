@@ -1,6 +1,6 @@
 """Blocks: the rows of a few hundred messages, stored as one array per column.
 
-A row takes 21 to about 80 bytes, because a column is allocated only once some row of the block has
+A row takes 21 to about 90 bytes, because a column is allocated only once some row of the block has
 a value other than 0 in it. A snapshot compresses each block that has changed. The block keeps that
 packed form, so the next snapshot reuses it, and its arrays can be freed until it is needed again.
 """
@@ -26,10 +26,10 @@ else:
     Column = array
 
 (
-    SEQUENCE, SENT, SIZE, METADATA_SIZE, DUE, DELIVERIES, TRIES, PRIORITY, NOT_BEFORE, EXPIRES, KEY,
-    FAILURE,
-) = range(12)  # fmt: skip
-TYPECODES: Final = "qqIIqqIBqqQQ"
+    SEQUENCE, SENT, SIZE, METADATA_SIZE, DUE, RECEIPT, TRIES, PRIORITY, NOT_BEFORE, EXPIRES, KEY,
+    FAILURE, UNCOUNTED,
+) = range(13)  # fmt: skip
+TYPECODES: Final = "qqIIqQIBqqQQq"
 """The `array` type of each column. The columns are the leading fields of `Record`."""
 
 READY_CODE: Final = 8
@@ -184,6 +184,10 @@ class Block:
         """Overwrite consecutive values of column `number`, from position `start`."""
         new = array(TYPECODES[number], values)
         self._allocated(number)[start : start + len(new)] = new
+
+    def fill(self, number: int, start: int, end: int, value: int) -> None:
+        """Set column `number` to `value` from position `start` up to `end`."""
+        self._allocated(number)[start:end] = array(TYPECODES[number], (value,)) * (end - start)
 
     def set_states(self, start: int, end: int, code: int) -> None:
         self._edit()

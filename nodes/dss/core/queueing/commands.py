@@ -267,10 +267,16 @@ class Receive(msgspec.Struct, frozen=True, omit_defaults=True):
 
     Replicated state does not depend on the id, so older releases can ignore it.
     """
+    secret: Counter = 0
+    """The random number for the receipts of the leased messages (see receipts.py), or 0 for none.
+
+    A partition below feature level 4 ignores it, just as older releases do. The proposer therefore
+    need not know the level at which the command will be applied.
+    """
 
 
 Delivery = tuple[Counter, Counter]
-"""A message's sequence number and its delivery count, which together identify one delivery."""
+"""A message's sequence number and its receipt number, which together identify one delivery."""
 Deliveries = Annotated[tuple[Delivery, ...], msgspec.Meta(min_length=1, max_length=BATCH_ITEMS_MAX)]
 
 
@@ -282,9 +288,10 @@ class Ack(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class AckRanges(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A compact form of `Ack` for consecutive messages that have been delivered only once.
+    """A compact form of `Ack` for consecutive messages whose receipt number is 1.
 
-    Each item of `runs` is a range, given as (first sequence number, count).
+    Each item of `runs` is a range, given as (first sequence number, count). From feature level 4,
+    nodes propose `AckReceiptRanges` instead.
     """
 
     since_level: ClassVar[int] = 3
@@ -303,6 +310,32 @@ class AckRanges(msgspec.Struct, frozen=True, omit_defaults=True):
         """Return the equivalent `Ack`."""
         ranges = (range(first, first + count) for first, count in self.runs)
         return Ack(self.queue, tuple((sequence, 1) for row in ranges for sequence in row))
+
+
+class AckReceiptRanges(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A compact form of `Ack` for consecutive messages that have the same receipt number.
+
+    Each range is given as (first sequence number, count, receipt number).
+    """
+
+    since_level: ClassVar[int] = 4
+
+    queue: Name
+    ranges: Annotated[
+        tuple[tuple[Counter, BatchSize, Counter], ...],
+        msgspec.Meta(min_length=1, max_length=BATCH_ITEMS_MAX),
+    ]
+
+    def __post_init__(self) -> None:
+        if sum(count for _, count, _ in self.ranges) > BATCH_ITEMS_MAX:
+            raise ValueError(f"more than {BATCH_ITEMS_MAX} deliveries")
+
+    def expand(self) -> Ack:
+        """Return the equivalent `Ack`."""
+        deliveries = (
+            (first + at, number) for first, count, number in self.ranges for at in range(count)
+        )
+        return Ack(self.queue, tuple(deliveries))
 
 
 class Nack(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -415,6 +448,7 @@ QUEUE_OPS: dict[str, type[msgspec.Struct]] = {
     "receive": Receive,
     "ack": Ack,
     "ack_runs": AckRanges,
+    "ack_ranges": AckReceiptRanges,
     "nack": Nack,
     "fail": Fail,
     "reject": Reject,

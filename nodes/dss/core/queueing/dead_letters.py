@@ -86,7 +86,8 @@ class DeadLetters(Partition):
         """Add a failed message to `queue` as an ordinary one, with its attempt count reset."""
         record.metadata_size += headers_size(failure.headers) - headers_size(record.failure.headers)
         record.failure = failure
-        record.tries = record.not_before_ms = record.expires_ms = 0
+        record.discount_tries(record.tries)
+        record.not_before_ms = record.expires_ms = 0
         if queue.keys is not None:
             record.priority = 0
         self._enqueue(queue, record)

@@ -7,7 +7,7 @@ from bisect import bisect_right
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import compress, islice
-from operator import attrgetter
+from operator import add, attrgetter
 from typing import Final
 
 import msgspec
@@ -15,7 +15,6 @@ import msgspec
 from dss.core.queueing import sizes
 from dss.core.queueing.blocks import (
     CODES,
-    DELIVERIES,
     DUE,
     EXPIRES,
     FAILURE,
@@ -24,11 +23,13 @@ from dss.core.queueing.blocks import (
     NOT_BEFORE,
     PRIORITY,
     READY_CODE,
+    RECEIPT,
     SENT,
     SEQUENCE,
     SIZE,
     TRIES,
     TYPECODES,
+    UNCOUNTED,
     Block,
     Column,
     PackedBlock,
@@ -63,6 +64,12 @@ class Span(msgspec.Struct, frozen=True, gc=False):
     def has(self, column: int) -> bool:
         """Return False if `column` is known to be 0 in all rows."""
         return self.block.has(column)
+
+    def deliveries(self, tries: Column) -> Sequence[int]:
+        """Return the delivery count of each row, given the values of the TRIES column."""
+        if self.block.columns[UNCOUNTED]:
+            return list(map(add, tries, self.values(UNCOUNTED)))
+        return tries
 
     def head(self, count: int) -> Span:
         return Span(self.number, self.block, self.start, self.start + count)
@@ -291,6 +298,8 @@ class MessageIndex:
 
     def add(self, record: Record) -> None:
         """Add one row at its place in the sequence order."""
+        if record.state != LEASED:
+            record.receipt_number = 0
         record.failure_id = self.failures.add(record.failure, record.sequence)
         if not self.blocks:
             self.blocks.append(Block())
@@ -333,9 +342,15 @@ class MessageIndex:
     # --- changing and removing -----------------------------------------------------------
 
     def update(self, record: Record) -> None:
-        """Store the state, deadline, attempt count and `not_before_ms` of an existing row."""
+        """Store the state, deadline, delivery counts and `not_before_ms` of an existing row.
+
+        If the row is no longer leased, its receipt number is erased.
+        """
         span = self.row(record.sequence)
+        if record.state != LEASED:
+            span.block.set(RECEIPT, span.start, 0)
         span.block.set(TRIES, span.start, record.tries)
+        span.block.set(UNCOUNTED, span.start, record.uncounted)
         span.block.set(NOT_BEFORE, span.start, record.not_before_ms)
         span.block.set(DUE, span.start, record.due_ms)
         self._set_states(span, state_code(record.state, record.priority), record.due_ms)
@@ -346,11 +361,18 @@ class MessageIndex:
         span.block.set(FAILURE, span.start, self.failures.add(failure, sequence))
         self._count(0, 0, 0)
 
-    def lease(self, span: Span, until_ms: int) -> None:
-        """Lease visible messages that have the same priority, and count a delivery and attempt."""
-        for column in (DELIVERIES, TRIES):
-            span.block.assign(column, span.start, [value + 1 for value in span.values(column)])
-        span.block.assign(DUE, span.start, [until_ms] * (span.end - span.start))
+    def lease(self, span: Span, until_ms: int, secret: int) -> None:
+        """Lease visible messages that have the same priority, and count a delivery and attempt.
+
+        Each message's receipt number is `secret`, or its delivery count if `secret` is 0.
+        """
+        block, start, end = span.block, span.start, span.end
+        block.assign(TRIES, start, [value + 1 for value in span.values(TRIES)])
+        block.fill(DUE, start, end, until_ms)
+        if secret:
+            block.fill(RECEIPT, start, end, secret)
+        else:
+            block.assign(RECEIPT, start, span.deliveries(span.values(TRIES)))
         self._set_states(span, LEASED, until_ms)
 
     def _set_states(self, span: Span, code: int, due_ms: int) -> None:

@@ -37,6 +37,7 @@ def check_queue(queue: Queue, newest: int, payloads: PayloadBuffer) -> int:
         for record in _checked_rows(index, context):
             assert 0 < record.sequence <= newest, (context, record)
             assert 0 <= record.tries <= record.deliveries, (context, record)
+            assert (record.state == LEASED) == (record.receipt_number > 0), (context, record)
             assert (record.state == DEAD) == (index is queue.dead), (context, record)
             if index is queue.dead:
                 assert queue.messages.find(record.sequence) is None, (context, record)

@@ -19,6 +19,7 @@ from dss.core.queueing.dedup import DedupEntry
 from dss.core.queueing.queue import Queue
 from dss.core.queueing.records import (
     DEAD,
+    LEASED,
     QUEUES_LEVEL,
     UNKNOWN_MS,
     Counters,
@@ -189,18 +190,20 @@ def load_queue(queue: Queue, saved: QueueState, payloads: Payloads) -> None:
 
 def _record(item: RecordState) -> Record:
     message, options = item.message, item.options or _NO_OPTIONS
+    tries = item.deliveries if item.tries is None else item.tries
     return Record(
         item.sequence,
         item.sent_ms,
         len(message.body),
         metadata_size(message),
         item.died_ms or UNKNOWN_MS if item.state == DEAD else item.due_ms,
-        item.deliveries,
-        item.deliveries if item.tries is None else item.tries,
+        item.deliveries if item.state == LEASED else 0,
+        tries,
         options.priority,
         options.not_before_ms,
         options.expires_ms,
         key_hash(message.key),
+        uncounted=item.deliveries - tries,
         state=item.state,
         failure=Failure(item.cause, item.reason, options.moved, dead_headers_of(message)),
     )

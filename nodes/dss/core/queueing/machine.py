@@ -33,6 +33,7 @@ from dss.core.queueing.blocks import ROW_OVERHEAD_BYTES, SENT, SEQUENCE, Deadlin
 from dss.core.queueing.commands import (
     Ack,
     AckRanges,
+    AckReceiptRanges,
     Configure,
     Drop,
     DropDead,
@@ -90,6 +91,7 @@ class QueueMachine(Sends, Receives, Settlements):
             Receive: self._receive,
             Ack: self._ack,
             AckRanges: self._ack,
+            AckReceiptRanges: self._ack,
             Nack: self._nack,
             Fail: self._nack,
             Reject: self._reject,
@@ -243,7 +245,8 @@ class QueueMachine(Sends, Receives, Settlements):
         for queue in self._queues.values():
             blocks = [block for block in queue.messages.blocks if LEASED in block.states]
             leased = [one for one in queue.messages.records(blocks=blocks) if one.state == LEASED]
-            self._release(Release(queue.name, tuple((r.sequence, r.deliveries) for r in leased)))
+            deliveries = tuple((one.sequence, one.receipt_number) for one in leased)
+            self._release(Release(queue.name, deliveries))
 
     def check_invariants(self) -> None:
         queues, totals = self._queues.values(), self._totals

@@ -1,16 +1,35 @@
-"""The text form of message ids and receipts. A receipt identifies one delivery of a message."""
+"""The text form of message ids and receipts. A receipt identifies one delivery of a message.
+
+A receipt is `partition-sequence-number`. The partition stores this *receipt number* with the lease,
+and accepts no other number until the lease ends.
+
+From feature level 4, the receipt number is a secret. The leader draws it at random and puts it into
+the receive command, so it is replicated like any other state and depends on no key. The messages
+that one command leases share its secret, which is safe because they all go to one client.
+
+Below that level, and for a receive that a node of an older release has forwarded, the receipt
+number is the message's delivery count, which anyone who may peek can read.
+"""
 
 from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Sequence
-from typing import Annotated
+from typing import Annotated, Final
 
 import msgspec
 
 from dss.base.errors import Invalid
 from dss.base.limits import COMPACT_BATCH_ITEMS_MIN
 from dss.base.numbering import format_sequence
+
+SECRET_MIN: Final = 2**62
+"""A secret is this number plus 62 random bits. It therefore never equals a delivery count, and
+older releases, which accept numbers below 2**63, can parse and forward its receipt.
+"""
+
+ReceiptRange = tuple[int, int, int]
+"""The receipts of consecutive messages: (first sequence number, count, their receipt number)."""
 
 _Number = Annotated[int, msgspec.Meta(le=2**63 - 1)]
 _decode_deliveries = msgspec.json.Decoder(tuple[tuple[_Number, _Number], ...]).decode
@@ -33,17 +52,17 @@ def parse_id(text: str) -> tuple[int, int]:
     return numbers[0], numbers[1]
 
 
-def receipt(partition: int, sequence: int, deliveries: int) -> str:
+def receipt(partition: int, sequence: int, number: int) -> str:
     """Format a receipt, the string with which a consumer acknowledges one delivery of a message.
 
     A client can ask for responses that omit receipts. It then builds them itself, so it depends on
     this format.
     """
-    return f"{partition}-{sequence}-{deliveries}"
+    return f"{partition}-{sequence}-{number}"
 
 
 def parse_receipt(text: str) -> tuple[int, int, int]:
-    """Parse a receipt into (partition, sequence, delivery count).
+    """Parse a receipt into (partition, sequence, receipt number).
 
     Raises:
         Invalid: `text` is not a receipt.
@@ -55,7 +74,7 @@ def parse_receipt(text: str) -> tuple[int, int, int]:
 
 
 def parse_receipts(texts: Sequence[str]) -> tuple[int, tuple[tuple[int, int], ...]] | None:
-    """Parse receipts in a single pass, into (partition, [(sequence, delivery count), ...]).
+    """Parse receipts in a single pass, into (partition, [(sequence, receipt number), ...]).
 
     Return None if the receipts belong to several partitions, or are not formatted exactly as
     `receipt` formats them. The caller then falls back to `parse_receipt`.
@@ -72,13 +91,12 @@ def parse_receipts(texts: Sequence[str]) -> tuple[int, tuple[tuple[int, int], ..
         return None
 
 
-def receipt_ranges(texts: Sequence[str]) -> tuple[int, tuple[tuple[int, int], ...]] | None:
-    """Compress delivery receipts into (partition, [(first sequence number, count), ...]).
+def receipt_ranges(texts: Sequence[str]) -> tuple[int, tuple[ReceiptRange, ...]] | None:
+    """Compress receipts into (partition, ranges).
 
-    Return None unless all the messages are in one partition, have been delivered only once, and
-    have mostly consecutive sequence numbers.
+    Return None unless all the messages are in one partition, and mostly form long ranges.
     """
-    ranges: list[tuple[int, int]] = []
+    ranges: list[ReceiptRange] = []
     partition = at = 0
     while at < len(texts):
         if (
@@ -89,29 +107,31 @@ def receipt_ranges(texts: Sequence[str]) -> tuple[int, tuple[tuple[int, int], ..
         numbers = _numbers(texts[at], 3)
         if numbers is None or (ranges and numbers[0] != partition):
             return None
-        partition, first, _ = numbers
-        count = _consecutive_count(texts, at, partition, first)
+        partition, first, number = numbers
+        count = _consecutive_count(texts, at, partition, first, number)
         if not count or first + count > 2**63:
             return None
-        ranges.append((first, count))
+        ranges.append((first, count, number))
         at += count
     return (partition, tuple(ranges)) if ranges else None
 
 
-def _consecutive_count(texts: Sequence[str], at: int, partition: int, first: int) -> int:
+def _consecutive_count(
+    texts: Sequence[str], at: int, partition: int, first: int, number: int
+) -> int:
     """Count the receipts, starting at `texts[at]`, whose sequence numbers count up from `first`.
 
-    A binary search guesses where the consecutive numbers end. If a full check of that range then
-    finds a receipt that does not belong, the result is 0.
+    They must all have the receipt number `number`. A binary search guesses where the range ends. If
+    a full check of that range then finds a receipt that does not belong, the result is 0.
     """
 
     def breaks(step: int) -> bool:
-        return texts[at + step] != receipt(partition, first + step, 1)
+        return texts[at + step] != receipt(partition, first + step, number)
 
     count = len(texts) - at
     if breaks(count - 1):
         count = bisect_left(range(count), True, key=breaks)
-    expected = format_sequence(f"{partition}-", first, count, "-1")
+    expected = format_sequence(f"{partition}-", first, count, f"-{number}")
     return count if " ".join(texts[at : at + count]) == expected else 0
 
 

@@ -43,7 +43,7 @@ def with_payload(delivered: Delivered, payload: bytes) -> Delivered:
     message = with_dead_headers(decode_payload(payload), delivered.on_disk.dead_headers)
     return Delivered(
         delivered.sequence, delivered.deliveries, message.body, message.base64, message.headers,
-        message.key, delivered.tries, delivered.token,
+        message.key, delivered.tries, delivered.token, (), delivered.secret,
     )  # fmt: skip
 
 
@@ -58,6 +58,7 @@ class Receives(DeadLetters):
         if queue.settings.paused:
             return 200, delivered
         until_ms = self._log_ms + (command.visibility_ms or queue.settings.visibility_ms)
+        secret = command.secret if self.level >= BACKLOG_LEVEL else 0
         bytes_left = command.bytes_max
         while len(delivered) < command.max:
             span = self._next_unexpired(queue, command.max - len(delivered))
@@ -68,8 +69,8 @@ class Receives(DeadLetters):
             fit = max(bisect_right(sizes, bytes_left), 0 if delivered else 1)
             if not fit:
                 break
-            queue.messages.lease(span.head(fit), until_ms)
-            delivered += self._deliver(queue, span.head(fit))
+            queue.messages.lease(span.head(fit), until_ms, secret)
+            delivered += self._deliver(queue, span.head(fit), secret)
             bytes_left -= sizes[fit - 1]
         self.effort += len(delivered)
         if delivered and command.mark in self._abandoned:
@@ -107,9 +108,10 @@ class Receives(DeadLetters):
             sizes = map(add, sizes, span.values(blocks.METADATA_SIZE))
         return list(accumulate(sizes))
 
-    def _deliver(self, queue: Queue, span: Span) -> list[Delivered]:
+    def _deliver(self, queue: Queue, span: Span, secret: int) -> list[Delivered]:
         """Count newly leased messages, give them fencing tokens, and describe them."""
-        sequences, deliveries = span.values(blocks.SEQUENCE), span.values(blocks.DELIVERIES)
+        sequences, attempts = span.values(blocks.SEQUENCE), span.values(blocks.TRIES)
+        deliveries = span.deliveries(attempts)
         queue.counters.received += len(sequences)
         queue.counters.redelivered += len(deliveries) - deliveries.count(1)
         tokens: Iterable[int] = repeat(0)
@@ -120,11 +122,11 @@ class Receives(DeadLetters):
             _UNREAD if payload is None else decode_payload(payload)
             for payload in self.payloads.get(sequences)
         ]
-        rows = zip(sequences, deliveries, messages, span.values(blocks.TRIES), tokens, strict=False)
+        rows = zip(sequences, deliveries, messages, attempts, tokens, strict=False)
         delivered = [
             Delivered(
                 sequence, number, message.body, message.base64, message.headers, message.key, tries,
-                token, (), 0, _ON_DISK if message is _UNREAD else None,
+                token, (), secret, _ON_DISK if message is _UNREAD else None,
             )
             for sequence, number, message, tries, token in rows
         ]  # fmt: skip

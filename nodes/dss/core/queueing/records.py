@@ -22,6 +22,7 @@ BACKLOG_LEVEL: Final = 4
   with at most DUE_TIMES_MAX different deadlines. Its receives expire at most DUE_ITEMS_MAX further
   messages.
 * A purge, redrive or drop proceeds in sequence order, instead of in order of arrival.
+* A new lease's receipt number is the secret of its receive command, instead of the delivery count.
 """
 
 READY: Final = 0
@@ -111,7 +112,7 @@ class Record(msgspec.Struct, gc=False):
     """A copy of one message's row in a `MessageIndex`. Changing the copy does not change the row.
 
     Times are on the leader's clock as recorded in the Raft log, and 0 means none. Each field up to
-    `failure_id` is a column of blocks.py, so the order of the fields is part of the disk format.
+    `uncounted` is a column of blocks.py, so the order of the fields is part of the disk format.
     """
 
     sequence: int
@@ -124,8 +125,10 @@ class Record(msgspec.Struct, gc=False):
     """When the message's lease or delay ends. If it has neither, the end of its TTL. For a dead
     letter, the time at which it was dead-lettered.
     """
-    deliveries: int = 0
-    """The number of deliveries so far. It is part of each receipt, so it never decreases."""
+    receipt_number: int = 0
+    """The number that a command must present to settle the lease, or 0 if the message is not
+    leased. It must never appear in a response other than that of the receive.
+    """
     tries: int = 0
     """The number of processing attempts, which `max_deliveries` limits. A delivery that the
     consumer releases unprocessed does not count.
@@ -140,8 +143,22 @@ class Record(msgspec.Struct, gc=False):
     """A hash of the message's key (`key_hash`), or 0 if it has no key."""
     failure_id: int = 0
     """A hash of `failure`, or 0 if the message has none. The index sets it."""
+    uncounted: int = 0
+    """The deliveries that `tries` omits, because they were released or the count was reset. Unlike
+    the delivery count itself, this is usually 0, so its column usually takes no memory.
+    """
     state: int = READY
     failure: Failure = NO_FAILURE
+
+    @property
+    def deliveries(self) -> int:
+        """The number of deliveries so far. A receipt may contain it, so it never decreases."""
+        return self.tries + self.uncounted
+
+    def discount_tries(self, count: int) -> None:
+        """Lower the attempt count by `count`, without changing the delivery count."""
+        self.tries -= count
+        self.uncounted += count
 
     @property
     def died_ms(self) -> int:

@@ -6,14 +6,15 @@ requeues it without counting an attempt. The timers end leases, delivery delays 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator, Sequence
 
 from dss.base.limits import DUE_ITEMS_MAX, DUE_TIMES_MAX
 from dss.core.machine import Result
-from dss.core.queueing import blocks
+from dss.core.queueing.blocks import RECEIPT, SEQUENCE
 from dss.core.queueing.commands import (
     Ack,
     AckRanges,
+    AckReceiptRanges,
     Delivery,
     Expire,
     Extend,
@@ -27,35 +28,32 @@ from dss.core.queueing.dead_letters import DeadLetters
 from dss.core.queueing.index import Span
 from dss.core.queueing.partition import DONE, ROW_EFFORT, unknown_queue
 from dss.core.queueing.queue import Queue
+from dss.core.queueing.receipts import ReceiptRange
 from dss.core.queueing.records import BACKLOG_LEVEL, EXPIRED, LEASED, NACKED, REJECTED, Record
 
-_Range = tuple[int, int, int]
-"""Deliveries of consecutive messages: (first sequence number, count, their delivery count)."""
+AnyAck = Ack | AckRanges | AckReceiptRanges
+_Range = tuple[int, list[int]]
+"""Deliveries of consecutive messages: (first sequence number, each one's receipt number)."""
 
 
 class Settlements(DeadLetters):
     """The handlers for ack, nack, reject, release, extend and expired timers."""
 
-    def _ack(self, command: Ack | AckRanges) -> Result:
+    def _ack(self, command: AnyAck) -> Result:
         queue = self._queues.get(command.queue)
         if queue is None:
             return unknown_queue(command.queue)
-        ranges: Iterable[_Range]
-        if isinstance(command, Ack):
-            ranges = _ranges(command.deliveries)
-        else:
-            ranges = ((first, count, 1) for first, count in command.runs)
         stale = []
         position = 0
-        for first, count, deliveries in ranges:
-            end = first + count
-            while first < end:
-                span = _leased_span(queue, first, end - first, deliveries)
+        for first, numbers in _ranges(command):
+            while numbers:
+                span = _leased_span(queue, first, numbers)
                 if span is None:
                     stale.append(position)
                 else:
                     self._delete(queue, span)
                 done = 1 if span is None else span.end - span.start
+                del numbers[:done]
                 first += done
                 position += done
                 self.effort += ROW_EFFORT + done
@@ -65,16 +63,16 @@ class Settlements(DeadLetters):
     def _leased_records(
         self, queue: Queue, deliveries: tuple[Delivery, ...]
     ) -> tuple[list[Record], tuple[int, ...]]:
-        """Look up the leased messages for (sequence number, delivery count) pairs.
+        """Look up the leased messages for (sequence number, receipt number) pairs.
 
         Return the messages' records, and the positions in `deliveries` of the stale pairs. A pair
-        is stale if its lease has already ended, or if the same pair appears earlier in the list.
+        is stale if it matches no current lease, or if the same pair appears earlier in the list.
         """
         leased: dict[int, Record] = {}
         stale = []
         for position, (sequence, number) in enumerate(deliveries):
             record = None if sequence in leased else queue.messages.get(sequence)
-            if record is None or record.state != LEASED or record.deliveries != number:
+            if record is None or record.state != LEASED or record.receipt_number != number:
                 stale.append(position)
             else:
                 leased[sequence] = record
@@ -109,7 +107,7 @@ class Settlements(DeadLetters):
         leased, stale = self._leased_records(queue, command.deliveries)
         queue.counters.released += len(leased)
         for record in leased:
-            record.tries -= 1
+            record.discount_tries(1)
             self._make_ready(queue, record)
             queue.messages.update(record)
         return 200, Settled(stale)
@@ -177,29 +175,47 @@ class Settlements(DeadLetters):
         queue.messages.update(record)
 
 
-def _ranges(deliveries: tuple[Delivery, ...]) -> Iterator[_Range]:
-    (first, number), count = deliveries[0], 0
-    for sequence, each in deliveries:
-        if sequence != first + count or each != number:
-            yield first, count, number
-            first, number, count = sequence, each, 0
-        count += 1
-    yield first, count, number
+def _ranges(command: AnyAck) -> Iterator[_Range]:
+    """Group the deliveries of an ack into ranges of consecutive messages.
 
-
-def _leased_span(queue: Queue, first: int, count: int, deliveries: int) -> Span | None:
-    """Return as many as possible of `count` consecutive messages, from number `first` on.
-
-    They must all be leased, with the given delivery count. Return None if the first one is not.
+    A range may span several receive commands, because deleting it costs little more than deleting
+    a single message.
     """
-    span = queue.messages.find(first, count)
+    pieces: Sequence[ReceiptRange]
+    if isinstance(command, Ack):
+        pieces = [(sequence, 1, number) for sequence, number in command.deliveries]
+    elif isinstance(command, AckRanges):
+        pieces = [(first, count, 1) for first, count in command.runs]
+    else:
+        pieces = command.ranges
+    first = end = pieces[0][0]
+    numbers: list[int] = []
+    for sequence, count, number in pieces:
+        if sequence != end:
+            yield first, numbers
+            first, numbers = sequence, []
+        numbers += [number] * count
+        end = sequence + count
+    yield first, numbers
+
+
+def _leased_span(queue: Queue, first: int, numbers: list[int]) -> Span | None:
+    """Return as many as possible of the consecutive messages from sequence number `first` on.
+
+    They must all be leased, with the receipt numbers in `numbers`. Return None if the first one is
+    not.
+    """
+    span = queue.messages.find(first, len(numbers))
     if span is None:
         return None
-    block, length = span.block, span.end - span.start
-    states, numbers = block.states[span.start : span.end], span.values(blocks.DELIVERIES)
-    if states[0] != LEASED or numbers[0] != deliveries:
+    block, start, end = span.block, span.start, span.end
+    columns, length = block.columns, end - start
+    if block.states[start] != LEASED or columns[RECEIPT][start] != numbers[0]:
         return None
-    is_consecutive = block.columns[blocks.SEQUENCE][span.end - 1] == first + length - 1
-    if is_consecutive and states.count(LEASED) == numbers.count(deliveries) == length:
+    if length == 1 or (
+        columns[SEQUENCE][end - 1] == first + length - 1
+        and block.states.count(LEASED, start, end) == length
+        and columns[RECEIPT][start:end].tolist() == numbers[:length]
+    ):
         return span
     return span.head(1)

@@ -31,6 +31,7 @@ Receiving:
 
 * `receiver.py`: leasing messages from local and remote partitions.
 * `leased.py`: the result of a receive.
+* `receipt_secrets.py`: the random numbers that make receipts unguessable.
 * `polls.py`: long polls, and waking them across nodes.
 * `balancing.py`: which partition or node a receive tries first.
 * `payloads.py`: reading the payloads of leased messages from files.

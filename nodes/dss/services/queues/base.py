@@ -100,7 +100,7 @@ class SentRange(Sequence[Outcome]):
 
 PartitionItems = list[tuple[int, tuple[int, ...]]]
 """The message ids or receipts of a request that belong to one partition. Each item is (position in
-the request, numbers), where the numbers are (sequence,) for an id and (sequence, delivery count)
+the request, numbers), where the numbers are (sequence,) for an id and (sequence, receipt number)
 for a receipt.
 """
 

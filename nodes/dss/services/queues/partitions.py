@@ -13,12 +13,14 @@ from dss.base.ids import FIRST_PARTITION_GROUP, GroupId, group_partition, partit
 from dss.core.machine import Result
 from dss.core.meta.commands import QueueEntry
 from dss.core.queueing.commands import (
+    AckRanges,
+    AckReceiptRanges,
     Delivered,
     Nack,
     Release,
+    SendBodies,
 )
 from dss.core.queueing.machine import QueueMachine
-from dss.core.queueing.records import QUEUES_LEVEL
 from dss.core.queueing.views import STATES
 from dss.core.raft.messages import Configuration
 from dss.core.ring.ring import point
@@ -305,12 +307,14 @@ class Partitions:
             result = await self.submit(partition, older)
         return result
 
-    def supports_batches(self, partition: int) -> bool:
-        """Return True if all replicas support the batch commands `SendBodies` and `AckRanges`.
+    def supports(
+        self, partition: int, kind: type[SendBodies | AckRanges | AckReceiptRanges]
+    ) -> bool:
+        """Return True if all replicas of `partition` support a kind of batch command.
 
         The result is False if this node has no replica of the partition.
         """
-        return partition in self.machines and self.machines[partition].level >= QUEUES_LEVEL
+        return partition in self.machines and self.machines[partition].level >= kind.since_level
 
     def reachable_peers(self, partition: int) -> list[str]:
         """Return the other reachable queue nodes, with the partition's assigned replicas first."""

@@ -32,6 +32,7 @@ from dss.services.queues.leased import Leased, expand_batches
 from dss.services.queues.partitions import Partitions
 from dss.services.queues.payloads import PayloadLoader, is_complete
 from dss.services.queues.polls import Poll, Polls
+from dss.services.queues.receipt_secrets import receipt_secrets
 from dss.services.queues.receive_budget import ReceiveBudget
 from dss.services.queues.scheduler import Scheduler
 from dss.transport.ports import Peer, Transport
@@ -83,6 +84,10 @@ class ReceiveRequest(msgspec.Struct, frozen=True, array_like=True):
     """The response size that the requesting node has memory for. Older releases ignore it."""
     above: Rank | None = None
     """If set, lease nothing unless a message has a higher rank. Older releases ignore it."""
+    with_secret: bool = False
+    """True if the receipts may contain a secret. A node of an older release does not set this. It
+    builds receipts from delivery counts, so a secret would leave its clients unable to ack.
+    """
 
 
 class RegistryView(Protocol):
@@ -128,6 +133,7 @@ class Receiver:
         self._me = node_id
         self._scheduler = scheduler
         self._balancer = ReceiveBalancer(partitions)
+        self._secrets = receipt_secrets()
         self._rotation = 0
         self._empty_s: dict[str, dict[str, float]] = {}
         """For each queue and peer, the time of the last receive that found no messages on that
@@ -218,7 +224,8 @@ class Receiver:
         for partition, share in shares:
             mean_size = self._partitions.machines[partition].mean_size(queue)
             self._budget.charge(min(bytes_max, share * mean_size))
-            command = Receive(queue, share, request.visibility_ms, bytes_max, getrandbits(62))
+            mark, secret = getrandbits(62), next(self._secrets) if request.with_secret else 0
+            command = Receive(queue, share, request.visibility_ms, bytes_max, mark, secret)
             pending.append((partition, self._scheduler.propose_receive(partition, command)))
         return pending
 
@@ -271,7 +278,7 @@ class Receiver:
         """
         by_partition: dict[int, list[tuple[int, int]]] = {}
         for one in leased:
-            delivery = (one.delivered.sequence, one.delivered.deliveries)
+            delivery = (one.delivered.sequence, one.delivered.receipt_number)
             by_partition.setdefault(one.partition, []).append(delivery)
         for partition, deliveries in by_partition.items():
             self._spawn(self._release(partition, queue, tuple(deliveries)))

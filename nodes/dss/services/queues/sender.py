@@ -201,7 +201,7 @@ class Sender:
         if (
             type(messages) is Bodies
             and len(messages) >= COMPACT_BATCH_ITEMS_MIN
-            and self._partitions.supports_batches(partition)
+            and self._partitions.supports(partition, SendBodies)
         ):
             return SendBodies(entry.name, entry.incarnation, messages.bodies, messages.base64)
         plain = tuple([message for message in messages if type(message) is Message])

@@ -215,7 +215,7 @@ class QueueService(Settlements, Management):
             client: the connection to list as a consumer of the queue.
         """
         await self._touch(queue)
-        request = ReceiveRequest(queue, max_messages, visibility_ms, wait_ms > 0)
+        request = ReceiveRequest(queue, max_messages, visibility_ms, wait_ms > 0, with_secret=True)
         consumer, leased = self.consumers.of(queue, client), []
         consumer.waiting += 1
         try:

@@ -11,18 +11,25 @@ from typing import Final
 
 from dss.base.limits import COMPACT_BATCH_ITEMS_MIN, VISIBILITY_MS_MAX
 from dss.core.machine import Result
-from dss.core.queueing.commands import Ack, AckRanges, Extend, Fail, Nack, Reject, Settled
+from dss.core.queueing.commands import (
+    Ack,
+    AckRanges,
+    AckReceiptRanges,
+    Extend,
+    Fail,
+    Nack,
+    Reject,
+    Settled,
+)
 from dss.core.queueing.receipts import parse_receipt, parse_receipts, receipt_ranges
 from dss.services.queues.base import DONE, Outcome, QueueBase, count_succeeded
 from dss.services.queues.partitions import gather_results
 from dss.services.queues.receiver import as_kind
 
 Deliveries = tuple[tuple[int, int], ...]
-"""The messages to settle in one partition, as (sequence number, delivery count) pairs. For
-`AckRanges`, the pairs are (first sequence number, message count) instead.
-"""
+"""The messages to settle in one partition, as (sequence number, receipt number) pairs."""
 _Share = tuple[Sequence[tuple[int, int]], Sequence[int]]
-"""The receipts of a request that belong to one partition: their (sequence number, delivery count)
+"""The receipts of a request that belong to one partition: their (sequence number, receipt number)
 pairs, and their positions in the request.
 """
 
@@ -30,8 +37,8 @@ _STALE: Final = Outcome(
     409,
     {
         "code": "stale_receipt",
-        "message": "the lease has expired, or the message was already settled. It may have been "
-        "redelivered with a new receipt",
+        "message": "the lease has expired, the message was already settled, or the receipt is not "
+        "the one returned by receive. The message may have been redelivered with a new receipt",
     },
 )
 
@@ -51,19 +58,31 @@ class Settlements(QueueBase):
         """
         submit = self.partitions.submit
         piggyback = not immediate and not (await self._registry.get(queue)).settings.ordered
-        parsed = receipt_ranges(receipts) if len(receipts) >= COMPACT_BATCH_ITEMS_MIN else None
-        if parsed is not None and not self.partitions.supports_batches(parsed[0]):
-            parsed = None
-        kind = Ack if parsed is None else AckRanges
+        ranged = self._range_ack(queue, receipts)
         outcomes = await self._settle(
             queue,
             receipts,
-            lambda p, deliveries: submit(p, kind(queue, deliveries)),
+            lambda p, deliveries: submit(p, ranged[1] if ranged else Ack(queue, deliveries)),
             piggyback,
-            parsed,
+            (ranged[0], ()) if ranged else None,
         )
         self._counts_of(queue).acked += count_succeeded(outcomes)
         return outcomes
+
+    def _range_ack(
+        self, queue: str, receipts: Sequence[str]
+    ) -> tuple[int, AckRanges | AckReceiptRanges] | None:
+        """Return (partition, one compact command that acknowledges all `receipts`), if possible."""
+        found = receipt_ranges(receipts) if len(receipts) >= COMPACT_BATCH_ITEMS_MIN else None
+        if found is None:
+            return None
+        partition, ranges = found
+        if self.partitions.supports(partition, AckReceiptRanges):
+            return partition, AckReceiptRanges(queue, ranges)
+        runs = tuple((first, count) for first, count, number in ranges if number == 1)
+        if len(runs) == len(ranges) and self.partitions.supports(partition, AckRanges):
+            return partition, AckRanges(queue, runs)
+        return None
 
     async def nack(
         self, queue: str, receipts: Sequence[str], delay_ms: int, reason: str = ""
@@ -133,7 +152,8 @@ class Settlements(QueueBase):
     ) -> list[Outcome]:
         """Call `settle` once per partition in `receipts`, and return one outcome per receipt.
 
-        `settle` submits the command, such as an ack or a nack.
+        `settle` submits the command, such as an ack or a nack. If the caller knows that all
+        receipts belong to one partition, `parsed` gives the arguments for `settle`.
         """
         await self._touch(queue)
         outcomes, shares = self._split_by_partition(receipts, parsed or parse_receipts(receipts))

@@ -90,5 +90,5 @@ def restored(machine: QueueMachine) -> QueueMachine:
 
 
 def deliveries_of(*delivered: Delivered) -> tuple[tuple[int, int], ...]:
-    """Return the (sequence, delivery count) pairs that identify these deliveries in a command."""
-    return tuple((one.sequence, one.deliveries) for one in delivered)
+    """Return the (sequence, receipt number) pairs that identify these deliveries in a command."""
+    return tuple((one.sequence, one.receipt_number) for one in delivered)

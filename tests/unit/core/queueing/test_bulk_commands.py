@@ -100,10 +100,14 @@ def test_receipt_ranges__match_individual_parsing_or_return_none():
     odd = ["", "{} ", "0{}", "{}0", "4-5-1", "3-5-1", "3-5-2", "3-5-1 3-6-1", f"3-{2**63}-1"]
     for _ in range(3_000):
         firsts = chance.choices([1, 5, 990, 2**63 - 20], k=chance.randrange(4))
-        texts = [f"3-{first + at}-1" for first in firsts for at in range(chance.randrange(30))]
+        texts = [
+            f"3-{first + at}-{number}"
+            for first, number in zip(firsts, chance.choices([1, 2, 2**63 - 1], k=3), strict=False)
+            for at in range(chance.randrange(30))
+        ]
         texts = [chance.choice(odd).format(one) if chance.random() < 0.01 else one for one in texts]
         if (found := receipt_ranges(texts)) is not None:
-            named = c.AckRanges("q", found[1]).expand().deliveries
+            named = c.AckReceiptRanges("q", found[1]).expand().deliveries
             assert [(found[0], *one) for one in named] == [parse_receipt(one) for one in texts]
             taken += 1
     assert 500 < taken < 2_500
@@ -138,8 +142,9 @@ def test_a_batch__the_same_by_sdk_stream_and_http_at_any_node(bodies, node):
             received += (await stream.one("receive", queue="q", max=15))[1]["messages"]
             received += (await setting.post("q/receive", {"max": 99}))[1]["messages"]
             assert [
-                (one["id"], one["receipt"], one["token"], one["tries"]) for one in received
-            ] == [(one.id, f"{one.id}-1", token, 1) for token, one in enumerate(sent, 1)]
+                (one["id"], one["receipt"].rpartition("-")[0], one["token"], one["tries"])
+                for one in received
+            ] == [(one.id, one.id, token, 1) for token, one in enumerate(sent, 1)]
             await queue.ack(*shares[2])
             assert machine.length("q") == 40
             results = await queue.ack(*[one["receipt"] for one in received], check=False)

@@ -16,6 +16,7 @@ from dss.core.queueing import sends
 from dss.core.queueing.blocks import Block
 from dss.core.queueing.machine import QueueMachine
 from dss.core.queueing.queue import Queue
+from dss.core.queueing.receipts import SECRET_MIN
 
 COUNT = 3_000
 BODY = b"x" * 100
@@ -59,8 +60,8 @@ def send_all(machine, make):
 
 
 def leases(machine):
-    while taken := apply(machine, c.Receive("q", 500)):
-        yield tuple((one.sequence, one.deliveries) for one in taken)
+    while taken := apply(machine, c.Receive("q", 500, secret=SECRET_MIN)):
+        yield tuple((one.sequence, one.receipt_number) for one in taken)
 
 
 KINDS = {
@@ -112,7 +113,7 @@ def test_estimate_of_spilled_messages__covers_any_later_state(allocated, kind, f
     held = [array("q", (sequence for sequence, _ in each)) for each in leases(machine)]
     step = 2 if fate == "half dead" else 1
     while held and fate != "leased":
-        deliveries = tuple((sequence, 1) for sequence in held.pop(0)[::step])
+        deliveries = tuple((sequence, SECRET_MIN) for sequence in held.pop(0)[::step])
         failure = (
             c.Fail("q", deliveries, 9) if fate == "retried" else c.Reject("q", deliveries, "x")
         )

@@ -93,6 +93,7 @@ class IndexRun:
             other = self.record(sequence)
             model[sequence] = replace(model[sequence], state=other.state, due_ms=other.due_ms)
             rows.update(model[sequence])
+            model[sequence].receipt_number = 0
 
     def lease(self, rows, model):
         ready = [one for one in model.values() if one.state == READY]
@@ -102,10 +103,12 @@ class IndexRun:
         if span is not None:
             leased = ready[: span.end - span.start]
             assert list(span.values(blocks.SEQUENCE)) == [one.sequence for one in leased]
-            rows.lease(span, 50)
+            secret = self.rng.choice([0, 2**62 + 5])
+            rows.lease(span, 50, secret)
             for one in leased:
                 one.state, one.due_ms = LEASED, 50
-                one.deliveries, one.tries = one.deliveries + 1, one.tries + 1
+                one.tries += 1
+                one.receipt_number = secret or one.deliveries
 
     def remove(self, rows, model):
         for sequence in self.rng.sample(list(model), min(4, len(model))):

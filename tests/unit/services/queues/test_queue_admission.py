@@ -59,7 +59,7 @@ async def fill(service, queue="jobs", message=LARGE):
 
 
 def receipts(leased):
-    return [receipt(t.partition, t.delivered.sequence, t.delivered.deliveries) for t in leased]
+    return [receipt(t.partition, t.delivered.sequence, t.delivered.receipt_number) for t in leased]
 
 
 @pytest.mark.parametrize("level", [3, 4], ids=["level 3", "level 4 with stalled spills"])

@@ -3,6 +3,7 @@
 import asyncio
 import random
 
+import msgspec
 import pytest
 from queue_servers import run_with_queue_servers
 from waiting import until
@@ -72,8 +73,9 @@ def test_compact_encoding_requested__a_failure_is_reported_per_item():
         await stream.request("queue.put", {"queue": "q", "settings": {"partitions": 8}})
         _, sent = await stream.request("send", {"queue": "q", "bodies_bytes": [b"a", b"b"]})
         assert (sent["done"], sent["first"]) == (2, 1)
-        assert list((await stream.request("receive", {"queue": "q", "max": 2}))[1]) == ["packed"]
-        both = [f"{sent['partition']}-{sequence}-1" for sequence in (1, 2)]
+        _, received = await stream.request("receive", {"queue": "q", "max": 2})
+        assert list(received) == ["packed"]
+        both = [f"{p}-{row[0]}-{row[9]}" for p, row in msgspec.msgpack.decode(received["packed"])]
         assert (await stream.request("ack", {"queue": "q", "receipts": both[:1]}))[1] == {"done": 1}
         _, response = await stream.request("ack", {"queue": "q", "receipts": both})
         assert [one["ok"] for one in response["results"]] == [False, True]

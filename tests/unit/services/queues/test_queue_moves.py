@@ -24,6 +24,7 @@ from dss.core.meta.commands import (
     Replica,
 )
 from dss.core.queueing.commands import Message, QueueSettings
+from dss.core.queueing.receipts import receipt
 from dss.core.raft.messages import Member
 from dss.services.metadata import service, view
 from dss.services.metadata.calls import LED, REGISTER, WATCH, Response
@@ -116,6 +117,23 @@ async def refused(work: Awaitable[Any], kind: type[DssError], code: str) -> str:
 
 
 # --- complete moves ------------------------------------------------------------------------------
+
+
+def test_partitions_move__receipts_stay_valid() -> None:
+    async def scenario(world: World) -> None:
+        leased = []
+        while len(leased) < 32:
+            leased += await world.nodes["queue-1"].queues.receive("jobs", 100, 50, 600_000)
+        await admin(world).add("queue-4", dry_run=False)
+        await until(lambda: settled(world))
+        for partition, row in enumerate(rows(world)):
+            if "queue-4" in row:
+                world.lead(partition_group(partition), "queue-4")
+        taken = [(one.partition, one.delivered.sequence, one.delivered.secret) for one in leased]
+        outcomes = await world.nodes["queue-4"].queues.ack("jobs", [receipt(*one) for one in taken])
+        assert [one.status for one in outcomes] == [200] * 32
+
+    run_with_filled_queue(scenario)
 
 
 def test_node_added__gets_its_share_with_all_messages_and_the_others_delete_theirs() -> None:

@@ -45,7 +45,7 @@ async def receive(service, queue, count=1):
 
 async def reject_next(service, queue):
     (one,) = await service.receive(queue, 1, 0, None)
-    text = receipt(one.partition, one.delivered.sequence, one.delivered.deliveries)
+    text = receipt(one.partition, one.delivered.sequence, one.delivered.receipt_number)
     assert (await service.reject(queue, [text], ""))[0].status == 200
 
 

@@ -58,7 +58,7 @@ def bodies(leased: list[Leased]) -> list[int]:
 
 
 def receipts(leased: list[Leased]) -> list[str]:
-    return [receipt(t.partition, t.delivered.sequence, t.delivered.deliveries) for t in leased]
+    return [receipt(t.partition, t.delivered.sequence, t.delivered.receipt_number) for t in leased]
 
 
 def ok(outcomes: list[Outcome]) -> bool:
@@ -232,8 +232,9 @@ def test_consumers_keep_up__messages_without_keys_stay_in_one_partition() -> Non
         await service.put("jobs", SPREAD)
         for _ in range(2 * DRAINED_MESSAGES // 100):
             sent = await service.send("jobs", body(*range(100)))
-            assert len(await service.receive("jobs", 100, 0, None)) == 100
-            await service.ack("jobs", ["{}-{}-1".format(*one.body) for one in sent])
+            leased = await service.receive("jobs", 100, 0, None)
+            assert len(leased) == 100
+            await service.ack("jobs", receipts(leased))
             partitions.add(sent[0].body[0])
         assert len(partitions) == 1
 

@@ -51,7 +51,7 @@ def contents(items):
 
 
 def receipts(leased):
-    return [receipt(t.partition, t.delivered.sequence, t.delivered.deliveries) for t in leased]
+    return [receipt(t.partition, t.delivered.sequence, t.delivered.receipt_number) for t in leased]
 
 
 def hold_reads(world):
