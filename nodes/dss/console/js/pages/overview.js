@@ -2,7 +2,7 @@
 
 import { locks, queues, usePoll } from "../api.js";
 import { Chart } from "../chart.js";
-import { ClusterContext, ROLES, withRole, useScope } from "../cluster.js";
+import { ClusterContext, ROLES, useScope, withRole } from "../cluster.js";
 import { badge, Card, code, Empty, Header, meter, muted, Table } from "../components.js";
 import { bytes, compact, duration, number, plural, rate, sum } from "../format.js";
 import { html, useContext } from "../preact.js";
