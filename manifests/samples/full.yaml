@@ -84,6 +84,14 @@ spec:
     overlapSeconds: 600
   tls:
     enabled: false
+    mode: ''
+    secretName: ''
+    secretNames:
+      lock: ''
+      queue: ''
+      cache: ''
+      redis: ''
+    caOverlap: ''
   remediation:
     mode: Enforce
     windowSeconds: 30

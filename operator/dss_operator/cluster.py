@@ -28,6 +28,8 @@ import msgspec
 from dss.base.errors import ConfigProblem
 from dss.remediation import Record
 from dss.topology.kube import ClusterRef, render_secrets, secret_names
+from dss.topology.kube.secrets import ROTATION
+from dss.topology.kube.tls import bundle_name, tls_secret_names
 from dss.topology.nodes import TokenSpec
 from dss.topology.variables import TEST_MODES
 from dss_operator.action_events import events_for_actions
@@ -36,6 +38,7 @@ from dss_operator.changes.context import Findings, ReconcileContext
 from dss_operator.changes.healing import Healer
 from dss_operator.changes.restore import check_restore
 from dss_operator.changes.stages import next_stages, refresh_mounted_files, render_stages
+from dss_operator.changes.tls import reconcile_tls, trust_of
 from dss_operator.changes.tokens import UserTokens, supports_viewers
 from dss_operator.events import Event, EventRecorder
 from dss_operator.kube import ApiError, Kube, LeaseNotHeld
@@ -57,6 +60,8 @@ from dss_operator.rollout import generation_unobserved
 from dss_operator.settings import Settings
 from dss_operator.state import (
     RESTARTED_AT,
+    ROTATE_CA,
+    ROTATE_CLUSTER_SECRET,
     TEST_MODE,
     Object,
     Observed,
@@ -124,11 +129,12 @@ class ClusterReconciler:
     def _reset(self) -> None:
         """Reset all per-resource state. Called whenever the resource's UID changes."""
         deps = self._deps
+        self._nodes = deps.nodes.for_cluster()
         self._applier = Applier(deps.kube, deps.clock)
         self._recorder = EventRecorder(deps.kube, deps.settings.pod_id, deps.clock)
         self._remediator = Remediator(
             deps.kube,
-            deps.nodes,
+            self._nodes,
             f"{self.namespace}/{self.name}",
             store=self._store,
             emit=self._emit,
@@ -142,13 +148,13 @@ class ClusterReconciler:
         self._outcome = Outcome()
         self._pending_work: tuple[str, ...] = ()
         self._pending_since = float("-inf")
-        self._poller = StatusPoller(deps.nodes, deps.clock)
+        self._poller = StatusPoller(self._nodes, deps.clock)
         self._roller = PodRoller(deps.kube, deps.clock)
-        self._replacer = MemberReplacer(deps.nodes, self._emit)
+        self._replacer = MemberReplacer(self._nodes, self._emit)
         self._healer = Healer(deps.kube)
-        self._user_tokens = UserTokens(deps.kube, deps.nodes)
+        self._user_tokens = UserTokens(deps.kube, self._nodes)
         self._changes = Findings()
-        self._pod_problems = PodProblems(deps.kube, deps.nodes, deps.clock)
+        self._pod_problems = PodProblems(deps.kube, self._nodes, deps.clock)
         self._status_writer = StatusWriter(deps.kube, deps.clock)
         self._ownership = Ownership(deps.kube, deps.settings, deps.clock)
         self._ownership_recorded = False
@@ -271,8 +277,11 @@ class ClusterReconciler:
             return True
         self._outcome.interrupted = True  # cleared when this reconcile completes
         self._resource = resource = await self._record_ownership(resource)
-        self._observed = observed = await deps.observer.observe(self.namespace, self.name)
+        tls = resource.spec is not None and resource.spec.tls.enabled
+        self._observed = observed = await deps.observer.observe(self.namespace, self.name, tls=tls)
         self._observed_at = deps.clock()
+        ref = ClusterRef(name=self.name, namespace=self.namespace, uid=resource.uid)
+        self._nodes.use_trust(trust_of(observed, ref))
         self._remember_secrets(observed)
         if resource.spec is None:
             self._outcome = Outcome()
@@ -309,14 +318,17 @@ class ClusterReconciler:
         generated = "viewer" in self._secrets.get(f"{self.name}-tokens", {})
         viewers = await supports_viewers(context, generated=generated)
         tokens = await self._user_tokens.reconcile(context, viewers=viewers)
-        stages = await next_stages(context, kube, self._deps.nodes)
+        stages = await next_stages(context, kube, self._nodes)
+        ca_request = resource.annotations.get(ROTATE_CA, "")
+        tls = await reconcile_tls(context, kube, self._nodes, ca_request)
+        context = msgspec.structs.replace(context, ref=tls.ref)
         if context.ever_ready and not resource.paused and not findings.members_changed:
             await self._healer.heal(context)
-        await check_restore(context, self._deps.nodes, resource.created)
+        await check_restore(context, self._nodes, resource.created)
         self._changes = findings
         await self._emit(findings.events)
         try:
-            rendered = self._render(context, stages, tokens, viewers)
+            rendered = tls.objects + self._render(context, stages, tokens, viewers)
         except ConfigProblem as problem:
             # The current member counts may be incompatible with the rest of a changed spec.
             self._resource = msgspec.structs.replace(resource, spec_error=str(problem))
@@ -335,32 +347,56 @@ class ClusterReconciler:
         self._outcome = outcome = Outcome(interrupted=True)
         await self._applier.execute(actions, self.namespace, resource.uid, outcome)
         outcome.interrupted = False
-        done = outcome.done
+        if await self._report_actions(resource, context, outcome, has_user_tokens=bool(tokens)):
+            await refresh_mounted_files(context, kube)
+        elif not findings.members_changed:
+            await self._roll(context)
+
+    async def _report_actions(
+        self,
+        resource: Resource,
+        context: ReconcileContext,
+        outcome: Outcome,
+        *,
+        has_user_tokens: bool,
+    ) -> bool:
+        """Count and report the executed actions. Return True if the pods have new files to load."""
+        done, observed, findings = outcome.done, context.observed, context.findings
         for action in done:
             self._deps.metrics.actions.labels(action.verb, action.kind).inc()
         # Secrets that pods mount but whose values are unknown were lost, and get new values.
-        replaced_secrets = {
-            ("Secret", name) for name in mounted_secrets(observed) - self._secrets.keys()
-        }
+        lost = (mounted_secrets(observed) & set(secret_names(self.name))) - self._secrets.keys()
+        replaced_secrets = {("Secret", name) for name in lost}
         created = {(a.kind, a.name) for a in done if a.verb == "create"}
         inputs = (
             resource.generation,
             resource.annotations.get(RESTARTED_AT),
             resource.annotations.get(TEST_MODE),
+            resource.annotations.get(ROTATE_CLUSTER_SECRET),
+            context.ref.tls_only,
         )
         changed, self._last_inputs = inputs != self._last_inputs, inputs
         new_tokens = any((a.verb, a.name) == ("apply", f"{self.name}-auth") for a in done)
-        changed = changed or bool(findings.in_progress) or (new_tokens and bool(tokens))
+        changed = changed or bool(findings.in_progress) or (new_tokens and has_user_tokens)
         # The restore ConfigMap changes when a restore completes, which is not drift.
         changed = changed or outcome.affects("ConfigMap", f"{self.name}-restore")
+        # Nor is the renewal of a certificate or CA.
+        applied = {a.name for a in done if a.verb == "apply"}
+        new_certificates = not applied.isdisjoint(tls_secret_names(self.name))
+        changed = changed or new_certificates or bundle_name(self.name) in applied
         await self._emit(events_for_actions(done, replaced_secrets & created, changed=changed))
+        if not (outcome.refused or outcome.conflicts):
+            await self._emit(findings.events_if_applied)
+        secret = f"{self.name}-cluster"
+        rotation = self._rendered_secrets[secret].get(ROTATION)
+        rotated = secret in applied and rotation != self._secrets.get(secret, {}).get(ROTATION)
+        if rotated:
+            message = f"Secret {secret} has a new value, which the nodes load without a restart"
+            await self._emit([Event("Normal", "ClusterSecretRotated", message)])
         peers = ("ConfigMap", f"{self.name}-peers")
         live_peers = observed.owned.get(peers, {}).get("data")
         new_peers = any((a.kind, a.name) == peers and a.obj.get("data") != live_peers for a in done)
-        if new_tokens or (changed and new_peers):
-            await refresh_mounted_files(context, kube)
-        elif not findings.members_changed:
-            await self._roll(context)
+        return new_tokens or rotated or new_certificates or (changed and new_peers)
 
     def _new_context(self, resource: Resource, observed: Observed) -> ReconcileContext:
         assert resource.spec is not None
@@ -381,6 +417,7 @@ class ClusterReconciler:
             served=ever_ready(resource),
             test_mode=self._test_mode(resource)[0],
             restarted_at=resource.annotations.get(RESTARTED_AT, ""),
+            secret_rotation=resource.annotations.get(ROTATE_CLUSTER_SECRET, ""),
             unavailable=max_unavailable(
                 self.name, with_current_members(resource.spec, observed), observed, wall
             ),
@@ -457,13 +494,15 @@ class ClusterReconciler:
         """Cache the values of the cluster's Secrets for the lifetime of this process.
 
         A deleted or corrupted Secret is then restored with the same values, so the nodes can still
-        authenticate to each other.
+        authenticate to each other. Only a rotation replaces the cached values.
         """
         for name in secret_names(self.name):
             live = observed.owned.get(("Secret", name))
             if live is not None and owner_uid(live) in ("", self._uid):
                 values = decoded_secret(live)
-                self._secrets[name] = values | self._secrets.get(name, {})
+                known = self._secrets.get(name, {})
+                rotated = values.get(ROTATION) not in (None, known.get(ROTATION))
+                self._secrets[name] = values if rotated else values | known
 
     # --- sampling the nodes ---
 

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import json
+import ssl
 from collections.abc import Mapping
 from http import HTTPStatus
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 import aiohttp
 import msgspec
 
+from dss.base.trust import describe_tls_error
 from dss.topology.model import HTTP_PORT
 from dss_operator.state import Object
 
@@ -35,8 +38,25 @@ class MemberStatus(msgspec.Struct, frozen=True, kw_only=True):
     reason: str = ""
 
 
+class Trust(NamedTuple):
+    """Which of a cluster's pods speak TLS, and how to verify them."""
+
+    bundle: str
+    """The cluster's CAs, as PEM."""
+    names: Mapping[str, str]
+    """The name in each such pod's certificate, by IP address. Other pods get plaintext."""
+
+
 class NodeClient(Protocol):
     """The interface for calling DSS nodes. Tests substitute a fake."""
+
+    def for_cluster(self) -> NodeClient:
+        """Return a client that shares this one's connections, but has its own `Trust`."""
+
+    def use_trust(self, trust: Trust) -> None: ...
+
+    async def fingerprint(self, host: str, port: int) -> str:
+        """Return the SHA-256 fingerprint of the certificate that a TLS server presents."""
 
     async def get(self, host: str, path: str, token: str) -> dict[str, Any]: ...
 
@@ -54,16 +74,39 @@ class NodeClient(Protocol):
 class NodeError(Exception):
     """A node did not respond, or returned an error. `detail` is the node's own explanation."""
 
-    def __init__(self, text: str, detail: str = "") -> None:
+    def __init__(self, text: str, detail: str = "", *, no_route: bool = False) -> None:
         super().__init__(text)
         self.detail = detail
+        self.no_route = no_route
+        """True if the node responded with 404."""
 
 
 class HttpNodeClient:
     """A `NodeClient` that uses one shared aiohttp session."""
 
-    def __init__(self) -> None:
+    def __init__(self, parent: HttpNodeClient | None = None) -> None:
+        self._root = parent or self
         self._session: aiohttp.ClientSession | None = None
+        self._trust = Trust("", {})
+        self._context: ssl.SSLContext | None = None
+
+    def for_cluster(self) -> HttpNodeClient:
+        return HttpNodeClient(self._root)
+
+    def use_trust(self, trust: Trust) -> None:
+        if trust.bundle != self._trust.bundle:
+            self._context = None
+        self._trust = trust
+
+    async def fingerprint(self, host: str, port: int) -> str:
+        try:
+            async with asyncio.timeout(REQUEST_TIMEOUT_S):
+                _, writer = await asyncio.open_connection(host, port, **self._tls_options(host))
+        except OSError as error:
+            raise _no_response(error) from error
+        certificate = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
+        writer.close()
+        return hashlib.sha256(certificate).hexdigest()
 
     async def get(self, host: str, path: str, token: str) -> dict[str, Any]:
         return _json_object(await self.read(host, path, token))
@@ -83,6 +126,17 @@ class HttpNodeClient:
         if self._session is not None:
             await self._session.close()
 
+    def _tls_options(self, host: str) -> dict[str, Any]:
+        """Return the options that verify the pod at `host`, or none if it does not speak TLS."""
+        if host not in self._trust.names:
+            return {}
+        if self._context is None:
+            self._context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+            self._context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+            if self._trust.bundle:
+                self._context.load_verify_locations(cadata=self._trust.bundle)
+        return {"ssl": self._context, "server_hostname": self._trust.names[host]}
+
     async def _send(
         self,
         method: str,
@@ -92,15 +146,16 @@ class HttpNodeClient:
         body: dict[str, Any] | None,
         timeout_s: float = REQUEST_TIMEOUT_S,
     ) -> bytes:
-        if self._session is None:
-            self._session = aiohttp.ClientSession()
+        if self._root._session is None:
+            self._root._session = aiohttp.ClientSession()
+        tls = self._tls_options(host)
         shown = f"[{host}]" if ":" in host else host
-        url = f"http://{shown}:{HTTP_PORT}{path}"
+        url = f"{'https' if tls else 'http'}://{shown}:{HTTP_PORT}{path}"
         headers = {"Authorization": f"Bearer {token}"} if token else {}
         timeout = aiohttp.ClientTimeout(total=timeout_s)
         try:
-            async with self._session.request(
-                method, url, headers=headers, json=body, timeout=timeout
+            async with self._root._session.request(
+                method, url, headers=headers, json=body, timeout=timeout, **tls
             ) as response:
                 data = b""
                 async for chunk in response.content.iter_any():
@@ -109,12 +164,19 @@ class HttpNodeClient:
                         raise NodeError(f"answered more than {RESPONSE_BYTES_MAX} bytes")
                 status = response.status
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
-            raise NodeError(f"does not answer ({type(error).__name__})") from error
+            raise _no_response(error) from error
         if status >= HTTPStatus.BAD_REQUEST:
             problem = _parsed(data) or {}
             text = f"answered {status} {problem.get('code') or ''}".rstrip()
-            raise NodeError(text, str(problem.get("detail") or ""))
+            detail = str(problem.get("detail") or "")
+            raise NodeError(text, detail, no_route=status == HTTPStatus.NOT_FOUND)
         return data
+
+
+def _no_response(error: Exception) -> NodeError:
+    if isinstance(cause := error.__cause__ or error, ssl.SSLError):
+        return NodeError(f"cannot be reached: {describe_tls_error(cause, 'ca.crt')}")
+    return NodeError(f"does not answer ({type(error).__name__})")
 
 
 def _parsed(data: bytes) -> dict[str, Any] | None:

@@ -19,6 +19,8 @@ import msgspec
 from dss.base.errors import ConfigProblem
 from dss.topology.crd import cluster_of_resource
 from dss.topology.kube import MANAGED_KINDS, OPTIONAL_KINDS, secret_names
+from dss.topology.kube.names import tls_mode_of
+from dss.topology.kube.tls import bundle_name, tls_secret_names
 from dss_operator.kube import CLUSTERS, PODS, PVCS, SECRETS, Api, ApiError, Kube
 from dss_operator.state import CLUSTER_LABEL, Object, Observed, Resource, key_of
 
@@ -80,6 +82,12 @@ def _belongs(secret: Object, cluster: str) -> bool:
     return by_owner or (meta.get("labels") or {}).get(CLUSTER_LABEL) == cluster
 
 
+def uses_tls(objects: Iterable[Object]) -> bool:
+    """Return True if any pod or StatefulSet among `objects` has TLS."""
+    pods = (obj["spec"]["template"] if obj["kind"] == "StatefulSet" else obj for obj in objects)
+    return any(tls_mode_of(pod) != "off" for pod in pods)
+
+
 class ListResult(msgspec.Struct, frozen=True):
     """The Kubernetes objects that were listed for a batch of clusters in one namespace."""
 
@@ -101,10 +109,14 @@ class Observer:
         self._pending: dict[str, dict[str, asyncio.Future[ListResult]]] = {}
         self._readers: dict[str, asyncio.Task[None]] = {}
 
-    async def observe(self, namespace: str, name: str) -> Observed:
+    async def observe(self, namespace: str, name: str, *, tls: bool = False) -> Observed:
         """Read all live Kubernetes objects of one cluster. May raise ApiError.
 
         The result is never stale: it comes from API requests that start after this call.
+
+        Args:
+            tls: True if the spec enables TLS. Otherwise the TLS Secrets are read only if the other
+                objects show that the cluster has had TLS.
         """
         lists = await self._request(namespace, name)
         owned = {}
@@ -116,7 +128,14 @@ class Observer:
                 pvcs[obj["metadata"]["name"]] = obj
             else:
                 owned[key_of(obj)] = obj
-        for secret in await self._secrets(namespace, secret_names(name)):
+        names = secret_names(name)
+        if (
+            tls
+            or ("ConfigMap", bundle_name(name)) in owned
+            or uses_tls(lists.by_cluster.get(name, ()))
+        ):
+            names += tls_secret_names(name)
+        for secret in await self._secrets(namespace, names):
             if _belongs(secret, name):
                 owned[key_of(secret)] = secret
         return Observed(owned=owned, pods=pods, pvcs=pvcs, missing_kinds=lists.missing_kinds)

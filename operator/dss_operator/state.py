@@ -21,6 +21,8 @@ FIELD_MANAGER: Final = names.MANAGER
 CLUSTER_LABEL: Final = names.CLUSTER_LABEL
 TEST_MODE: Final = "dss.io/test-mode"
 RESTARTED_AT: Final = "dss.io/restartedAt"
+ROTATE_CA: Final = "dss.io/rotate-ca"
+ROTATE_CLUSTER_SECRET: Final = "dss.io/rotate-cluster-secret"  # noqa: S105 - an annotation
 
 Object = dict[str, Any]
 """A Kubernetes object in its JSON form."""

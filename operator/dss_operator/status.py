@@ -137,6 +137,8 @@ def compute(inputs: StatusInputs, now: str) -> dict[str, Any]:
         f"{CLUSTER_LABEL}={resource.name},app.kubernetes.io/component=queue"
     )
     status["queue"] |= _layout(inputs)
+    if tls := resource.status.get("tls") if inputs.changes.tls is None else inputs.changes.tls:
+        status["tls"] = tls
     return status
 
 
@@ -537,8 +539,9 @@ def _endpoints(inputs: StatusInputs) -> dict[str, str]:
     name, namespace = inputs.resource.name, inputs.resource.namespace
     ports = dict.fromkeys(ROLES, HTTP_PORT)
     ports |= {"prometheus": PROMETHEUS_PORT, "grafana": GRAFANA_PORT}
+    https = uses_https(inputs.resource) if inputs.changes.tls is None else inputs.changes.https
     endpoints = {
-        part: f"http://{name}-{part}.{namespace}.svc:{port}"
+        part: f"{'https' if https and part in ROLES else 'http'}://{name}-{part}.{namespace}.svc:{port}"
         for part, port in ports.items()
         if ("Service", f"{name}-{part}") in inputs.observed.owned
     }
@@ -547,6 +550,11 @@ def _endpoints(inputs: StatusInputs) -> dict[str, str]:
         scheme = "https" if spec.ingress.tls.secret_name else "http"
         endpoints["ingress"] = f"{scheme}://{spec.ingress.host}"
     return endpoints
+
+
+def uses_https(resource: Resource) -> bool:
+    """Return True if the status tells clients to reach the nodes over TLS."""
+    return str(resource.status.get("endpoints", {}).get("lock")).startswith("https://")
 
 
 def _remediation(inputs: StatusInputs) -> dict[str, Any]:

@@ -16,7 +16,7 @@ from dss_operator.cluster import ClusterReconciler, Deps
 from dss_operator.kube import Kube
 from dss_operator.lease import Leadership
 from dss_operator.metrics import Metrics
-from dss_operator.node_client import NodeError
+from dss_operator.node_client import NodeError, Trust
 from dss_operator.observe import Observer
 from dss_operator.settings import Settings
 
@@ -71,6 +71,12 @@ class FakeNodes:
         """Called before and after each membership change."""
         self.origin: tuple[str, int] | None = None
         """The backup that the data was restored from, and when."""
+
+    def for_cluster(self) -> FakeNodes:
+        return self
+
+    def use_trust(self, trust: Trust) -> None:
+        self.trust = trust
 
     async def read(self, host: str, path: str, token: str) -> bytes:
         origin = Origin(*self.origin) if self.origin else None

@@ -19,7 +19,7 @@ from dss.topology.kube import rbac
 from dss.topology.kube.monitoring import (
     OPERATOR_METRICS,
     OPERATOR_METRICS_PORT,
-    nodes_endpoint,
+    all_clusters_endpoint,
     operator_endpoint,
 )
 from dss.topology.kube.names import Object
@@ -235,7 +235,7 @@ def _monitoring() -> str:
     nodes = {
         "selector": {"matchLabels": {"app.kubernetes.io/name": "dss"}},
         "namespaceSelector": "$namespaces",
-        "endpoints": [nodes_endpoint()],
+        "endpoints": [all_clusters_endpoint()],
     }
     operator = {"selector": {"matchLabels": OPERATOR_LABELS}, "endpoints": [operator_endpoint()]}
     monitors = template(

@@ -888,18 +888,87 @@ spec:
                   overlapSeconds: 600
               tls:
                 type: object
-                description: TLS between nodes and for clients. Not supported yet.
+                description: TLS for clients, between the nodes, and to the managed Redis.
                 properties:
                   enabled:
                     type: boolean
-                    description: Must be false in this version.
+                    description: Use TLS. A running cluster changes over by rolling restarts.
                     default: false
-                x-kubernetes-validations:
-                - rule: '!self.enabled'
-                  message: 'spec.tls.enabled: expected false: this version does not support TLS; nodes authenticate each other with the cluster secret'
-                  fieldPath: .enabled
+                  mode:
+                    type: string
+                    enum:
+                    - ''
+                    - Allow
+                    - Require
+                    description: Allow keeps accepting plaintext, and Require refuses it. Empty means Require as soon as no client uses plaintext.
+                    default: ''
+                  secretName:
+                    type: string
+                    maxLength: 253
+                    x-kubernetes-validations:
+                    - rule: self.matches(r'^([a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*)?$')
+                      message: 'spec.tls.secretName: expected lower-case letters, digits, ''-'' and ''.'', beginning and ending with a letter or digit'
+                    description: Your own Secret with tls.crt, tls.key and ca.crt. Without any Secret, the operator runs a CA.
+                    default: ''
+                  secretNames:
+                    type: object
+                    description: One Secret per component, each of which overrides secretName.
+                    properties:
+                      lock:
+                        type: string
+                        maxLength: 253
+                        x-kubernetes-validations:
+                        - rule: self.matches(r'^([a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*)?$')
+                          message: 'spec.tls.secretNames.lock: expected lower-case letters, digits, ''-'' and ''.'', beginning and ending with a letter or digit'
+                        description: The Secret for the lock nodes.
+                        default: ''
+                      queue:
+                        type: string
+                        maxLength: 253
+                        x-kubernetes-validations:
+                        - rule: self.matches(r'^([a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*)?$')
+                          message: 'spec.tls.secretNames.queue: expected lower-case letters, digits, ''-'' and ''.'', beginning and ending with a letter or digit'
+                        description: The Secret for the queue nodes.
+                        default: ''
+                      cache:
+                        type: string
+                        maxLength: 253
+                        x-kubernetes-validations:
+                        - rule: self.matches(r'^([a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*)?$')
+                          message: 'spec.tls.secretNames.cache: expected lower-case letters, digits, ''-'' and ''.'', beginning and ending with a letter or digit'
+                        description: The Secret for the cache nodes.
+                        default: ''
+                      redis:
+                        type: string
+                        maxLength: 253
+                        x-kubernetes-validations:
+                        - rule: self.matches(r'^([a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*)?$')
+                          message: 'spec.tls.secretNames.redis: expected lower-case letters, digits, ''-'' and ''.'', beginning and ending with a letter or digit'
+                        description: The Secret for the managed Redis.
+                        default: ''
+                    default:
+                      lock: ''
+                      queue: ''
+                      cache: ''
+                      redis: ''
+                  caOverlap:
+                    type: string
+                    maxLength: 5
+                    x-kubernetes-validations:
+                    - rule: self.matches(r'^([0-9]{1,4}[smh])?$')
+                      message: 'spec.tls.caOverlap: expected up to four digits and s, m or h, like 10m or 72h'
+                    description: How long clients get to load a new CA before the nodes use it. Empty means 24h.
+                    default: ''
                 default:
                   enabled: false
+                  mode: ''
+                  secretName: ''
+                  secretNames:
+                    lock: ''
+                    queue: ''
+                    cache: ''
+                    redis: ''
+                  caOverlap: ''
               remediation:
                 type: object
                 description: How the operator resolves a stuck Raft election.
@@ -1837,6 +1906,9 @@ spec:
             - rule: self.remediation.windowSeconds * 1000 >= 10 * self.lock.electionTimeoutMs.max
               message: 'spec.remediation.windowSeconds: expected ten times lock.electionTimeoutMs.max or more, so that a slow election is not mistaken for a stuck one'
               fieldPath: .remediation.windowSeconds
+            - rule: self.tls.secretName != '' || [self.tls.secretNames].all(n, (n.lock == '' && n.queue == '' && n.cache == '' && n.redis == '') || (n.lock != '' && n.queue != '' && n.cache != '' && (n.redis != '' || !self.redis.enabled)))
+              message: 'spec.tls.secretNames: expected a Secret for each of lock, queue, cache and the managed Redis, or tls.secretName for the rest'
+              fieldPath: .tls.secretNames
             default:
               image: '{{ .Values.nodeImage }}'
               featureLevelMax: 0
@@ -1917,6 +1989,14 @@ spec:
                 overlapSeconds: 600
               tls:
                 enabled: false
+                mode: ''
+                secretName: ''
+                secretNames:
+                  lock: ''
+                  queue: ''
+                  cache: ''
+                  redis: ''
+                caOverlap: ''
               remediation:
                 mode: Enforce
                 windowSeconds: 30
@@ -2278,6 +2358,39 @@ spec:
                           type: string
                           format: date-time
                           description: When the group had a leader again.
+              tls:
+                type: object
+                description: The state of TLS. Absent if the cluster does not use it.
+                properties:
+                  mode:
+                    type: string
+                    description: 'The weakest mode of any node: off, allow or require.'
+                  caConfigMap:
+                    type: string
+                    description: The ConfigMap whose ca.crt clients must trust.
+                  certificateExpiresAt:
+                    type: string
+                    format: date-time
+                    description: When the first of the certificates expires.
+                  caExpiresAt:
+                    type: string
+                    format: date-time
+                    description: When the first of their CAs expires.
+                  caRotation:
+                    type: string
+                    description: What the change of CA is waiting for. Absent if there is none.
+                  plaintextNodes:
+                    type: array
+                    x-kubernetes-list-type: atomic
+                    items:
+                      type: string
+                    description: The nodes that have a link without TLS.
+                  plaintextClients:
+                    type: array
+                    x-kubernetes-list-type: atomic
+                    items:
+                      type: string
+                    description: Up to 20 clients that used plaintext in the last minute.
     subresources:
       status: {}
       scale:
@@ -2303,6 +2416,10 @@ spec:
     - name: Caches
       type: string
       jsonPath: .status.cache.ready
+    - name: TLS
+      type: string
+      jsonPath: .status.tls.mode
+      priority: 1
     - name: Reason
       type: string
       jsonPath: .status.conditions[?(@.type=="Ready")].reason

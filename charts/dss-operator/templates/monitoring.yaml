@@ -49,6 +49,14 @@ spec:
       regex: (.+)-(?:lock|queue|cache)-nodes
       targetLabel: cluster
       replacement: $1
+    - action: replace
+      sourceLabels:
+      - __meta_kubernetes_pod_annotation_dss_io_tls
+      regex: allow|require
+      targetLabel: __scheme__
+      replacement: https
+    tlsConfig:
+      insecureSkipVerify: true
 ---
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor

@@ -132,6 +132,15 @@ RULES: Final[Rules] = {
             "more, so that a slow election is not mistaken for a stuck one",
             "remediation.windowSeconds",
         ),
+        _rule(
+            "self.tls.secretName != '' || [self.tls.secretNames].all(n, "
+            "(n.lock == '' && n.queue == '' && n.cache == '' && n.redis == '') || "
+            "(n.lock != '' && n.queue != '' && n.cache != '' && "
+            "(n.redis != '' || !self.redis.enabled)))",
+            "spec.tls.secretNames: expected a Secret for each of lock, queue, cache and the "
+            "managed Redis, or tls.secretName for the rest",
+            "tls.secretNames",
+        ),
     ],
     "lock": [
         _rule(
@@ -217,14 +226,6 @@ RULES: Final[Rules] = {
         _rule(
             f"self.all(k, k.matches('{_KEY}'))",
             "spec.ingress.annotations: expected names like example.com/name",
-        )
-    ],
-    "tls": [
-        _rule(
-            "!self.enabled",
-            "spec.tls.enabled: expected false: this version does not support TLS; nodes "
-            "authenticate each other with the cluster secret",
-            "enabled",
         )
     ],
     "restoreFrom": [

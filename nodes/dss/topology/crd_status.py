@@ -126,6 +126,26 @@ def _remediation() -> Schema:
     }
 
 
+def _tls() -> Schema:
+    def names(description: str) -> Schema:
+        schema = {"type": "array", "x-kubernetes-list-type": "atomic", "items": {"type": "string"}}
+        return schema | {"description": description}
+
+    return {
+        "type": "object",
+        "description": "The state of TLS. Absent if the cluster does not use it.",
+        "properties": {
+            "mode": _text("The weakest mode of any node: off, allow or require."),
+            "caConfigMap": _text("The ConfigMap whose ca.crt clients must trust."),
+            "certificateExpiresAt": _time("When the first of the certificates expires."),
+            "caExpiresAt": _time("When the first of their CAs expires."),
+            "caRotation": _text("What the change of CA is waiting for. Absent if there is none."),
+            "plaintextNodes": names("The nodes that have a link without TLS."),
+            "plaintextClients": names("Up to 20 clients that used plaintext in the last minute."),
+        },
+    }
+
+
 def status_schema() -> Schema:
     return {
         "type": "object",
@@ -158,6 +178,7 @@ def status_schema() -> Schema:
                 "additionalProperties": {"type": "string"},
             },
             "remediation": _remediation(),
+            "tls": _tls(),
         },
     }
 
@@ -171,6 +192,7 @@ def printer_columns() -> list[Schema]:
         {"name": "Locks", "type": "string", "jsonPath": ".status.lock.ready"},
         {"name": "Queues", "type": "string", "jsonPath": ".status.queue.ready"},
         {"name": "Caches", "type": "string", "jsonPath": ".status.cache.ready"},
+        {"name": "TLS", "type": "string", "jsonPath": ".status.tls.mode", "priority": 1},
         {"name": "Reason", "type": "string", "jsonPath": f"{ready}.reason", "priority": 1},
         {"name": "Age", "type": "date", "jsonPath": ".metadata.creationTimestamp"},
     ]

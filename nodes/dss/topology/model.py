@@ -221,8 +221,12 @@ def _validate_services(cluster: DSSCluster) -> list[str]:
         faults.append("monitoring.grafana.enabled: expected false without prometheus.enabled")
     if ingress.enabled and not ingress.host:
         faults.append("ingress.host: expected a host name with ingress.enabled, found none")
-    if cluster.tls.enabled:
-        faults.append("tls.enabled: expected false: this version does not support TLS")
+    named = [cluster.tls.secret_of(each) for each in (*ROLES, "redis")]
+    if any(named) and not all(named if redis.enabled else named[:-1]):
+        faults.append(
+            "tls.secretNames: expected a Secret for each of lock, queue, cache and the managed "
+            "Redis, or tls.secretName for the rest"
+        )
     window, longest = cluster.remediation.window_seconds, cluster.lock.election_timeout_ms.max
     if window * 1_000 < 10 * longest:
         faults.append(

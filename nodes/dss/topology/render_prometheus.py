@@ -75,13 +75,16 @@ def _scheme(tls: ScrapeTls | None) -> dict[str, Any]:
     return {"scheme": "https", "tls_config": {k: v for k, v in tls._asdict().items() if v}}
 
 
-def dns_jobs(services: dict[str, str], tls: ScrapeTls | None = None) -> list[dict[str, Any]]:
+def dns_jobs(
+    services: dict[str, str], tls: dict[str, ScrapeTls] | None = None
+) -> list[dict[str, Any]]:
     """Return scrape jobs that discover each role's nodes through DNS SRV records.
 
     Unlike A records, SRV records contain pod names, so the `node` label can be a node id.
 
     Args:
         services: the DNS name to look up for each role.
+        tls: the TLS settings of each role that is scraped over TLS.
     """
     return [
         {
@@ -94,7 +97,7 @@ def dns_jobs(services: dict[str, str], tls: ScrapeTls | None = None) -> list[dic
                     "target_label": "node",
                 }
             ],
-            **_scheme(tls),
+            **_scheme((tls or {}).get(role)),
         }
         for role, name in services.items()
     ]

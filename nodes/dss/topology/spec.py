@@ -425,10 +425,58 @@ class HealingSpec(SpecSection, frozen=True, kw_only=True):
     ] = ""
 
 
-class TlsSpec(SpecSection, frozen=True, kw_only=True):
-    """TLS between nodes and for clients. Not supported yet."""
+class TlsSecretNames(SpecSection, frozen=True, kw_only=True):
+    """One Secret per component, each of which overrides secretName."""
 
-    enabled: Annotated[bool, Meta(description="Must be false in this version.")] = False
+    lock: Annotated[Name, Meta(description="The Secret for the lock nodes.")] = ""
+    queue: Annotated[Name, Meta(description="The Secret for the queue nodes.")] = ""
+    cache: Annotated[Name, Meta(description="The Secret for the cache nodes.")] = ""
+    redis: Annotated[Name, Meta(description="The Secret for the managed Redis.")] = ""
+
+
+class TlsSpec(SpecSection, frozen=True, kw_only=True):
+    """TLS for clients, between the nodes, and to the managed Redis.
+
+    The defaults are empty, because an older operator ignores only unknown fields that are empty.
+    """
+
+    enabled: Annotated[
+        bool, Meta(description="Use TLS. A running cluster changes over by rolling restarts.")
+    ] = False
+    mode: Annotated[
+        Literal["", "Allow", "Require"],
+        Meta(
+            description="Allow keeps accepting plaintext, and Require refuses it. Empty means "
+            "Require as soon as no client uses plaintext."
+        ),
+    ] = ""
+    secret_name: Annotated[
+        Name,
+        Meta(
+            description="Your own Secret with tls.crt, tls.key and ca.crt. Without any Secret, the "
+            "operator runs a CA."
+        ),
+    ] = ""
+    secret_names: TlsSecretNames = TlsSecretNames()
+    ca_overlap: Annotated[
+        str,
+        Meta(
+            max_length=5,
+            pattern=r"^([0-9]{1,4}[smh])?$",
+            description="How long clients get to load a new CA before the nodes use it. Empty "
+            "means 24h.",
+            extra={"message": "up to four digits and s, m or h, like 10m or 72h"},
+        ),
+    ] = ""
+
+    def secret_of(self, component: str) -> str:
+        """Return the name of the user's Secret for a component, or "" if there is none."""
+        return getattr(self.secret_names, component) or self.secret_name
+
+    @property
+    def ca_overlap_s(self) -> int:
+        text = self.ca_overlap or "24h"
+        return int(text[:-1]) * {"s": 1, "m": 60, "h": 3_600}[text[-1]]
 
 
 class RemediationSpec(SpecSection, frozen=True, kw_only=True):

@@ -33,7 +33,7 @@ from dss_operator.observe import read_resource
 from dss_operator.plan import DECLARED, DIGEST_CHARS
 from dss_operator.pod_problems import STARTUP_GRACE_S, describe_event
 from dss_operator.state import CLUSTER_LABEL, FIELD_MANAGER, Object, Resource, owner_uid
-from dss_operator.status import ever_ready
+from dss_operator.status import ever_ready, uses_https
 
 log = logging.getLogger(__name__)
 
@@ -187,6 +187,7 @@ class BackupController:
             return State("Waiting", f"the DSSCluster {spec.cluster} has not become ready yet")
         if cluster.spec is None:
             return State("Refused", f"the DSSCluster {spec.cluster}: {cluster.spec_error}")
+        backup = msgspec.structs.replace(backup, https=uses_https(cluster))
         if spec.schedule:
             desired = backup_cron_job(
                 backup, await self._with_running_image(namespace, cluster.spec)

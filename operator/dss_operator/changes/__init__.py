@@ -13,4 +13,8 @@ operator may crash at any point.
 * `healing.py`: replaces the volumes of machines that are gone
 * `machines.py`: determines whether a machine is gone
 * `tokens.py`: loads API tokens from user-provided Secrets
+* `tls.py`: the TLS step of a reconcile, which uses the next three modules
+* `tls_mode.py`: moves the nodes between the modes off, allow and require
+* `certificates.py`: issues certificates, or validates the user's
+* `ca_rotation.py`: replaces certificates and CAs in a safe order
 """

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from datetime import UTC, datetime
 
 import msgspec
 
@@ -41,8 +42,14 @@ class Findings(msgspec.Struct, kw_only=True):
     withdrawn: set[str] = set()
     """The StatefulSets whose rollout is suspended, because `spec.image` has changed again."""
     events: list[Event] = []
+    events_if_applied: list[Event] = []
+    """The Events to emit only once the rendered objects have been stored."""
     members_changed: bool = False
     """True if this reconcile changed the membership, so the polled Raft status is stale."""
+    tls: Object | None = None
+    """The value of `status.tls`: empty without TLS, and None if no reconcile has computed it."""
+    https: bool = False
+    """True if clients should reach the nodes over TLS."""
 
 
 class ReconcileContext(msgspec.Struct, frozen=True, kw_only=True):
@@ -65,6 +72,10 @@ class ReconcileContext(msgspec.Struct, frozen=True, kw_only=True):
     now: float
     """The time at which the reconcile started, in Unix seconds."""
     findings: Findings
+
+    @property
+    def time(self) -> datetime:
+        return datetime.fromtimestamp(self.now, UTC)
 
     def addresses(self) -> dict[str, str]:
         """Return the pod IP address of each ready member."""

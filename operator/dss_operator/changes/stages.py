@@ -12,6 +12,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from dss.topology.kube import render_objects
+from dss.topology.kube.names import tls_mode_of
 from dss.topology.kube.nodes import peers_config_map
 from dss.topology.model import ROLES, DSSCluster
 from dss_operator.changes.context import ReconcileContext
@@ -93,13 +94,15 @@ def _with_running_defaults(spec: DSSCluster, context: ReconcileContext) -> DSSCl
 
 
 async def refresh_mounted_files(context: ReconcileContext, kube: Kube) -> None:
-    """Annotate the members' pods, so that the kubelets refresh mounted files immediately.
+    """Annotate the pods of the members and of a Redis with TLS, to refresh their mounted files.
 
     Without a change to the pod, a kubelet refreshes ConfigMaps and Secrets only about once a
     minute.
     """
     patch = {"metadata": {"annotations": {FILES_CHANGED: f"{context.now:.0f}"}}}
-    for pod in pods_by_member(context.observed).values():
+    pods = list(pods_by_member(context.observed).values())
+    redis = context.observed.pods.get(f"{context.ref.name}-redis-1")
+    for pod in [*pods, redis] if redis and tls_mode_of(redis) != "off" else pods:
         try:
             await kube.merge(PODS, context.ref.namespace, pod["metadata"]["name"], patch)
         except ApiError as error:

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from dss.topology.model import ROLES
 from dss_operator.changes.context import ReconcileContext
+from dss_operator.changes.tls_mode import TLS_LEVEL, pod_modes, template_modes
 from dss_operator.changes.trial import Release, end_trial, try_image
 from dss_operator.events import Event
 from dss_operator.kube import Kube
@@ -59,7 +60,9 @@ async def upgrade(
         tried = await try_image(context, kube)
         if isinstance(tried, str):
             progress = tried
-        elif problem := upgrade_refusal(tried, level_max, await context.poll(), context.status):
+        elif problem := upgrade_refusal(
+            tried, level_max, await context.poll(), context.status
+        ) or _tls_refusal(context, tried):
             back = f"{stages[role].image} with featureLevelMax {stages[role].level_max}"
             findings.refused.append(f"spec.image: {image} {problem}; revert to {back}")
             return after
@@ -102,6 +105,13 @@ def upgrade_refusal(
             return (
                 f"is release {new.version}, but {running} is running: do not skip a minor release"
             )
+    return ""
+
+
+def _tls_refusal(context: ReconcileContext, new: Release) -> str:
+    modes = pod_modes(context.observed) | template_modes(context.observed, context.ref.name)
+    if new.level < TLS_LEVEL and modes - {"off"}:
+        return "is a release without TLS, and can run only after spec.tls.enabled is false"
     return ""
 
 

@@ -102,7 +102,16 @@ INVALID: list[tuple[dict[str, Any], str]] = [
     ({"auth": {"enabled": "yes"}}, "spec.auth.enabled in body must be of type boolean"),
     ({"auth": {"allowedHosts": ["dss.example.com:80"]}},
      "spec.auth.allowedHosts: expected host names like dss.example.com, without a port, or '*'"),
-    ({"tls": {"enabled": True}}, "spec.tls.enabled: expected false: this version does not support"),
+    ({"tls": {"secretNames": {"lock": "a"}}}, "spec.tls.secretNames: expected a Secret for each"),
+    ({"tls": {"secretName": "S"}}, "spec.tls.secretName: expected lower"),
+    *(
+        ({"tls": {"secretName": "s", "secretNames": {part: "S"}}},
+         f"spec.tls.secretNames.{part}: expected lower")
+        for part in ("lock", "queue", "cache", "redis")
+    ),
+    ({"redis": {"enabled": False, "externalUrl": "rediss://r.example", "caSecretName": "S"}},
+     "spec.redis.caSecretName: expected lower"),
+    ({"tls": {"caOverlap": "1d"}}, "spec.tls.caOverlap: expected up to four digits"),
     ({"remediation": {"mode": "Maybe"}}, 'spec.remediation.mode: Unsupported value: "Maybe"'),
     ({"remediation": {"windowSeconds": 5}}, "windowSeconds in body should be greater than or"),
     ({"remediation": {"windowSeconds": 19}},

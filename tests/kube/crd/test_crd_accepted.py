@@ -56,6 +56,8 @@ SPECS: dict[str, dict[str, Any]] = {
     },
     "redis with a private CA": {"redis": {
         "enabled": False, "externalUrl": "rediss://r.example", "caSecretName": "ca"}},
+    "TLS with the operator's CA": {"tls": {"enabled": True, "mode": "Allow", "caOverlap": "10m"}},
+    "TLS with own Secrets": {"tls": {"secretName": "all", "secretNames": {"lock": "lock"}}},
     "redis with TLS": {"redis": {"enabled": False, "externalUrl": "rediss://r.example:6380"}},
     "sentinels": {"redis": {
         "enabled": False, "externalUrl": "redis+sentinel://a.example:26379,b.example/main/1"}},

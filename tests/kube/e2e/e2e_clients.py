@@ -14,7 +14,7 @@ from dss.topology.kube.pods import container_security, security_context
 POD = "clients"
 
 
-def make_pod(cluster):
+def make_pod(cluster, *, tls=False):
     """Start the idle pod in which `clients` runs its workload, and wait until it is ready."""
     token = {"secretKeyRef": {"name": f"{cluster.name}-tokens", "key": "client"}}
     container = {
@@ -29,6 +29,11 @@ def make_pod(cluster):
         "securityContext": container_security(),
     }
     spec = {"containers": [container], "terminationGracePeriodSeconds": 0}
+    if tls:
+        container["env"][0]["value"] = cluster.status()["endpoints"]["lock"]
+        container["env"].append({"name": "DSS_CA_FILE", "value": "/etc/dss-ca/ca.crt"})
+        container["volumeMounts"] = [{"name": "ca", "mountPath": "/etc/dss-ca"}]
+        spec["volumes"] = [{"name": "ca", "configMap": {"name": f"{cluster.name}-ca"}}]
     spec["securityContext"] = security_context(10_001, 10_001)
     meta = {"name": POD, "namespace": cluster.namespace}
     cluster.kubectl.apply({"apiVersion": "v1", "kind": "Pod", "metadata": meta, "spec": spec})

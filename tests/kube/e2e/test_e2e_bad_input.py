@@ -56,7 +56,7 @@ def test_unknown_field__refused_with_its_name_and_changes_nothing(demo: Cluster)
     ("spec", "message"),
     [
         ({"lock": {"replicas": 2}}, "odd"),
-        ({"tls": {"enabled": True}}, "tls"),
+        ({"tls": {"secretNames": {"lock": "a"}}}, "tls"),
         ({"remediation": {"windowSeconds": 5}}, "windowSeconds"),
         ({"queue": {"partitions": 8}}, "partitions"),
     ],

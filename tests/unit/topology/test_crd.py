@@ -148,7 +148,7 @@ REFUSED = [
     ({"redis": {"enabled": False, "externalUrl": "redis://r", "caSecretName": "ca"}}, "rediss://"),
     ({"monitoring": {"prometheus": {"enabled": False}}}, "monitoring.grafana.enabled"),
     ({"ingress": {"enabled": True}}, "ingress.host"),
-    ({"tls": {"enabled": True}}, "tls.enabled: expected false"),
+    ({"tls": {"secretNames": {"lock": "a"}}}, "tls.secretNames: expected a Secret for each"),
     ({"remediation": {"windowSeconds": 19}}, "remediation.windowSeconds: expected at least ten"),
     ({"lock": {"electionTimeoutMs": {"max": 4_000}}}, "found 30"),
     ({"reclaim": "Keep"}, "`spec.reclaim`"),

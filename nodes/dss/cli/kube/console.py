@@ -14,8 +14,8 @@ from typing import Final, NoReturn
 from urllib.parse import urlsplit
 
 from dss.base.errors import EXIT_UNREACHABLE
-from dss.cli.http import ROLES, CliError, HttpClient
-from dss.cli.kube.kubectl import Cluster, is_ready
+from dss.cli.http import ROLES, CliError
+from dss.cli.kube.kubectl import Cluster, ForwardedClient, Object, is_ready, speaks_tls
 from dss.cli.output import escape_controls
 
 PROBE_INTERVAL_S: Final = 2.0
@@ -36,22 +36,24 @@ def ui(cluster: Cluster, args: argparse.Namespace) -> int:
 
 def _forward(cluster: Cluster, args: argparse.Namespace) -> NoReturn:
     """Forward the port to one pod after another. Only a failure of the first attempt is fatal."""
-    port, connected, problem = args.port, False, ""
+    port, last_url, problem = args.port, "", ""
     tried: list[str] = []
     while True:
         try:
-            pod = _choose_pod(cluster, tried)
+            chosen = _choose_pod(cluster, tried)
+            pod = chosen["metadata"]["name"]
             # The URL has the host 127.0.0.1, which every node's Host allowlist accepts.
-            with cluster.kubectl.port_forward(pod, port) as url:
-                if connected:
-                    print(f"reconnected through {pod}", file=sys.stderr)
-                else:
+            with cluster.kubectl.port_forward(pod, port, tls=speaks_tls(chosen)) as url:
+                if not last_url:
                     _announce(cluster, args, f"{url}/ui", pod)
-                port, connected, problem = urlsplit(url).port, True, ""
+                else:
+                    moved = "" if url == last_url else f"; the console is now at {url}/ui"
+                    print(f"reconnected through {pod}{moved}", file=sys.stderr)
+                port, last_url, problem = urlsplit(url).port, url, ""
                 _wait_until_lost(url)
             print(f"lost the connection to {pod}; reconnecting", file=sys.stderr)
         except CliError as error:
-            if not connected:
+            if not last_url:
                 raise
             if str(error) != problem:
                 problem = str(error)
@@ -59,7 +61,7 @@ def _forward(cluster: Cluster, args: argparse.Namespace) -> NoReturn:
             time.sleep(PROBE_INTERVAL_S)
 
 
-def _choose_pod(cluster: Cluster, tried: list[str]) -> str:
+def _choose_pod(cluster: Cluster, tried: list[str]) -> Object:
     """Return a running node's pod, and move it to the end of `tried`.
 
     Ready pods come first, but any running node serves the console, which matters most when no node
@@ -76,7 +78,7 @@ def _choose_pod(cluster: Cluster, tried: list[str]) -> str:
     order = [name for name in pods if name not in tried] + [name for name in tried if name in pods]
     chosen: str = max(order, key=lambda name: is_ready(pods[name]))
     tried[:] = [*(name for name in tried if name in pods and name != chosen), chosen]
-    return chosen
+    return pods[chosen]
 
 
 def _announce(cluster: Cluster, args: argparse.Namespace, url: str, pod: str) -> None:
@@ -96,7 +98,7 @@ def _announce(cluster: Cluster, args: argparse.Namespace, url: str, pod: str) ->
 
 def _wait_until_lost(url: str) -> None:
     """Probe the node until it stops responding. kubectl notices a lost pod only on a request."""
-    node = HttpClient([url])
+    node = ForwardedClient(url)
     while True:
         time.sleep(PROBE_INTERVAL_S)
         with contextlib.suppress(CliError):  # an error response proves that the node is there

@@ -5,7 +5,8 @@
 
 Both sides read CLUSTER_SECRET_FILE, and the server only accepts clients that know the secret. A
 node downloads one file at a time, verifies it, and writes it directly to its own volume. A restore
-therefore needs no ephemeral storage, and resumes when the init container restarts.
+therefore needs no ephemeral storage, and resumes when the init container restarts. If the
+cluster has TLS, both sides use the files that the nodes' TLS_* variables name.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import hmac
 import os
+import ssl
 import sys
 import time
 from http import HTTPStatus
@@ -81,7 +83,7 @@ class ServedBackup:
 
     def __init__(self, url: str, secret: bytes) -> None:
         self.address = url
-        self._client = HttpClient([url], _token(secret))
+        self._client = HttpClient([url], _token(secret), ca_file=os.environ.get("TLS_CA_FILE"))
 
     def read(self, name: str) -> bytes:
         """Download a file, with retries. Raise StorageFailed if it is missing or unreachable."""
@@ -110,10 +112,19 @@ def restore(url: str, secret: bytes) -> int:
     return 0
 
 
+def server_context() -> ssl.SSLContext | None:
+    """Return the server's TLS context, or None if the cluster has no TLS."""
+    if "TLS_CERT_FILE" not in os.environ:
+        return None
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(os.environ["TLS_CERT_FILE"], os.environ["TLS_KEY_FILE"])
+    return context
+
+
 def main(verb: str, target: str) -> int:
     secret = Path(os.environ["CLUSTER_SECRET_FILE"]).read_bytes()
     if verb == "serve":
-        web.run_app(application(Path(target), secret), port=HTTP_PORT)
+        web.run_app(application(Path(target), secret), port=HTTP_PORT, ssl_context=server_context())
         return 0
     return restore(target, secret)
 

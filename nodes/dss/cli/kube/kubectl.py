@@ -7,15 +7,19 @@ import contextlib
 import json
 import os
 import re
+import ssl
 import subprocess
 import threading
+import urllib.request
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
 from dss.base.errors import EXIT_UNREACHABLE, EXIT_USAGE
 from dss.cli.http import CliError, HttpClient
-from dss.topology.model import HTTP_PORT
+from dss.topology.kube.names import ClusterRef, peer_host, tls_mode_of
+from dss.topology.kube.tls import CA_FILE
+from dss.topology.model import HTTP_PORT, ROLES
 
 Object = dict[str, Any]
 
@@ -61,7 +65,7 @@ class Kubectl:
         return list(self.get(*args)["items"])
 
     @contextlib.contextmanager
-    def port_forward(self, pod: str, port: int = 0) -> Iterator[str]:
+    def port_forward(self, pod: str, port: int = 0, *, tls: bool = False) -> Iterator[str]:
         """Forward a local port, by default a free one, to the pod's HTTP port. Yield its URL."""
         args = ["port-forward", "--address=127.0.0.1", f"pod/{pod}", f"{port or ''}:{HTTP_PORT}"]
         command = [*self._command, *args]
@@ -79,7 +83,7 @@ class Kubectl:
                 # kubectl prints a line for each connection, and would block on a full pipe.
                 unread = os.dup(process.stdout.fileno())
                 threading.Thread(target=_discard, args=(unread,), daemon=True).start()
-                yield f"http://{found[0]}"
+                yield f"{'https' if tls else 'http'}://{found[0]}"
             finally:
                 timeout.cancel()
                 process.kill()
@@ -90,6 +94,26 @@ def _discard(descriptor: int) -> None:
     while os.read(descriptor, 4096):
         pass
     os.close(descriptor)
+
+
+class ForwardedClient(HttpClient):
+    """A client for the local end of a port-forward. It does not verify the node's certificate.
+
+    The API server has already authenticated and encrypted the tunnel to the pod. A certificate need
+    not name 127.0.0.1, and the user may lack the permission to read the CA.
+    """
+
+    def __init__(self, url: str, token: str = "") -> None:
+        super().__init__([url], token, ca_file="")
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        handler = urllib.request.HTTPSHandler(context=context)
+        handler.handler_order -= 1  # it takes precedence over the verifying handler
+        self._opener.add_handler(handler)
+
+
+def speaks_tls(pod: Object) -> bool:
+    return tls_mode_of(pod) != "off"
 
 
 @dataclass(frozen=True)
@@ -136,25 +160,35 @@ class Cluster:
     @contextlib.contextmanager
     def node(self, member: str) -> Iterator[HttpClient]:
         """Yield an HTTP client for one member, through a port-forward and with the admin token."""
-        token = self.admin_token()
-        with self.kubectl.port_forward(f"{self.name}-{member}") as url:
-            yield HttpClient([url], token)
+        token, tls = self.admin_token(), speaks_tls(self.pods()[member])
+        with self.kubectl.port_forward(f"{self.name}-{member}", tls=tls) as url:
+            yield ForwardedClient(url, token)
 
     def dss(self, *args: str) -> int:
         """Run `dss` in a lock node's pod, which can reach every node, and return the exit code."""
+        pods = self.pods()
         running = [
             pod
-            for member, pod in self.pods().items()
+            for member, pod in pods.items()
             if member.startswith("lock-") and pod["status"].get("phase") == "Running"
         ]
         if not running:
             raise CliError(
                 "no lock node is running. For details: kubectl dss members", EXIT_UNREACHABLE
             )
+        # `dss` uses one scheme for all nodes. While some lack TLS, none requires it.
+        nodes = [pod for member, pod in pods.items() if member.rpartition("-")[0] in ROLES]
         pod = max(running, key=is_ready)["metadata"]["name"]
+        shell, endpoint = ["sh"], f"http://127.0.0.1:{HTTP_PORT}"
+        if all(map(speaks_tls, nodes)):
+            ref = ClusterRef(
+                name=self.name, namespace=self.resource["metadata"]["namespace"], uid=""
+            )
+            host = peer_host(ref, "lock", int(pod.rpartition("-")[2]))
+            shell, endpoint = ["env", f"DSS_CA_FILE={CA_FILE}", "sh"], f"https://{host}:{HTTP_PORT}"
         return self.kubectl.show(
-            "exec", "--stdin", pod, "--container=lock", "--", "sh", "-c", _AS_ADMIN, "dss",
-            *args, f"--endpoints=http://127.0.0.1:{HTTP_PORT}", stdin=f"{self.admin_token()}\n",
+            "exec", "--stdin", pod, "--container=lock", "--", *shell, "-c", _AS_ADMIN, "dss",
+            *args, f"--endpoints={endpoint}", stdin=f"{self.admin_token()}\n",
         )  # fmt: skip
 
 

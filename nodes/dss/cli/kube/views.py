@@ -12,7 +12,7 @@ from typing import Final
 from dss.base.errors import EXIT_FAILED, EXIT_USAGE
 from dss.cli.http import ROLES, CliError
 from dss.cli.kube.kubectl import Cluster, Object, is_ready, ready_condition
-from dss.cli.output import GOOD, Output, Styled
+from dss.cli.output import GOOD, Output, Styled, escape_controls
 from dss.topology.kube.secrets import TOKENS
 
 _STREAMS_MAX: Final = 64
@@ -29,7 +29,7 @@ def status(cluster: Cluster, args: argparse.Namespace) -> int:
     counts = ", ".join(f"{role} {reported.get(role, {}).get('ready', '-')}" for role in ROLES)
     leader_id = reported.get("leader") or "none"
     head = f"{identity['namespace']}/{cluster.name}: {counts}; leader {leader_id}"
-    output.show(identity | reported | {"backups": backups}, head, "")
+    output.show(identity | reported | {"backups": backups}, head, *_tls_lines(reported), "")
     header = ("type", "status", "reason", "message")
     rows = [[each[key] for key in header] for each in reported.get("conditions", [])]
     if not args.json:
@@ -38,6 +38,20 @@ def status(cluster: Cluster, args: argparse.Namespace) -> int:
         _table(output, backups, "no backups")
     degraded = any(row[:2] == ["Degraded", "True"] for row in rows)
     return 0 if is_ready(cluster.resource) and not degraded else EXIT_FAILED
+
+
+def _tls_lines(reported: Object) -> list[str]:
+    if not (tls := reported.get("tls")):
+        return []
+    details = {
+        "certificates valid until": tls.get("certificateExpiresAt"),
+        "CA valid until": tls.get("caExpiresAt"),
+        "CA rotation": tls.get("caRotation"),
+        "nodes with plaintext links": ", ".join(tls.get("plaintextNodes", ())),
+        "plaintext clients": ", ".join(tls.get("plaintextClients", ())),
+    }
+    lines = (f"  {name}: {escape_controls(text)}" for name, text in details.items() if text)
+    return [f"TLS {tls['mode']}", *lines]
 
 
 def _backups(cluster: Cluster) -> list[Object]:

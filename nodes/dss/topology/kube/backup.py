@@ -12,9 +12,10 @@ import msgspec
 
 from dss.topology.backup_crd import KIND
 from dss.topology.backup_spec import BackupLocation, BackupSpec, S3Spec
-from dss.topology.kube.names import MANAGER, ClusterRef, Object, owner_reference
+from dss.topology.kube.names import MANAGER, ClusterRef, Object, owner_reference, service_host
 from dss.topology.kube.nodes import node_stateful_set
 from dss.topology.kube.pods import container_security, mount, resources, secret_volume
+from dss.topology.kube.tls import CA_FILE, bundle_volume, tls_mount
 from dss.topology.model import HTTP_PORT, DSSCluster
 
 BACKUP_LABEL: Final = "dss.io/backup"
@@ -49,6 +50,8 @@ class Backup(msgspec.Struct, frozen=True, kw_only=True):
     uid: str
     generation: int
     spec: BackupSpec
+    https: bool = False
+    """True if the cluster's nodes are to be reached over TLS."""
 
     @property
     def folder(self) -> str:
@@ -175,19 +178,27 @@ def _pod(backup: Backup, cluster: DSSCluster) -> Object:
     # would make this pod unschedulable.
     if machines := cluster.pod.affinity.get("nodeAffinity"):
         pod["affinity"] = {"nodeAffinity": machines}
-    container = _container(backup, cluster)
+    container = _container(backup, cluster, ref)
     volumes: list[Object] = [{"name": "tmp", "emptyDir": {"sizeLimit": "64Mi"}}]
     if claim := backup.spec.to.claim_name:
         volumes.append({"name": "backup", "persistentVolumeClaim": {"claimName": claim}})
         container["volumeMounts"].append(mount("backup", CLAIM_PATH, read_only=False))
+    if backup.https:
+        volumes.append(bundle_volume(ref))
+        container["volumeMounts"].append(tls_mount())
     pod |= {"restartPolicy": "Never", "containers": [container], "volumes": volumes}
     mount_s3_ca(backup.spec.to.s3, pod, container)
     return pod
 
 
-def _container(backup: Backup, cluster: DSSCluster) -> Object:
+def _container(backup: Backup, cluster: DSSCluster, ref: ClusterRef) -> Object:
     spec = backup.spec
     env = [{"name": "DSS_ENDPOINTS", "value": f"http://{cluster.name}-lock:{HTTP_PORT}"}]
+    if backup.https:
+        env = [
+            {"name": "DSS_ENDPOINTS", "value": f"https://{service_host(ref, 'lock')}:{HTTP_PORT}"},
+            {"name": "DSS_CA_FILE", "value": CA_FILE},
+        ]
     if cluster.auth.enabled:
         env.append(_secret_env_var("DSS_TOKEN", f"{cluster.name}-tokens", "operator"))
     keep = ["--keep", str(spec.keep)] if spec.keep else []

@@ -64,6 +64,19 @@ _PRESETS: Final[dict[str, dict[str, str]]] = {
     "traefik": {},
     "none": {},
 }
+# Some controllers read from the Ingress that its backends speak TLS, and others from the Services.
+_TLS_ON_INGRESS: Final = {"nginx": {"nginx.ingress.kubernetes.io/backend-protocol": "HTTPS"}}
+_TLS_ON_SERVICE: Final = {
+    "contour": {"projectcontour.io/upstream-protocol.tls": str(HTTP_PORT)},
+    "traefik": {"traefik.ingress.kubernetes.io/service.serversscheme": "https"},
+}
+
+
+def backend_annotations(cluster: DSSCluster, ref: ClusterRef) -> dict[str, str]:
+    """Return the annotations that the ingress controller needs on the nodes' Services."""
+    if not (cluster.ingress.enabled and ref.https):
+        return {}
+    return dict(_TLS_ON_SERVICE.get(cluster.ingress.controller, {}))
 
 
 def ingress(cluster: DSSCluster, ref: ClusterRef) -> Object:
@@ -80,7 +93,8 @@ def ingress(cluster: DSSCluster, ref: ClusterRef) -> Object:
     if given.tls.secret_name:
         spec["tls"] = [{"hosts": [given.host], "secretName": given.tls.secret_name}]
     found = manifest(ref, "networking.k8s.io/v1", "Ingress", ref.name, "cluster", spec=spec)
-    annotations = _PRESETS[given.controller] | given.annotations
+    backend = _TLS_ON_INGRESS.get(given.controller, {}) if ref.https else {}
+    annotations = _PRESETS[given.controller] | backend | given.annotations
     if annotations:
         found["metadata"]["annotations"] = annotations
     return found

@@ -7,15 +7,18 @@ define them.
 from __future__ import annotations
 
 import hashlib
+import re
 from typing import Final
 
 from dss.topology.kube.names import (
+    TLS_MODE,
     ClusterRef,
     Object,
     headless_name,
     manifest,
     resource_name,
     selector,
+    service_host,
 )
 from dss.topology.kube.pods import (
     Workload,
@@ -26,10 +29,12 @@ from dss.topology.kube.pods import (
     secret_volume,
     stateful_set,
 )
+from dss.topology.kube.tls import BUNDLE, CA_FILE, bundle_name, bundle_volume, tls_mount
 from dss.topology.model import GRAFANA_PORT, PROMETHEUS_PORT, ROLES, DSSCluster
 from dss.topology.render_grafana import render_dashboards
 from dss.topology.render_prometheus import (
     SCRAPE_INTERVAL,
+    ScrapeTls,
     dns_jobs,
     operator_job,
     render_dashboard_provider,
@@ -49,7 +54,9 @@ GRAFANA_SECRET_PATH: Final = "/etc/dss/grafana"  # noqa: S105 - a path
 
 def prometheus_config_map(cluster: DSSCluster, ref: ClusterRef) -> Object:
     services = {role: f"{headless_name(ref, role)}.{ref.namespace}.svc" for role in ROLES}
-    jobs = dns_jobs({role: f"_http._tcp.{name}" for role, name in services.items()})
+    # SRV records end in the Kubernetes cluster's domain, which a certificate need not name.
+    tls = {role: ScrapeTls(CA_FILE, service_host(ref, role)) for role in ROLES if ref.https}
+    jobs = dns_jobs({role: f"_http._tcp.{name}" for role, name in services.items()}, tls)
     if ref.operator_namespace:
         address = f"{OPERATOR_METRICS}.{ref.operator_namespace}.svc:{OPERATOR_METRICS_PORT}"
         jobs.append(operator_job(address, ref.namespace, ref.name))
@@ -107,9 +114,9 @@ def prometheus_stateful_set(cluster: DSSCluster, ref: ClusterRef, config: Object
             "startupProbe": http_probe("/-/ready", "http", period=2, failures=300),
             "livenessProbe": http_probe("/-/healthy", "http", period=10, failures=6),
             "readinessProbe": http_probe("/-/ready", "http", period=5, failures=3),
-            "volumeMounts": [mount("config", "/etc/prometheus")],
+            "volumeMounts": [mount("config", "/etc/prometheus"), *[tls_mount()] * ref.https],
         },
-        volumes=[config_volume("config", name)],
+        volumes=[config_volume("config", name), *[bundle_volume(ref)] * ref.https],
         storage_size=spec.storage.size,
         data_path="/prometheus",
         grace_seconds=60,
@@ -178,18 +185,39 @@ def service_monitor(ref: ClusterRef) -> Object:
     """
     labels = selector(ref, "lock")
     del labels["app.kubernetes.io/component"]
-    spec = {"selector": {"matchLabels": labels}, "endpoints": [nodes_endpoint()]}
+    endpoints = [_tls_endpoint(ref, role) for role in ROLES] if ref.https else [nodes_endpoint()]
+    spec = {"selector": {"matchLabels": labels}, "endpoints": endpoints}
     name = resource_name(ref, "nodes")
     return manifest(ref, "monitoring.coreos.com/v1", "ServiceMonitor", name, "cluster", spec=spec)
 
 
-def nodes_endpoint() -> Object:
+def _tls_endpoint(ref: ClusterRef, role: str) -> Object:
+    authority = {"configMap": {"name": bundle_name(ref.name), "key": BUNDLE}}
+    tls = {"ca": authority, "serverName": service_host(ref, role)}
+    return nodes_endpoint(role) | {"scheme": "https", "tlsConfig": tls}
+
+
+def all_clusters_endpoint() -> Object:
+    """Return a ServiceMonitor endpoint that scrapes the nodes of any cluster, with or without TLS.
+
+    It cannot verify certificates, because each cluster has its own CA. A scrape carries no token.
+    """
+    endpoint = nodes_endpoint()
+    mode = f"__meta_kubernetes_pod_annotation_{re.sub(r'[./]', '_', TLS_MODE)}"
+    endpoint["relabelings"].append(_label("__scheme__", mode, "allow|require", "https"))
+    return endpoint | {"tlsConfig": {"insecureSkipVerify": True}}
+
+
+def nodes_endpoint(role: str = "") -> Object:
     """Return a ServiceMonitor endpoint that scrapes each node once and sets its labels.
 
     Each node role (lock, queue or cache) has two Services. Only the headless one is scraped,
     because it also lists the nodes that are not ready, and the `up` metric must cover those.
+
+    Args:
+        role: the only role to scrape. The default is all of them.
     """
-    roles = "|".join(ROLES)
+    roles = role or "|".join(ROLES)
     service, pod = "__meta_kubernetes_service_name", "__meta_kubernetes_pod_name"
     relabelings = [
         {"action": "keep", "sourceLabels": [service], "regex": f".+-(?:{roles})-nodes"},

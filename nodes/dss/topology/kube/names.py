@@ -20,6 +20,8 @@ CLAIMED: Final = "dss.io/claimed"
 
 The API server fills in defaults, so the PVC's spec does not show what was requested.
 """
+TLS_MODE: Final = "dss.io/tls"
+"""The pod annotation that tells whether the pod speaks TLS: `allow` or `require`, or absent."""
 
 
 class ClusterRef(msgspec.Struct, frozen=True, kw_only=True):
@@ -32,6 +34,10 @@ class ClusterRef(msgspec.Struct, frozen=True, kw_only=True):
         test_mode: the `dss.io/test-mode` annotation, if the operator allows test modes.
         restarted_at: the `dss.io/restartedAt` annotation. Changing it restarts every pod.
         unavailable: the `maxUnavailable` of each role's PodDisruptionBudget; 1 by default.
+        secret_rotation: the `dss.io/rotate-cluster-secret` annotation.
+        tls_mode: the TLS mode of the pod templates, which moves towards the spec step by step.
+        https: True if every node speaks TLS, so that its clients can use it.
+        tls_only: True if every node requires TLS, so that none uses Redis's plaintext port.
     """
 
     name: str
@@ -42,6 +48,15 @@ class ClusterRef(msgspec.Struct, frozen=True, kw_only=True):
     test_mode: str = ""
     restarted_at: str = ""
     unavailable: Mapping[str, int] = {}
+    secret_rotation: str = ""
+    tls_mode: str = "off"
+    https: bool = False
+    tls_only: bool = False
+
+    @property
+    def tls(self) -> bool:
+        """True if new pods get a certificate."""
+        return self.tls_mode != "off"
 
     @property
     def cluster_id(self) -> str:
@@ -56,6 +71,10 @@ def resource_name(ref: ClusterRef, component: str) -> str:
     return f"{ref.name}-{component}"
 
 
+def service_host(ref: ClusterRef, component: str) -> str:
+    return f"{resource_name(ref, component)}.{ref.namespace}.svc"
+
+
 def headless_name(ref: ClusterRef, role: str) -> str:
     return f"{ref.name}-{role}-nodes"
 
@@ -63,6 +82,12 @@ def headless_name(ref: ClusterRef, role: str) -> str:
 def peer_host(ref: ClusterRef, role: str, ordinal: int) -> str:
     """Return a node's stable DNS name. Peers resolve it on every connect, as pod IPs change."""
     return f"{ref.name}-{role}-{ordinal}.{headless_name(ref, role)}.{ref.namespace}.svc"
+
+
+def tls_mode_of(pod: Object) -> str:
+    """Return the TLS mode of a pod or pod template."""
+    mode = (pod.get("metadata", {}).get("annotations") or {}).get(TLS_MODE)
+    return str(mode) if mode in ("allow", "require") else "off"
 
 
 def selector(ref: ClusterRef, component: str) -> dict[str, str]:

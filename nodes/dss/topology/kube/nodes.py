@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from typing import Any, Final
 
+from dss.topology.kube.ingress import backend_annotations
 from dss.topology.kube.names import (
     ClusterRef,
     Object,
@@ -13,6 +14,7 @@ from dss.topology.kube.names import (
     peer_host,
     resource_name,
     selector,
+    service_host,
 )
 from dss.topology.kube.pods import (
     Workload,
@@ -22,6 +24,13 @@ from dss.topology.kube.pods import (
     resources,
     secret_volume,
     stateful_set,
+)
+from dss.topology.kube.tls import (
+    CA_FILE,
+    REDIS_TLS_PORT,
+    identity_volume,
+    tls_environment,
+    tls_mount,
 )
 from dss.topology.model import (
     HTTP_PORT,
@@ -86,6 +95,8 @@ def node_services(cluster: DSSCluster, ref: ClusterRef) -> list[Object]:
         clients = {"type": "ClusterIP", "selector": selector(ref, role), "ports": [http]}
         for name, spec in ((headless_name(ref, role), headless), (f"{ref.name}-{role}", clients)):
             found.append(manifest(ref, "v1", "Service", name, role, spec=spec | families))
+        if annotations := backend_annotations(cluster, ref):
+            found[-1]["metadata"]["annotations"] = annotations
     return found
 
 
@@ -107,6 +118,9 @@ def node_stateful_set(cluster: DSSCluster, ref: ClusterRef, role: str) -> Object
     if role == "cache" and cluster.redis.ca_secret_name:
         volumes.append(secret_volume("memory-ca", cluster.redis.ca_secret_name, "ca.crt"))
         mounts.append(mount("memory-ca", MEMORY_CA_PATH))
+    if ref.tls:
+        volumes.append(identity_volume(ref, role))
+        mounts.append(tls_mount())
     workload = Workload(
         component=role,
         replicas=part.replicas,
@@ -122,9 +136,9 @@ def node_stateful_set(cluster: DSSCluster, ref: ClusterRef, role: str) -> Object
             ],
             "resources": resources(part.resources, *_default_resources(cluster, role)),
             # Allow ten minutes: a node may read gigabytes of log before it starts listening.
-            "startupProbe": http_probe("/healthz", "http", period=2, failures=300),
-            "livenessProbe": http_probe("/healthz", "http", period=10, failures=6),
-            "readinessProbe": http_probe("/readyz", "http", period=3, failures=3),
+            "startupProbe": http_probe("/healthz", "http", period=2, failures=300, tls=ref.tls),
+            "livenessProbe": http_probe("/healthz", "http", period=10, failures=6, tls=ref.tls),
+            "readinessProbe": http_probe("/readyz", "http", period=3, failures=3, tls=ref.tls),
             # Keep serving until the endpoints and the ingress have removed the pod.
             "lifecycle": {"preStop": {"sleep": {"seconds": 3}}},
             "volumeMounts": mounts,
@@ -133,6 +147,7 @@ def node_stateful_set(cluster: DSSCluster, ref: ClusterRef, role: str) -> Object
         storage_size=part.storage.size,
         data_path="/data",
         grace_seconds=GRACE_SECONDS,
+        tls_mode=ref.tls_mode,
     )
     return stateful_set(cluster, ref, workload)
 
@@ -167,6 +182,12 @@ def node_environment(cluster: DSSCluster, ref: ClusterRef, role: str) -> list[Ob
             # The operator cannot add `ssl_ca_certs` to a URL in the user's Secret, so it sets
             # OpenSSL's default CA file.
             plain["SSL_CERT_FILE"] = f"{MEMORY_CA_PATH}/ca.crt"
+        elif cluster.redis.enabled and ref.tls:
+            # redis-py loads OpenSSL's default CAs for every connection. On a busy machine, parsing
+            # the system's bundle takes longer than the connect timeout.
+            plain["SSL_CERT_FILE"] = CA_FILE
+    if ref.tls:
+        plain |= tls_environment(ref.tls_mode)
     if cluster.feature_level_max:
         plain["FEATURE_LEVEL_MAX"] = str(cluster.feature_level_max)
     if role == "lock" and ref.test_mode:
@@ -184,12 +205,16 @@ def memory_secret(cluster: DSSCluster, ref: ClusterRef) -> tuple[str, str] | Non
         return cluster.redis.secret_ref.name, cluster.redis.secret_ref.key
     if cluster.redis.external_url:
         return None
-    return resource_name(ref, "redis"), "url"
+    # The TLS URL has its own key, because all cache nodes exit at once if their URL file changes.
+    # Redis restarts after the nodes, so it is certain to speak TLS only in the mode `require`.
+    return resource_name(ref, "redis"), "tls-url" if ref.tls_mode == "require" else "url"
 
 
-def memory_url(ref: ClusterRef, password: str) -> str:
+def memory_url(ref: ClusterRef, password: str, *, tls: bool = False) -> str:
     """Return the URL of the Redis that the operator manages for this cluster."""
-    host = f"{resource_name(ref, 'redis')}.{ref.namespace}.svc"
+    host = service_host(ref, "redis")
+    if tls:
+        return f"rediss://:{password}@{host}:{REDIS_TLS_PORT}/0"
     return f"redis://:{password}@{host}:{REDIS_PORT}/0"
 
 

@@ -12,6 +12,7 @@ import msgspec
 
 from dss.topology.kube.names import (
     CLAIMED,
+    TLS_MODE,
     ClusterRef,
     Object,
     labels,
@@ -40,6 +41,7 @@ class Workload(msgspec.Struct, frozen=True, kw_only=True):
         service: the governing Service, which gives the pods their DNS names.
         storage_size: the size of the `data` PVC. If empty, `data` is an emptyDir.
         config: a checksum of the configuration. Changing it restarts the pods.
+        tls_mode: whether the pods accept TLS: `off`, `allow` or `require`.
     """
 
     component: str
@@ -53,6 +55,7 @@ class Workload(msgspec.Struct, frozen=True, kw_only=True):
     data_path: str
     grace_seconds: int
     config: str = ""
+    tls_mode: str = "off"
 
 
 def security_context(uid: int, gid: int) -> Object:
@@ -98,9 +101,11 @@ def with_cpu_limit(cluster: DSSCluster, given: Object) -> Object:
     return given | {"limits": {"cpu": canonical(limit)} | given["limits"]}
 
 
-def http_probe(path: str, port: str, *, period: int, failures: int, timeout: int = 4) -> Object:
+def http_probe(
+    path: str, port: str, *, period: int, failures: int, timeout: int = 4, tls: bool = False
+) -> Object:
     return {
-        "httpGet": {"path": path, "port": port},
+        "httpGet": {"path": path, "port": port} | ({"scheme": "HTTPS"} if tls else {}),
         "periodSeconds": period,
         "timeoutSeconds": timeout,
         "failureThreshold": failures,
@@ -174,6 +179,8 @@ def _annotations(cluster: DSSCluster, ref: ClusterRef, workload: Workload) -> di
         own[RESTARTED_AT] = ref.restarted_at
     if workload.config:
         own[CONFIG_CHECKSUM] = workload.config
+    if workload.tls_mode != "off":
+        own[TLS_MODE] = workload.tls_mode
     return cluster.pod.annotations | own
 
 

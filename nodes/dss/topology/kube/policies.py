@@ -7,12 +7,13 @@ addresses are unknown.
 from __future__ import annotations
 
 from dss.topology.kube.names import ClusterRef, Object, manifest, resource_name, selector
+from dss.topology.kube.redis import redis_ports
+from dss.topology.kube.tls import REDIS_TLS_PORT
 from dss.topology.model import (
     GRAFANA_PORT,
     HTTP_PORT,
     PEER_PORT,
     PROMETHEUS_PORT,
-    REDIS_PORT,
     ROLES,
     DSSCluster,
 )
@@ -42,6 +43,15 @@ def _any_node(ref: ClusterRef) -> Object:
     return {"matchLabels": labels, "matchExpressions": [in_roles]}
 
 
+def _operator(ref: ClusterRef) -> Object:
+    return {
+        "namespaceSelector": {
+            "matchLabels": {"kubernetes.io/metadata.name": ref.operator_namespace}
+        },
+        "podSelector": {"matchLabels": dict(OPERATOR_LABELS)},
+    }
+
+
 def _nodes(cluster: DSSCluster, ref: ClusterRef) -> Object:
     """Return the nodes' policy: the peer port is open to nodes, and HTTP to all pods.
 
@@ -55,25 +65,25 @@ def _nodes(cluster: DSSCluster, ref: ClusterRef) -> Object:
     else:
         rules.append(http | {"from": [{"namespaceSelector": {}}]})
     if ref.operator_namespace:
-        operator = {
-            "namespaceSelector": {
-                "matchLabels": {"kubernetes.io/metadata.name": ref.operator_namespace}
-            },
-            "podSelector": {"matchLabels": dict(OPERATOR_LABELS)},
-        }
-        rules.append(http | {"from": [operator]})
+        rules.append(http | {"from": [_operator(ref)]})
     spec = {"podSelector": _any_node(ref), "policyTypes": ["Ingress"], "ingress": rules}
     name = resource_name(ref, "nodes")
     return manifest(ref, "networking.k8s.io/v1", "NetworkPolicy", name, "cluster", spec=spec)
 
 
 def _redis(ref: ClusterRef) -> Object:
-    """Return the Redis policy: ingress from cache nodes only, and no egress."""
+    """Return the Redis policy: ingress from cache nodes, and no egress.
+
+    The operator may connect to the TLS port, to see which certificate Redis has loaded.
+    """
     source = {"podSelector": {"matchLabels": selector(ref, "cache")}}
+    rules = [{"ports": _port(port), "from": [source]} for port in redis_ports(ref).values()]
+    if ref.tls and ref.operator_namespace:
+        rules.append({"ports": _port(REDIS_TLS_PORT), "from": [_operator(ref)]})
     spec = {
         "podSelector": {"matchLabels": selector(ref, "redis")},
         "policyTypes": ["Ingress", "Egress"],
-        "ingress": [{"ports": _port(REDIS_PORT), "from": [source]}],
+        "ingress": rules,
     }
     name = resource_name(ref, "redis")
     return manifest(ref, "networking.k8s.io/v1", "NetworkPolicy", name, "redis", spec=spec)

@@ -48,7 +48,7 @@ GRANTS: Final = (
     Grant("batch", "jobs", ("list", "create", "delete"), "run backups; delete stuck ones"),
     Grant("batch", "cronjobs", ("get", "create", "patch"), "run scheduled backups"),
     Grant("", "serviceaccounts", _PERMANENT_VERBS, "the pods' identity"),
-    Grant("", "configmaps", _DELETABLE_VERBS, "peer lists, Prometheus' and Grafana's files"),
+    Grant("", "configmaps", _DELETABLE_VERBS, "peer lists, CA bundles, monitoring files"),
     Grant("", "services", _DELETABLE_VERBS, "pod DNS names and client endpoints"),
     Grant("policy", "poddisruptionbudgets", _PERMANENT_VERBS, "limit evictions per role"),
     Grant("networking.k8s.io", "networkpolicies", _DELETABLE_VERBS, "restrict network access"),

@@ -1,6 +1,10 @@
 """Render the operator-managed Redis that serves as the cache's backing store.
 
 Redis persists every write before acknowledging it, and evicts only if `maxmemoryPolicy` allows.
+
+With TLS, Redis listens on a second port. Its plaintext port stays open for the probes, and once no
+node uses that port, the Service and the NetworkPolicy omit it. Closing the port in Redis would cost
+a second restart.
 """
 
 from __future__ import annotations
@@ -16,6 +20,14 @@ from dss.topology.kube.pods import (
     resources,
     secret_volume,
     stateful_set,
+)
+from dss.topology.kube.tls import (
+    CERTIFICATE,
+    KEY,
+    REDIS_TLS_PORT,
+    TLS_PATH,
+    identity_volume,
+    tls_mount,
 )
 from dss.topology.model import REDIS_PORT, DSSCluster
 from dss.topology.spec import REDIS_IMAGE, REDIS_MIB, RedisSpec
@@ -38,7 +50,17 @@ and the new file both exist.
 """
 _MIB: Final = {"Mi": 1, "Gi": 1024, "Ti": 1024**2}
 _MAXMEMORY_OPTION: Final = re.compile(r"--maxmemory (\d+)mb")
-_PING: Final = f'REDISCLI_AUTH="$(cat {PASSWORD_PATH}/password)" redis-cli ping | grep -q PONG'
+_CLI: Final = f'REDISCLI_AUTH="$(cat {PASSWORD_PATH}/password)" redis-cli'
+_PING: Final = f"{_CLI} ping | grep -q PONG"
+_TLS_OPTIONS: Final = (
+    f"--tls-port {REDIS_TLS_PORT} --tls-auth-clients no "
+    f"--tls-cert-file {TLS_PATH}/{CERTIFICATE} --tls-key-file {TLS_PATH}/{KEY}"
+)
+_RELOAD: Final = f"{_CLI} config set tls-cert-file {TLS_PATH}/{CERTIFICATE} > /dev/null"
+"""Makes Redis read its certificate and key again, which it never does by itself.
+
+The liveness probe runs this command, and ignores its result. Open connections are not affected.
+"""
 
 
 def maxmemory_mib(redis: RedisSpec) -> int:
@@ -65,21 +87,39 @@ def set_maxmemory(pod: Object, mib: int) -> None:
         command[:] = [_MAXMEMORY_OPTION.sub(f"--maxmemory {mib}mb", part) for part in command]
 
 
+def redis_ports(ref: ClusterRef) -> dict[str, int]:
+    """Return the ports that cache nodes may use, by name."""
+    plaintext = {} if ref.tls_only else {"redis": REDIS_PORT}
+    return plaintext | ({"rediss": REDIS_TLS_PORT} if ref.tls else {})
+
+
 def redis_service(ref: ClusterRef) -> Object:
     name = resource_name(ref, "redis")
     spec = {
         "type": "ClusterIP",
         "selector": selector(ref, "redis"),
-        "ports": [{"name": "redis", "port": REDIS_PORT, "targetPort": "redis", "protocol": "TCP"}],
+        "ports": [
+            {"name": port_name, "port": port, "targetPort": port_name, "protocol": "TCP"}
+            for port_name, port in redis_ports(ref).items()
+        ],
     }
     return manifest(ref, "v1", "Service", name, "redis", spec=spec)
 
 
 def redis_stateful_set(cluster: DSSCluster, ref: ClusterRef) -> Object:
     """Return the Redis StatefulSet, with an append-only file and an fsync on every write."""
-    ping = ["sh", "-c", _PING]
+    ping = liveness = ["sh", "-c", _PING]
     mib = maxmemory_mib(cluster.redis)
     start = _START.replace("MAXMEMORY", str(mib)).replace("POLICY", cluster.redis.maxmemory_policy)
+    ports = [{"name": "redis", "containerPort": REDIS_PORT, "protocol": "TCP"}]
+    volumes = [secret_volume("password", resource_name(ref, "redis"), "password")]
+    mounts = [mount("password", PASSWORD_PATH)]
+    if ref.tls:
+        start = f"{start.rstrip()} {_TLS_OPTIONS}\n"
+        liveness = ["sh", "-c", f"{_RELOAD}; {_PING}"]
+        ports.append({"name": "rediss", "containerPort": REDIS_TLS_PORT, "protocol": "TCP"})
+        volumes.append(identity_volume(ref, "redis"))
+        mounts.append(tls_mount())
     workload = Workload(
         component="redis",
         replicas=1,
@@ -89,7 +129,7 @@ def redis_stateful_set(cluster: DSSCluster, ref: ClusterRef) -> Object:
         container={
             "image": cluster.redis.image or REDIS_IMAGE,
             "command": ["sh", "-ec", start],
-            "ports": [{"name": "redis", "containerPort": REDIS_PORT, "protocol": "TCP"}],
+            "ports": ports,
             "resources": resources(
                 cluster.redis.resources,
                 {"cpu": "50m", "memory": "64Mi"},
@@ -97,13 +137,14 @@ def redis_stateful_set(cluster: DSSCluster, ref: ClusterRef) -> Object:
                 {"memory": f"{2 * max(mib, REDIS_MIB)}Mi"},
             ),
             "startupProbe": exec_probe(ping, period=2, failures=300),
-            "livenessProbe": exec_probe(ping, period=10, failures=6),
+            "livenessProbe": exec_probe(liveness, period=10, failures=6),
             "readinessProbe": exec_probe(ping, period=5, failures=3),
-            "volumeMounts": [mount("password", PASSWORD_PATH)],
+            "volumeMounts": mounts,
         },
-        volumes=[secret_volume("password", resource_name(ref, "redis"), "password")],
+        volumes=volumes,
         storage_size=cluster.redis.storage.size,
         data_path="/data",
         grace_seconds=30,
+        tls_mode="allow" if ref.tls else "off",
     )
     return stateful_set(cluster, ref, workload)

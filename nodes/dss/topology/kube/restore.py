@@ -17,10 +17,11 @@ from typing import Final
 
 from dss.topology.kube.backup import CLAIM_PATH, location, mount_s3_ca, s3_environment
 from dss.topology.kube.monitoring import web_service
-from dss.topology.kube.names import ClusterRef, Object, manifest, resource_name
+from dss.topology.kube.names import ClusterRef, Object, manifest, resource_name, service_host
 from dss.topology.kube.nodes import NODE_UID, SECRET_PATH
 from dss.topology.kube.pods import Workload, http_probe, mount, secret_volume, stateful_set
 from dss.topology.kube.policies import nodes_only_policy
+from dss.topology.kube.tls import identity_volume, tls_environment, tls_mount
 from dss.topology.model import HTTP_PORT, DSSCluster
 
 RESTORE: Final = "restore"
@@ -61,7 +62,8 @@ def _with_init_container(nodes: Object, cluster: DSSCluster, ref: ClusterRef) ->
     node, name = pod["containers"][0], resource_name(ref, RESTORE)
     command = ["dss", "restore", "--from", location(place, place.path), "--node"]
     if place.claim_name:
-        command = [*_COURIER, "restore", f"http://{name}:{HTTP_PORT}"]
+        server = f"https://{service_host(ref, RESTORE)}" if ref.tls else f"http://{name}"
+        command = [*_COURIER, "restore", f"{server}:{HTTP_PORT}"]
     state = {"configMapKeyRef": {"name": name, "key": "state"}}
     container = {
         "name": RESTORE,
@@ -86,12 +88,22 @@ def _with_init_container(nodes: Object, cluster: DSSCluster, ref: ClusterRef) ->
 def _courier(cluster: DSSCluster, ref: ClusterRef) -> list[Object]:
     """Return the Kubernetes objects that serve a backup from its PVC to the nodes, over HTTP.
 
-    Return none for a backup in S3.
+    With TLS, the server uses the lock nodes' certificate. Return no objects for a backup in S3.
     """
     place = cluster.restore_from
     if not place.claim_name:
         return []
     claim = {"claimName": place.claim_name, "readOnly": True}
+    environment = {"CLUSTER_SECRET_FILE": f"{SECRET_PATH}/cluster-secret"}
+    mounts = [mount("backup", CLAIM_PATH), mount("cluster-secret", SECRET_PATH)]
+    volumes = [
+        {"name": "backup", "persistentVolumeClaim": claim},
+        secret_volume("cluster-secret", resource_name(ref, "cluster"), "cluster-secret"),
+    ]
+    if ref.tls:
+        environment |= tls_environment("require")
+        mounts.append(tls_mount())
+        volumes.append(identity_volume(ref, "lock"))
     workload = Workload(
         component=RESTORE,
         replicas=1,
@@ -101,19 +113,16 @@ def _courier(cluster: DSSCluster, ref: ClusterRef) -> list[Object]:
         container={
             "image": cluster.image,
             "command": [*_COURIER, "serve", location(place, place.path)],
-            "env": [{"name": "CLUSTER_SECRET_FILE", "value": f"{SECRET_PATH}/cluster-secret"}],
+            "env": [{"name": name, "value": value} for name, value in environment.items()],
             "ports": [{"name": "http", "containerPort": HTTP_PORT, "protocol": "TCP"}],
             "resources": {
                 "requests": {"cpu": "50m", "memory": "64Mi"},
                 "limits": {"cpu": "1", "memory": "256Mi"},
             },
-            "readinessProbe": http_probe("/healthz", "http", period=2, failures=5),
-            "volumeMounts": [mount("backup", CLAIM_PATH), mount("cluster-secret", SECRET_PATH)],
+            "readinessProbe": http_probe("/healthz", "http", period=2, failures=5, tls=ref.tls),
+            "volumeMounts": mounts,
         },
-        volumes=[
-            {"name": "backup", "persistentVolumeClaim": claim},
-            secret_volume("cluster-secret", resource_name(ref, "cluster"), "cluster-secret"),
-        ],
+        volumes=volumes,
         storage_size="",
         data_path="/data",
         grace_seconds=1,

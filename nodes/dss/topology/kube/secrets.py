@@ -21,6 +21,8 @@ from dss.topology.tokens import ADMIN, CLIENT, VIEWER
 
 TOKENS: Final = {"admin": ADMIN, "client": CLIENT, "operator": ADMIN, "viewer": VIEWER}
 """Maps the name of each API token that the operator generates to its role."""
+ROTATION: Final = "rotation"
+"""The Secret key that records which request for a rotation the Secret's values fulfil."""
 _KINDS: Final = ("cluster", "tokens", "auth", "redis", "grafana")
 
 Existing = Mapping[str, Mapping[str, str]]
@@ -57,9 +59,7 @@ def render_secrets(
         value = existing.get(f"{ref.name}-{kind}", {}).get(key, "")
         return value or default or new_secret()
 
-    values: dict[str, dict[str, str]] = {
-        "cluster": {"cluster-secret": existing_or_new("cluster", "cluster-secret")}
-    }
+    values = {"cluster": _cluster_secret(ref, existing.get(f"{ref.name}-cluster", {}), new_secret)}
     if cluster.auth.enabled:
         names = [name for name, role in TOKENS.items() if viewer or role != VIEWER]
         values["tokens"] = {name: existing_or_new("tokens", name) for name in names}
@@ -67,12 +67,27 @@ def render_secrets(
     if cluster.redis.enabled:
         password = existing_or_new("redis", "password")
         values["redis"] = {"password": password, "url": memory_url(ref, password)}
+        if ref.tls:
+            values["redis"]["tls-url"] = memory_url(ref, password, tls=True)
     if cluster.monitoring.grafana.enabled:
         values["grafana"] = {
             "admin-user": existing_or_new("grafana", "admin-user", "admin"),
             "admin-password": existing_or_new("grafana", "admin-password"),
         }
     return [_secret(ref, kind, data) for kind, data in values.items()]
+
+
+def _cluster_secret(
+    ref: ClusterRef, existing: Mapping[str, str], new_secret: Callable[[], str]
+) -> dict[str, str]:
+    """Return the values of the cluster secret's Secret, with a new secret if one is requested.
+
+    A rotation waits until the cluster has been ready, because a restore still uses the secret.
+    """
+    secret, rotation = existing.get("cluster-secret", ""), existing.get(ROTATION, "")
+    if not secret or (ref.served and ref.secret_rotation not in ("", rotation)):
+        secret, rotation = new_secret(), ref.secret_rotation
+    return {"cluster-secret": secret} | ({ROTATION: rotation} if rotation else {})
 
 
 def tokens_file(tokens: Mapping[str, str], extra_tokens: Sequence[TokenSpec] = ()) -> str:

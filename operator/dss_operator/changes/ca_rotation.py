@@ -1,0 +1,84 @@
+"""Moves the pods to new certificates without a moment of distrust between any two of them. No I/O.
+
+A certificate from the same CA replaces its predecessor at once. A change of CA has three steps:
+
+1. The new CA joins the bundle, in the pods' Secrets and in the clients' ConfigMap.
+2. Once every node trusts the new CA, and clients have had `spec.tls.caOverlap` to load it, the pods
+   get their new certificates.
+3. Once every pod presents its new certificate, the old CA leaves the bundle.
+
+The steps are the same whether the operator replaces its own CA, the user's issuer changes, or the
+user switches between the two. Each step follows from the stored files and the pods' reports.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from datetime import datetime, timedelta
+from typing import Final, NamedTuple
+
+from dss_operator import pem
+from dss_operator.changes.certificates import Certificates
+
+EXPIRY_MARGIN: Final = timedelta(minutes=10)
+"""A certificate that is this close to its expiry is replaced without waiting for anyone."""
+
+
+class Loaded(NamedTuple):
+    """The files that one running pod uses. Both fields are empty if the pod does not respond."""
+
+    certificate: str = ""
+    """The fingerprint of the pod's certificate."""
+    trusted: frozenset[str] = frozenset()
+    """The fingerprints of the CAs that a node trusts. Redis verifies no certificates."""
+
+
+def next_certificates(
+    mounted: Certificates,
+    desired: Certificates,
+    loaded: Mapping[str, Loaded],
+    overlap_ends: datetime,
+    now: datetime,
+) -> tuple[Certificates, str]:
+    """Return the files that the pods get now, and what a change of CA is waiting for, if anything.
+
+    Args:
+        loaded: what each running pod with TLS reports, by ID, such as `lock-1` or `redis-1`.
+        overlap_ends: when the clients have had enough time to load the CAs in `desired`.
+    """
+    bundle = mounted.bundle | desired.bundle
+    unaware = [
+        pod
+        for pod, files in loaded.items()
+        if not pod.startswith("redis-") and not files.trusted >= desired.bundle.keys()
+    ]
+    waiting = ""
+    if unaware:
+        waiting = f"waiting for {', '.join(unaware)} to trust the new CA"
+    elif loaded and now < overlap_ends:
+        waiting = f"clients have until {overlap_ends:%Y-%m-%d %H:%M:%S} UTC to load the new CA"
+    identities = dict(desired.identities)
+    for component, new in desired.identities.items():
+        old = mounted.identities.get(component)
+        if waiting and old and _can_wait(old, new, bundle, now):
+            identities[component] = old
+    if identities != desired.identities:
+        return Certificates(bundle, identities), waiting
+    behind = [
+        pod
+        for pod, files in loaded.items()
+        if (new := identities.get(pod.rpartition("-")[0])) and files.certificate != new.fingerprint
+    ]
+    if behind and bundle.keys() != desired.bundle.keys():
+        waiting = f"waiting for {', '.join(behind)} to present the new certificate"
+        return Certificates(bundle, identities), waiting
+    return desired, ""
+
+
+def _can_wait(old: pem.Identity, new: pem.Identity, bundle: pem.Bundle, now: datetime) -> bool:
+    """Return True if `new` needs another CA than `old`, and `old` is not about to expire."""
+    try:
+        pem.verify(old, bundle, now + EXPIRY_MARGIN)
+    except pem.Unusable:
+        return False
+    return not old.issuers(bundle) & new.issuers(bundle)

@@ -1,0 +1,143 @@
+"""Reads the certificates that the pods have now, and decides which ones they should get.
+
+The desired certificates come from the operator's own CA, or from the user's Secrets. ca_rotation.py
+moves the pods from the one set to the other.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from datetime import datetime
+from typing import Final, NamedTuple
+
+from dss.topology import authority
+from dss.topology.kube.secrets import ROTATION
+from dss.topology.kube.tls import (
+    BUNDLE,
+    CERTIFICATE,
+    KEY,
+    authority_name,
+    components,
+    identity_name,
+    issued_hosts,
+    required_hosts,
+)
+from dss_operator import pem
+from dss_operator.changes.context import ReconcileContext
+from dss_operator.events import Event
+from dss_operator.kube import SECRETS, Kube
+from dss_operator.pem import Bundle, Identity, Unusable
+from dss_operator.plan import decoded_secret
+from dss_operator.state import Observed
+
+CA_KEY: Final = "ca.key"
+
+
+class Certificates(NamedTuple):
+    """The trusted CAs, and each component's certificate."""
+
+    bundle: Bundle
+    identities: dict[str, Identity]
+
+
+def _stored_values(observed: Observed, name: str) -> dict[str, str]:
+    return decoded_secret(observed.owned.get(("Secret", name), {}))
+
+
+def mounted_certificates(observed: Observed, cluster: str, parts: tuple[str, ...]) -> Certificates:
+    """Return the contents of the Secrets that the components `parts` mount, except damaged ones.
+
+    The Secrets have different bundles if the operator stopped between two writes. The result has
+    the CAs of all of them.
+    """
+    found = Certificates({}, {})
+    for component in parts:
+        values = _stored_values(observed, identity_name(cluster, component))
+        with contextlib.suppress(Unusable):
+            found.bundle.update(pem.parse_bundle(values.get(BUNDLE, "")))
+        with contextlib.suppress(Unusable):
+            identity = pem.parse_identity(values.get(CERTIFICATE, ""), values.get(KEY, ""))
+            found.identities[component] = identity
+    return found
+
+
+async def user_certificates(context: ReconcileContext, kube: Kube) -> Certificates | None:
+    """Read the Secrets in `spec.tls`. If any is unusable, report why and return None.
+
+    May raise ApiError.
+    """
+    spec, found, problems = context.spec, Certificates({}, {}), {}
+    names = {component: spec.tls.secret_of(component) for component in components(spec)}
+    secrets = {
+        name: await kube.get(SECRETS, context.ref.namespace, name)
+        for name in dict.fromkeys(names.values())
+    }
+    for component, name in names.items():
+        try:
+            if (secret := secrets[name]) is None:
+                raise Unusable("it does not exist")
+            values = decoded_secret(secret)
+            identity = pem.parse_identity(values.get(CERTIFICATE, ""), values.get(KEY, ""))
+            bundle = pem.parse_bundle(values.get(BUNDLE, ""))
+            if max(len(bundle), len(identity.chain)) > pem.CERTIFICATES_MAX:
+                raise Unusable(f"expected at most {pem.CERTIFICATES_MAX} certificates in each key")
+            pem.verify(identity, bundle, context.time)
+            pem.check_purpose(identity, component, required_hosts(spec, context.ref, component))
+        except Unusable as problem:
+            problems.setdefault(name, f"Secret {name} of spec.tls is not used: {problem}")
+        else:
+            found.bundle.update(bundle)
+            found.identities[component] = identity
+    context.findings.degraded += [("CertificatesUnusable", text) for text in problems.values()]
+    return None if problems else found
+
+
+def issued_certificates(
+    context: ReconcileContext, mounted: Certificates, request: str
+) -> tuple[dict[str, str], Certificates | None]:
+    """Return the values of the Secret that holds the operator's CA, and the certificates from it.
+
+    If the CA is new, return None instead of certificates. Nothing may depend on a CA until a later
+    reconcile has found it stored.
+
+    Args:
+        request: the `dss.io/rotate-ca` annotation. A new value asks for a new CA.
+    """
+    values, now = _stored_values(context.observed, authority_name(context.ref.name)), context.time
+    try:
+        ca = authority.authority_in(values[BUNDLE].encode(), values[CA_KEY].encode())
+    except (KeyError, ValueError):
+        return _new_authority(context, request, "there was none"), None
+    bundle = pem.parse_bundle(ca.certificate.decode())
+    # One rotation finishes before the next one starts, which bounds the size of the bundle.
+    if mounted.bundle.keys() == bundle.keys() or now > authority.expiry(ca.certificate):
+        if request not in ("", values.get(ROTATION)):
+            return _new_authority(context, request, "the annotation requested one"), None
+        if authority.is_due(ca.certificate, now):
+            return _new_authority(context, request, "the previous one was due for renewal"), None
+    identities = {}
+    for component in components(context.spec):
+        hosts = issued_hosts(context.spec, context.ref, component)
+        subject = authority.Subject(f"{context.ref.name}-{component}", component, hosts)
+        identities[component] = _renewed(mounted.identities.get(component), ca, subject, now)
+    return values, Certificates(bundle, identities)
+
+
+def _new_authority(context: ReconcileContext, request: str, reason: str) -> dict[str, str]:
+    ca = authority.create_authority(context.time)
+    event = Event("Normal", "NewCA", f"created a CA, because {reason}")
+    context.findings.events_if_applied.append(event)
+    values = {BUNDLE: ca.certificate.decode(), CA_KEY: ca.key.decode()}
+    return values | ({ROTATION: request} if request else {})
+
+
+def _renewed(
+    current: Identity | None, ca: authority.KeyPair, subject: authority.Subject, now: datetime
+) -> Identity:
+    """Return `current` if its issuer, names and lifetime are still good, or else a new identity."""
+    if current is not None:
+        pair = authority.KeyPair(pem.to_pem(current.chain).encode(), current.key.encode())
+        if not authority.renewal_reason(pair, ca.certificate, subject, now):
+            return current
+    pair = authority.issue(ca, subject, now)
+    return pem.parse_identity(pair.certificate.decode(), pair.key.decode())

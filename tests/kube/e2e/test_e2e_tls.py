@@ -1,0 +1,134 @@
+"""Turns TLS on under load, replaces the CA and the cluster secret, and backs up and restores."""
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from e2e_clients import POD, clients, make_pod
+from e2e_dss import Cluster, small_spec
+from e2e_faults import ingress_url
+from e2e_kubectl import log
+from e2e_operator import NODE_IMAGE
+from waiting import wait_until
+
+pytestmark = pytest.mark.kube
+
+NAMESPACE = "dss-e2e-tls"
+HOST = "tls.dss.test"
+
+
+@pytest.fixture(scope="module")
+def cluster(kubectl, operator):
+    kubectl.delete_namespace(NAMESPACE)
+    kubectl.namespace(NAMESPACE)
+    cluster = Cluster(kubectl, "safe", NAMESPACE, HOST)
+    spec = small_spec(lock={}, queue={"partitions": 4}, cache={"capacityMiB": 16}, image=NODE_IMAGE)
+    spec["monitoring"]["prometheus"]["enabled"] = True
+    cluster.apply(spec | {"ingress": {"enabled": True, "host": HOST}})
+    cluster.wait_settled()
+    make_pod(cluster)
+    yield cluster
+    cluster.close()
+    if not os.environ.get("E2E_KEEP"):
+        kubectl.delete_namespace(NAMESPACE, wait_s=0)
+
+
+def tls(cluster):
+    return cluster.status().get("tls", {})
+
+
+def bundle(cluster):
+    return cluster.kubectl.get("-n", NAMESPACE, "configmap", "safe-ca")["data"]["ca.crt"]
+
+
+def uids(cluster):
+    return {name: pod["metadata"]["uid"] for name, pod in cluster.pods().items()}
+
+
+def in_pod(cluster, *command):
+    return cluster.kubectl.run("-n", NAMESPACE, "exec", POD, "--", *command)
+
+
+def plugin(*args):
+    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+    done = subprocess.run(
+        ["kubectl", "dss", "-n", NAMESPACE, "-c", "safe", *args],
+        env=os.environ | {"PATH": path}, capture_output=True, text=True, timeout=400, check=False,
+    )  # fmt: skip
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+def test_enabling_tls_under_load__fails_requests_only_while_redis_restarts(cluster):
+    with clients(cluster, "off to allow") as failures:
+        cluster.patch({"tls": {"enabled": True, "mode": "Allow", "caOverlap": "100s"}})
+    # Redis has no replica, so the cache cannot serve while Redis restarts with its certificate.
+    assert [each for each in failures if "backing store (redis" not in each] == []
+    redis = uids(cluster)["safe-redis-1"]
+    assert cluster.status()["endpoints"]["lock"].startswith("https://")
+    assert tls(cluster)["mode"] == "allow"
+    wait_until("the status names the client", lambda: tls(cluster).get("plaintextClients"))
+    cluster.kubectl("-n", NAMESPACE, "delete", "pod", POD)
+    make_pod(cluster, tls=True)
+    with clients(cluster, "allow to require") as failures:
+        cluster.patch({"tls": {"mode": ""}})
+    assert failures == []
+    assert tls(cluster)["mode"] == "require"
+    assert uids(cluster)["safe-redis-1"] == redis
+    refused = in_pod(cluster, "dss", "lock", "list", "--endpoints=http://safe-lock:8000")
+    assert "requires TLS" in refused.stderr
+
+
+def test_rotating_the_ca_and_the_secret_under_load__fails_no_client_and_restarts_no_pod(cluster):
+    old, secret, pods = bundle(cluster), cluster.secret("cluster"), uids(cluster)
+    with clients(cluster, "CA rotation") as failures:
+        cluster.annotate(**{"dss.io/rotate-ca": "1", "dss.io/rotate-cluster-secret": "1"})
+        wait_until("the old CA is gone", lambda: old not in bundle(cluster), 600)
+        wait_until(
+            "every node trusts only the new CA",
+            lambda: "CAs" not in (out := plugin("status", "--live")) and "bundles" not in out,
+            180,
+        )
+    assert failures == []
+    assert cluster.secret("cluster")["cluster-secret"] != secret["cluster-secret"]
+    assert "previous secret is no longer accepted" in plugin("logs", "cache-1")
+    assert uids(cluster) == pods
+    # A new cache node makes a new connection to Redis, and trusts only the new CA.
+    cluster.kubectl("-n", NAMESPACE, "delete", "pod", "safe-cache-2")
+    cluster.wait_settled()
+
+
+def test_prometheus_the_ingress_and_the_plugin__reach_nodes_that_require_tls(cluster):
+    query = "http://safe-prometheus:9090/api/v1/query?query=sum(up%7Bnode!=%22%22%7D)"
+    program = f"import urllib.request as r; print(r.urlopen({query!r}).read().decode())"
+
+    def nodes_up():
+        result = json.loads(in_pod(cluster, "python", "-c", program).stdout)["data"]["result"]
+        return result and result[0]["value"][1] == "8"
+
+    wait_until("Prometheus scrapes all nodes", nodes_up, 120)
+    if ingress_url():
+        assert cluster.api("GET", "/v1/locks").status == 200
+    log(plugin("status"))
+    assert "TLS require" in plugin("status", "--live")
+    assert "lock-" in plugin("hand-over")
+
+
+def test_backup_and_restore__work_over_tls(cluster, kubectl):
+    assert in_pod(cluster, "dss", "queue", "create", "kept").returncode == 0
+    claim = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "128Mi"}}}
+    meta = {"name": "backups", "namespace": NAMESPACE}
+    kubectl.apply(
+        {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": meta, "spec": claim}
+    )
+    source = {"claimName": "backups"}
+    source["path"] = json.loads(plugin("backup", "--claim=backups", "--json"))["path"]
+    cluster.delete()
+    restored = Cluster(kubectl, "again", NAMESPACE)
+    restored.apply(small_spec(image=NODE_IMAGE, tls={"enabled": True}, restoreFrom=source))
+    restored.wait("Restored")
+    restored.wait_settled()
+    assert tls(restored)["mode"] == "require"

@@ -1,0 +1,274 @@
+"""The operator turns TLS on and off, and replaces certificates, CAs and the cluster secret.
+
+tls_lab.py checks after every reconcile that all pods can still talk to each other.
+"""
+
+from datetime import UTC, datetime, timedelta
+
+import pytest
+from changes_lab import NEW, OLD, scenario
+from tls_lab import TlsLab, serving, user_secret
+
+from dss.topology import authority
+from dss_operator import pem
+
+ON = {"enabled": True, "caOverlap": "1m"}
+DAY_S = 86_400
+NOW = datetime(2030, 1, 1, tzinfo=UTC)
+CA, OTHER_CA = authority.create_authority(NOW), authority.create_authority(NOW)
+GOOD = user_secret(CA, "lock", NOW)
+
+
+@scenario
+async def test_new_cluster__starts_in_require_and_no_pod_mounts_the_ca_key():
+    lab = await serving(tls=ON)
+    assert lab.modes() == {"require"}
+    assert lab.api.evictions == []
+    assert lab.status["endpoints"]["lock"] == "https://demo-lock.ns.svc:8000"
+    assert lab.status["tls"].keys() == {
+        "mode",
+        "caConfigMap",
+        "certificateExpiresAt",
+        "caExpiresAt",
+    }
+    assert "SecretReplaced" not in lab.api.reasons()
+    key = lab.secret("demo-ca-key")["ca.key"]
+    for pod in lab.nodes.pods().values():
+        names = [
+            each["secret"]["secretName"] for each in pod["spec"]["volumes"] if "secret" in each
+        ]
+        assert not any(key in lab.secret(name).values() for name in names)
+        assert not any("subPath" in each for each in pod["spec"]["containers"][0]["volumeMounts"])
+    lab.api.forget_calls()
+    await lab.run_rounds(2)
+    assert lab.api.writes == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("writes", [0, 1, 3])
+@scenario
+async def test_on_and_off__passes_through_allow_and_leaves_nothing_behind(writes):
+    lab = await serving()
+    before = lab.state()
+    if writes:
+        lab.die_after(writes)
+    lab.want(tls=ON)
+    await lab.converge()
+    assert lab.modes() == {"require"}
+    assert [port["port"] for port in lab.api.get("services", "demo-redis")["spec"]["ports"]] == [
+        6380
+    ]
+    assert [pod for pod, _ in lab.api.evictions].count("demo-redis-1") == 1
+    assert "Repaired" not in lab.api.reasons()
+    lab.want(tls={"enabled": False})
+    await lab.converge()
+    await lab.run_rounds(12)
+    assert (lab.modes(), lab.state()) == ({"off"}, before)
+    assert "tls" not in lab.status
+    assert lab.status["endpoints"]["lock"].startswith("http://")
+    assert bool(lab.kills) == bool(writes)
+
+
+@pytest.mark.slow
+@scenario
+async def test_plaintext_client__is_named_and_delays_require_unless_the_mode_is_set():
+    lab = await serving()
+    lab.nodes.plaintext_clients = [{"address": "10.0.0.7", "name": "shop"}]
+    lab.want(tls=ON)
+    await lab.run_until(lambda: "clients still use plaintext" in lab.message("Progressing"))
+    await lab.run_rounds(10)
+    assert lab.modes() == {"allow"}
+    assert lab.status["tls"]["plaintextClients"] == ["10.0.0.7 (shop)"]
+    assert lab.status["endpoints"]["lock"].startswith("https://")
+    lab.want(tls=ON | {"mode": "Require"})
+    await lab.converge()
+    assert lab.modes() == {"require"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mixed", [{"off", "allow"}, {"allow", "require"}])
+@scenario
+async def test_change_reverted_during_a_rollout__ends_without_tls(mixed):
+    lab = await serving()
+    lab.want(tls=ON | {"mode": "Require"})
+    await lab.run_until(lambda: lab.modes() == mixed)
+    lab.want(tls={"enabled": False})
+    await lab.converge()
+    assert lab.modes() == {"off"}
+
+
+@pytest.mark.slow
+@scenario
+async def test_release_without_tls__is_upgraded_first_and_cannot_return_while_tls_is_on():
+    lab = await serving(image=OLD, featureLevelMax=3)
+    lab.want(tls=ON)
+    await lab.run_rounds(5)
+    assert lab.condition("Progressing") == ("False", "NotSupported")
+    assert "runs a release without TLS" in lab.message("Progressing")
+    assert lab.api.evictions == []
+    lab.want(image=NEW)
+    await lab.run_until(lambda: lab.modes() != {"off"})
+    assert {lab.nodes.image(m) for m in lab.nodes.pods() if m != "redis-1"} == {NEW}
+    await lab.converge()
+    lab.want(image=OLD)
+    await lab.run_rounds(5)
+    assert "is a release without TLS" in lab.message("Progressing")
+    assert lab.nodes.image("lock-1") == NEW
+    lab.want(tls={"enabled": False})
+    await lab.converge()
+    assert (lab.modes(), lab.nodes.image("cache-1")) == ({"off"}, OLD)
+
+
+@pytest.mark.parametrize(
+    "writes", [0, *(pytest.param(n, marks=pytest.mark.slow) for n in (1, 2, 3))]
+)
+@scenario
+async def test_requested_rotation__replaces_the_ca_once_without_a_restart(writes):
+    lab = await serving(tls=ON)
+    old, certificates, began = lab.bundle().keys(), lab.certificates(), lab.clock()
+    if writes:
+        lab.die_after(writes)
+    lab.annotate("dss.io/rotate-ca", "1")
+    await lab.run_until(lambda: lab.certificates() != certificates)
+    assert lab.clock() - began > 60
+    await lab.run_until(lambda: not lab.bundle().keys() & old)
+    new = lab.bundle()
+    await lab.run_rounds(8 if writes else 2)
+    assert len(new) == 1
+    assert all(lab.nodes.loaded(member)[1] == new == lab.bundle() for member in certificates)
+    assert lab.api.evictions == []
+    assert "Repaired" not in lab.api.reasons()
+    assert bool(lab.kills) == bool(writes)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("pod", "waits_for"),
+    [("queue-2", "to trust the new CA"), ("redis-1", "to present the new certificate")],
+)
+@scenario
+async def test_pod_with_stale_files__holds_up_the_rotation(pod, waits_for):
+    lab = await serving(tls=ON)
+    lab.nodes.frozen.add(pod)
+    lab.annotate("dss.io/rotate-ca", "1")
+    await lab.run_rounds(15)
+    assert lab.status["tls"]["caRotation"] == f"waiting for {pod} {waits_for}"
+    assert len(lab.bundle()) == 2
+    lab.nodes.frozen.clear()
+    await lab.run_until(lambda: len(lab.bundle()) == 1)
+
+
+@pytest.mark.slow
+@scenario
+async def test_time_passes__certificates_and_then_the_ca_are_renewed_before_they_expire():
+    lab = await serving(tls=ON)
+    first = lab.bundle()
+    for period in range(1, 11):
+        certificates = set(lab.certificates().values())
+        await lab.run_rounds(1, 250 * DAY_S)
+        await lab.run_until(lambda old=certificates: not old & set(lab.certificates().values()))
+        await lab.run_rounds(2)
+        assert (lab.bundle() == first) == (period < 10)
+    assert len(lab.bundle()) == 1
+    assert lab.api.evictions == []
+
+
+@pytest.mark.slow
+@scenario
+async def test_lost_secrets__are_replaced_without_a_break_in_trust():
+    lab = await serving(tls=ON)
+    old = lab.bundle()
+    lab.api.remove("secrets", "demo-queue-identity")
+    lab.api.remove("configmaps", "demo-ca")
+    await lab.run_rounds(2)
+    assert lab.api.has("secrets", "demo-queue-identity")
+    assert lab.bundle() == old
+    lab.api.remove("secrets", "demo-ca-key")
+    await lab.run_until(lambda: not lab.bundle().keys() & old.keys())
+
+
+@pytest.mark.slow
+@scenario
+async def test_user_secrets__replace_the_operators_ca_and_may_change_their_own():
+    lab = await serving(tls=ON)
+    for _ in range(2):
+        ca = authority.create_authority(lab.now)
+        lab.want(tls=lab.issue_secrets(ca))
+        expected = pem.parse_bundle(ca.certificate.decode())
+        await lab.run_until(lambda expected=expected: lab.bundle() == expected)
+    assert not lab.api.has("secrets", "demo-ca-key")
+    lab.issue_secrets(ca)
+    await lab.run_rounds(1)
+    assert lab.secret("demo-lock-identity") == lab.secret("own-lock")
+    lab.put_secret("own-lock", user_secret(ca, "lock", lab.now, hosts=("other",)))
+    mounted = lab.secret("demo-lock-identity")
+    await lab.run_rounds(2)
+    assert lab.condition("Degraded") == ("True", "CertificatesUnusable")
+    assert lab.message("Degraded") == (
+        "Secret own-lock of spec.tls is not used: tls.crt lacks the DNS name demo-lock.ns.svc"
+    )
+    assert lab.secret("demo-lock-identity") == mounted
+    assert lab.api.evictions == []
+
+
+@pytest.mark.slow
+@scenario
+async def test_missing_user_secret__restarts_no_pod():
+    lab = await serving()
+    lab.want(tls={"enabled": True, "secretName": "own"})
+    await lab.run_rounds(4)
+    assert lab.message("Degraded") == "Secret own of spec.tls is not used: it does not exist"
+    assert "waiting for the certificates" in lab.message("Progressing")
+    assert lab.api.evictions == []
+
+
+@pytest.mark.parametrize(
+    ("values", "problem"),
+    [
+        (GOOD | {"tls.crt": b"text"}, "tls.crt is missing, or is not a PEM certificate"),
+        (GOOD | {"ca.crt": b""}, "ca.crt is missing"),
+        (GOOD | {"tls.key": b""}, "tls.key is missing"),
+        (GOOD | {"tls.key": CA.key}, "tls.key is not the key of the first certificate"),
+        (GOOD | {"ca.crt": OTHER_CA.certificate}, "ca.crt lacks the CA that issued tls.crt"),
+        (GOOD | {"tls.crt": GOOD["tls.crt"] + OTHER_CA.certificate}, "tls.crt is not a chain"),
+        (user_secret(CA, "lock", NOW - timedelta(days=400)), "tls.crt expired on 2029-11-27"),
+        (user_secret(CA, "lock", NOW + timedelta(days=1)), "tls.crt is not valid until"),
+        (user_secret(CA, "lock", NOW, role="cache"), "tls.crt is for another role"),
+        (user_secret(CA, "lock", NOW, hosts=("*.ns.svc",)), "lacks the DNS name demo-lock-1"),
+        (
+            user_secret(authority.create_authority(NOW - timedelta(days=4_000)), "lock", NOW),
+            "the CA in ca.crt expired",
+        ),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_invalid_secret__the_message_names_the_key_and_the_problem(values, problem):
+    def validate(text):
+        identity = pem.parse_identity(text["tls.crt"], text["tls.key"])
+        pem.verify(identity, pem.parse_bundle(text["ca.crt"]), NOW)
+        pem.check_purpose(identity, "lock", ["demo-lock-1.demo-lock-nodes.ns.svc"])
+
+    with pytest.raises(pem.Unusable, match=problem):
+        validate({key: value.decode() for key, value in values.items()})
+
+
+@pytest.mark.parametrize("crash", [False, pytest.param(True, marks=pytest.mark.slow)])
+@scenario
+async def test_cluster_secret__changes_once_per_request(crash):
+    lab = TlsLab()
+    await lab.converge()
+    seen = [lab.secret("demo-cluster")["cluster-secret"]]
+    if crash:
+        lab.die_after(1)
+    for request in ("1", "2", ""):
+        lab.annotate("dss.io/rotate-cluster-secret", request)
+        for _ in range(2):
+            await lab.run_rounds(1)
+            seen.append(lab.secret("demo-cluster")["cluster-secret"])
+    assert [seen.index(each) for each in seen] == [0, 1, 1, 3, 3, 3, 3]
+    assert crash or "ClusterSecretRotated" in lab.api.reasons()
+    lab.api.remove("secrets", "demo-cluster")
+    if not crash:
+        await lab.run_rounds(1)
+        assert lab.secret("demo-cluster")["cluster-secret"] == seen[-1]
+    assert lab.api.evictions == []
