@@ -8,6 +8,7 @@ const FULL = 0.8;
 const LAG_ENTRIES = 10000;
 const OLD_MS = 60000;
 const LONG_WAIT_MS = 30000;
+const CERTIFICATE_WARNING_MS = 14 * 86400000;
 const ERROR_SHARE = 0.01;
 const LAST_MINUTE_SAMPLES = 12;
 const TONES = ["bad", "warn", "info"];
@@ -41,6 +42,15 @@ function* ofNode({ id, role, data, error, isDown, isOlderRelease }, down) {
   if (data.tokens_reload_failed) {
     const next = "It still accepts its previous tokens. Its log says what is wrong with the file.";
     yield problem("warn", `${id} cannot reload its token file`, next);
+  }
+  if (data.tls?.problem) {
+    yield problem("warn", `${id} keeps its previous certificate`, data.tls.problem);
+  }
+  const validMs = data.tls && Math.min(data.tls.expires_ms, data.tls.ca_expires_ms) - Date.now();
+  if (validMs < CERTIFICATE_WARNING_MS) {
+    const when = validMs > 0 ? `expires in ${duration(validMs)}` : "has expired";
+    const next = "Renew it. The node loads the new files without a restart.";
+    yield problem(validMs > 0 ? "warn" : "bad", `The certificate or CA of ${id} ${when}`, next);
   }
   const cut = data.links_down.filter((peer) => !down.includes(peer));
   if (cut.length) {
