@@ -68,7 +68,7 @@ def pytest_report_to_serializable() -> Generator[None, Any, Any]:
 @pytest.fixture(autouse=True)
 def restore_log_levels() -> Iterator[None]:
     """Undo what a test's `logs.configure` sets, or later tests would capture INFO messages."""
-    levels = {logger: logger.level for logger in (logging.getLogger(), logging.getLogger("dss"))}
+    levels = {logger: logger.level for logger in map(logging.getLogger, ("", "dss", "dss.audit"))}
     yield
     for logger, level in levels.items():
         logger.setLevel(level)

@@ -15,7 +15,7 @@ from typing import Any, Final
 from dss.base.errors import DssError
 from dss.base.limits import AUDIT_LINES_MAX, AUDIT_NAMES_MAX, AUDIT_TEXT_CHARS_MAX, AUDIT_WINDOW_S
 from dss.core.machine import Result
-from dss.observe.logs import event
+from dss.observe.logs import AUDIT_LOGGER, event
 
 ACCESS_DENIED: Final = "access_denied"
 CACHE_KEYS_DELETED: Final = "cache_keys_deleted"
@@ -26,8 +26,7 @@ RATE_LIMITED: Final = frozenset(
 )
 """The events that an application or a stranger can cause thousands of times per second."""
 
-_log = logging.getLogger("dss.audit")
-_log.setLevel(logging.INFO)
+_log = logging.getLogger(AUDIT_LOGGER)
 
 
 class AuditLog:

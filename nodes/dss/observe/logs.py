@@ -24,6 +24,8 @@ LEVELS: Final = {
     "warning": logging.WARNING,
     "error": logging.ERROR,
 }
+AUDIT_LOGGER: Final = "dss.audit"
+"""The logger of the audit log, which LOG_LEVEL cannot turn off."""
 MASK: Final = "***"
 _FIELDS: Final = "dss_fields"
 _SECRET_NAME: Final = re.compile(r"secret|password|passwd|authorization|credential|api_?key", re.I)
@@ -48,6 +50,7 @@ def configure(
     root.handlers[:] = [handler]
     root.setLevel(max(LEVELS[level], logging.INFO))
     logging.getLogger("dss").setLevel(LEVELS[level])
+    logging.getLogger(AUDIT_LOGGER).setLevel(logging.INFO)
 
 
 def event(

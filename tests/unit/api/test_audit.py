@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import logging
-
 import pytest
 from token_specs import audit_lines, token_spec
 from waiting import run, until
@@ -17,8 +15,7 @@ from dss.base.limits import AUDIT_LINES_MAX
 
 def test_flood__is_summarized_and_hides_no_other_token_or_event(caplog, monkeypatch):
     monkeypatch.setattr(audit, "AUDIT_WINDOW_S", 0)
-    caplog.set_level(logging.ERROR, logger="dss")
-    caplog.handler.setLevel(logging.INFO)
+    caplog.set_level("INFO", logger="dss.audit")
 
     async def main():
         log = audit.AuditLog()
@@ -41,6 +38,8 @@ def test_flood__is_summarized_and_hides_no_other_token_or_event(caplog, monkeypa
 
 
 def test_failed_deletion__is_logged_with_its_status_and_a_short_list(caplog):
+    caplog.set_level("INFO", logger="dss.audit")
+
     async def delete():
         raise Indeterminate("no response")
 

@@ -464,7 +464,7 @@ def test_http_break_with_tokens__is_admin_only_and_audited(caplog):
         TokenSpec(name, sha256(name.encode()).hexdigest(), role)
         for name, role in (("ops", "admin"), ("app", "client"))
     ]
-    caplog.set_level("INFO", logger="dss.locks")
+    caplog.set_level("INFO", logger="dss.audit")
 
     async def run():
         async with asyncio.timeout(60), server(Guard(tokens)) as (_, http, _):

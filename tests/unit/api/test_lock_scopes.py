@@ -144,6 +144,8 @@ async def open_everything(http, machine):
 def test_lost_right__closes_the_streams_and_waits_of_that_token(
     caplog, monkeypatch, before, after, reason
 ):
+    caplog.set_level("INFO", logger="dss.audit")
+
     async def scenario(guard, machine, http):
         bystander = await open_stream(http)
         holder, stream, events, waiting = await open_everything(http, machine)

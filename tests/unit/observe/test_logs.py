@@ -65,3 +65,11 @@ def test_level__hides_what_is_below_it(out: io.StringIO) -> None:
     event(logging.getLogger("dss.raft"), "loud", level=logging.ERROR)
     assert "quiet" not in out.getvalue()
     assert "loud" in out.getvalue()
+
+
+def test_audit_log__is_written_at_any_log_level(out: io.StringIO) -> None:
+    configure("error", "text", stream=out)
+    event(logging.getLogger("dss.raft"), "role_changed")
+    event(logging.getLogger("dss.audit"), "queue_purged", by="shop")
+    (line,) = out.getvalue().splitlines()
+    assert line.endswith(" info audit queue_purged by=shop")
