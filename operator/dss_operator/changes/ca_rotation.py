@@ -64,10 +64,11 @@ def next_certificates(
             identities[component] = old
     if identities != desired.identities:
         return Certificates(bundle, identities), waiting
+    expected = {component: identity.fingerprint for component, identity in identities.items()}
     behind = [
         pod
         for pod, files in loaded.items()
-        if (new := identities.get(pod.rpartition("-")[0])) and files.certificate != new.fingerprint
+        if files.certificate != expected.get(pod.rpartition("-")[0])
     ]
     if behind and bundle.keys() != desired.bundle.keys():
         waiting = f"waiting for {', '.join(behind)} to present the new certificate"

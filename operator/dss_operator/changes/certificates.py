@@ -66,7 +66,8 @@ async def user_certificates(context: ReconcileContext, kube: Kube) -> Certificat
 
     May raise ApiError.
     """
-    spec, found, problems = context.spec, Certificates({}, {}), {}
+    spec, found = context.spec, Certificates({}, {})
+    problems: dict[str, str] = {}
     names = {component: spec.tls.secret_of(component) for component in components(spec)}
     secrets = {
         name: await kube.get(SECRETS, context.ref.namespace, name)

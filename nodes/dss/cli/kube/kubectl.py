@@ -96,6 +96,10 @@ def _discard(descriptor: int) -> None:
     os.close(descriptor)
 
 
+class _PreferredHttpsHandler(urllib.request.HTTPSHandler):
+    handler_order = urllib.request.HTTPSHandler.handler_order - 1
+
+
 class ForwardedClient(HttpClient):
     """A client for the local end of a port-forward. It does not verify the node's certificate.
 
@@ -107,9 +111,7 @@ class ForwardedClient(HttpClient):
         super().__init__([url], token, ca_file="")
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-        handler = urllib.request.HTTPSHandler(context=context)
-        handler.handler_order -= 1  # it takes precedence over the verifying handler
-        self._opener.add_handler(handler)
+        self._opener.add_handler(_PreferredHttpsHandler(context=context))
 
 
 def speaks_tls(pod: Object) -> bool:
