@@ -238,7 +238,7 @@ def test_expiry__ends_a_long_poll_and_stops_the_sdk(guarded):
             await until(lambda: send(guarded, "ops", "GET", consumers).body["total"])
             soon = with_expiry(datetime.now(UTC) + timedelta(seconds=4))
             await asyncio.to_thread(write_tokens, guarded, soon)
-            with pytest.raises(Unauthenticated):
+            with pytest.raises(Unauthenticated, match="'guest' expired at"):
                 await receiving
 
     write_tokens(guarded, with_expiry(datetime.now(UTC) + timedelta(days=1)))

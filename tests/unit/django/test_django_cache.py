@@ -25,7 +25,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.test import override_settings
 
 from dss import django as dss_django
-from dss.base.errors import DssError, Invalid, Unavailable
+from dss.base.errors import DssError, Indeterminate, Invalid, Unavailable
 from dss.client import sync
 from dss.client.cache import cache as caches
 from dss.client.cache import requests
@@ -208,6 +208,7 @@ def test_async_methods__behave_like_the_blocking_ones(tmp_path: Path) -> None:
 def test_cache_unavailable__reads_are_misses_and_only_critical_writes_raise() -> None:
     url = f"http://127.0.0.1:{free_port()}"
     options = {"wait": 0.2, "on_error": "miss"}
+    failed = (Unavailable, Indeterminate)  # on a busy machine, `wait` can end during an attempt
     try:
         cache = DssCache(url, {"OPTIONS": options})
         assert cache.get("k", 5) == 5
@@ -216,9 +217,9 @@ def test_cache_unavailable__reads_are_misses_and_only_critical_writes_raise() ->
         cache.set("k", 1)
         assert cache.set_many({"k": 1}) == ["k"]
         for must_be_known in (lambda: cache.delete("k"), lambda: cache.add("k", 1), cache.clear):
-            with pytest.raises(Unavailable):
+            with pytest.raises(failed):
                 must_be_known()
-        with pytest.raises(Unavailable):
+        with pytest.raises(failed):
             DssCache(url, {"OPTIONS": {"wait": 0.2}}).set("k", 1)
     finally:
         for used in dss_django._clients.values():

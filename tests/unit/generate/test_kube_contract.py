@@ -30,6 +30,7 @@ NAMES = list(SERVICES)
 NOT_IN_PODS = {"SNAPSHOT_EVERY_ENTRIES", "FEATURE_LEVEL_MAX", "LOG_LEVEL", "QUEUE_MEMORY_MIB"}
 """Variables that Compose passes on from `.env`, while pods use the node's defaults."""
 KUBE_ONLY = {"ALLOW_TEST_MODE", "TEST_MODE", "AUTH_TOKENS", "ALLOWED_HOSTS"}
+ONLY_WITH_TLS = {"TLS", "TLS_CERT_FILE", "TLS_KEY_FILE", "TLS_CA_FILE"}
 
 
 def component(service: str) -> str:
@@ -118,7 +119,10 @@ def test_node_environment__the_same_variables_with_the_same_values(service: str)
 def test_every_variable_of_the_cluster__is_in_the_pods_or_named_here() -> None:
     names = {each["name"].removesuffix("_FILE") for each in container("cache-1")["env"]}
     for variable in VARIABLES:
-        if variable.scope != "stack" and variable.name not in NOT_IN_PODS | KUBE_ONLY:
+        if (
+            variable.scope != "stack"
+            and variable.name not in NOT_IN_PODS | KUBE_ONLY | ONLY_WITH_TLS
+        ):
             assert variable.name.removesuffix("_FILE") in names, variable.name
 
 

@@ -417,12 +417,13 @@ def _ignore_result(future: asyncio.Future[Response]) -> None:
 def _refusal(endpoint: str, error: NoWebSocket) -> dict[str, Any]:
     """Return the error body for a WebSocket handshake that was rejected with 401 or 403.
 
-    If a 403 response has a JSON error body from the node, return that body. Otherwise return a body
-    that advises the user to check the bearer token.
+    The message includes the node's reason, such as an expiry date. Unless the node has explained a
+    403, it also advises the user to check the bearer token.
     """
-    with contextlib.suppress(msgspec.MsgspecError):
-        problem = msgspec.json.decode(error.body, type=dict[str, Any])
-        if error.status != 401 and "detail" in problem:
-            return problem | {"detail": f"{endpoint}: {problem['detail']}"}
     cause = "requires a valid bearer token" if error.status == 401 else "forbids this token"
+    with contextlib.suppress(msgspec.MsgspecError, KeyError):
+        problem = msgspec.json.decode(error.body, type=dict[str, Any])
+        if error.status != 401:
+            return problem | {"detail": f"{endpoint}: {problem['detail']}"}
+        cause += f" ({str(problem['detail']).partition(': ')[0]})"
     return {"detail": f"{endpoint} {cause}: give connect(token=…) or set DSS_TOKEN"}
