@@ -599,6 +599,9 @@ def _drop(obj: Any, path: Path) -> None:
             found = [item for item in obj if key and f"[{item[key]}]" == part]
             if not found:
                 return
+            if path[depth + 1 :] == (key,):  # a list item goes with the field that identifies it
+                obj.remove(found[0])
+                return
             obj = found[0]
         elif last:
             obj.pop(part, None)
