@@ -14,7 +14,7 @@ from datetime import UTC, datetime
 from typing import Final, NamedTuple
 
 from cryptography import x509
-from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
@@ -51,6 +51,15 @@ class Certificates:
     ca_sha256: tuple[str, ...]
     ca_expires_ms: int
     """When the first of the CAs that the node's own certificate depends on expires."""
+    authorities: tuple[x509.Certificate, ...]
+
+    def has_issuer_of(self, certificate: bytes) -> bool:
+        """Return True if a CA in the bundle has directly signed `certificate`, which is DER."""
+        for authority in self.authorities:
+            with contextlib.suppress(ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
+                x509.load_der_x509_certificate(certificate).verify_directly_issued_by(authority)
+                return True
+        return False
 
 
 def read_files(config: NodeConfig) -> PemFiles:
@@ -85,6 +94,7 @@ def load_certificates(config: NodeConfig, files: PemFiles) -> Certificates:
             expires_ms=_expiry_ms(leaf),
             ca_sha256=tuple(map(_fingerprint, authorities)),
             ca_expires_ms=min(ca_expiries),
+            authorities=tuple(authorities),
         )
         _handshake_in_memory(certificates, config.me.host)
     except ssl.SSLCertVerificationError as error:

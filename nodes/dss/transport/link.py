@@ -106,6 +106,7 @@ class Link(asyncio.Protocol):
         self.offered_secret = b""
         """The cluster secret that was this node's current one during the handshake."""
         self.tls_context: ssl.SSLContext | None = None
+        self.peer_certificate = b""
         self.withdrawn_checks = 0
         self.predecessor = renews
         """The link that this one renews, until the peer's last frame has arrived on it."""
@@ -273,7 +274,9 @@ class Link(asyncio.Protocol):
     def _check_certificate(self, node_id: str, role: str) -> None:
         assert self.transport is not None
         if self.tls_context is not None:
-            names = self.transport.get_extra_info("peercert").get("subjectAltName", ())
+            session = self.transport.get_extra_info("ssl_object")
+            self.peer_certificate = session.getpeercert(binary_form=True)
+            names = session.getpeercert().get("subjectAltName", ())
             if problem := self.links.identity_problem(names, node_id, role):
                 raise HandshakeRefused(f"the certificate of {node_id[:64]!r} {problem}")
         elif self.links.tls is not None and self.links.tls.required:

@@ -106,11 +106,13 @@ class Renewals:
         """Return which credential the link may rest on although it is no longer valid, or ""."""
         if link.secret not in self._links.identity.secrets:
             return "the link's CLUSTER_SECRET"
-        if self._links.tls is not None and link.tls_context is not None and self._is_outdated(link):
-            trusted = self._links.tls.certificates.client.get_ca_certs(binary_form=True)
-            if not set(link.tls_context.get_ca_certs(binary_form=True)) <= set(trusted):
-                return "a CA of the link's bundle"
-        return ""
+        if self._links.tls is None or link.tls_context is None or not self._is_outdated(link):
+            return ""
+        current = self._links.tls.certificates
+        before, now = (set(c.get_ca_certs(True)) for c in (link.tls_context, current.client))
+        # The link's intermediate CAs are unknown, so a peer that needs one must prove itself again.
+        is_trusted = before <= now or current.has_issuer_of(link.peer_certificate)
+        return "" if is_trusted else "the CA of the peer's certificate"
 
     def _renew(self, node_id: str, *, upgrade_only: bool) -> None:
         """Start to renew the link to `node_id`. With `upgrade_only`, the new one must use TLS."""

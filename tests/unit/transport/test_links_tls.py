@@ -233,6 +233,26 @@ def test_ca_is_replaced_one_node_at_a_time__no_message_is_lost(net, order):
     net.run(scenario)
 
 
+def test_unused_ca_is_removed_while_dials_fail__the_link_stays_up(net):
+    async def scenario():
+        net.directory.add_authority()
+        net.directory.issue(map(subject, NAMES))
+        one, two = await net.pair()
+        dials = []
+
+        async def dial(*args, **options):
+            dials.append(args)
+            raise OSError("DNS lookup timed out")
+
+        two.dial = dial
+        async with uninterrupted(one, two):
+            net.directory.remove_old_authorities()
+            two.tls.reload()
+            await until(lambda: len(dials) > 2 * renewal.WITHDRAWN_CHECKS_MAX)
+
+    net.run(scenario)
+
+
 @pytest.mark.parametrize("thief", ["lock-1", "lock-2"])
 def test_ca_is_removed__closes_the_link_of_a_node_that_has_only_an_old_key(net, thief, tmp_path):
     async def scenario():
