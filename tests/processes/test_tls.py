@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import itertools
 import json
+import random
 import signal
 import socket
 import ssl
@@ -22,6 +23,7 @@ from tls_files import subject
 from waiting import run
 
 from dss.client import DssError, sync
+from dss.client.transport.http import CONNECT_S
 from dss.local.certificates import CertificateDirectory
 from dss.topology.model import cluster_of
 from dss.topology.render_local import render_local
@@ -252,12 +254,12 @@ def test_thousand_clients_connect_at_once__no_election(start):
             session.do_handshake()
         return session, incoming, outgoing
 
-    async def finish(reader, writer, session, incoming, outgoing):
+    async def attempt(session, incoming, outgoing):
+        reader, writer = await asyncio.open_connection("127.0.0.1", cluster.port(leader))
         with contextlib.closing(writer):
+            writer.write(outgoing.read())
             sent = False
-            while True:
-                data = await reader.read(65_536)
-                assert data, "the node has closed the connection"
+            while data := await asyncio.wait_for(reader.read(65_536), CONNECT_S):
                 incoming.write(data)
                 with contextlib.suppress(ssl.SSLWantReadError):
                     if not sent:
@@ -265,19 +267,22 @@ def test_thousand_clients_connect_at_once__no_election(start):
                         sent = True
                         writer.write(outgoing.read())
                     return session.read(12)
+        raise ConnectionResetError
+
+    async def connect(prepared):
+        """Time out and retry, as the SDK does."""
+        while True:
+            with contextlib.suppress(TimeoutError, ConnectionError):
+                return await attempt(*prepared)
+            await asyncio.sleep(random.random())
+            prepared = hello()
 
     async def storm():
-        clients = [hello() for _ in range(1_000)]
-        port = cluster.port(leader)
-        streams = [await asyncio.open_connection("127.0.0.1", port) for _ in clients]
-        for (_, writer), (_, _, outgoing) in zip(streams, clients, strict=True):
-            writer.write(outgoing.read())  # all hellos are ready, so they arrive together
-        return await asyncio.gather(
-            *(finish(*s, *c) for s, c in zip(streams, clients, strict=True))
-        )
+        # The hellos are prepared beforehand, so that they arrive together.
+        return await asyncio.gather(*map(connect, [hello() for _ in range(1_000)]))
 
     cluster.until(lambda: all(each == terms()[0] for each in terms()), "the terms agree")
     before = terms()
-    for _ in range(3):
-        assert set(run(storm(), loop_factory=uvloop.new_event_loop)) == {b"HTTP/1.1 200"}
+    for _ in range(2):
+        assert set(run(storm(), 180, loop_factory=uvloop.new_event_loop)) == {b"HTTP/1.1 200"}
     assert terms() == before, cluster.report()

@@ -14,6 +14,7 @@ import asyncio
 import contextlib
 import logging
 import resource
+import select
 import socket
 import ssl
 from collections.abc import Callable
@@ -109,6 +110,15 @@ async def _addresses(host: str, port: int) -> list[tuple[int, Any]]:
     return [(socket.AF_INET if version == 4 else socket.AF_INET6, (host, port))]
 
 
+def _has_hung_up(sock: socket.socket) -> bool:
+    """Return True if the other side has closed `sock`, although data is unread. Linux only."""
+    if not hasattr(select, "POLLRDHUP"):
+        return False
+    poller = select.poll()
+    poller.register(sock, select.POLLRDHUP)
+    return bool(poller.poll(0))
+
+
 class TcpListener(asyncio.AbstractServer):
     """An asyncio server that accepts a connection only when `capacity_check` allows one more."""
 
@@ -197,6 +207,9 @@ class TcpListener(asyncio.AbstractServer):
         if self._tls is not None and await self._first_byte(accepted) == _TLS_HANDSHAKE_RECORD:
             async with self._handshake_turns:
                 await asyncio.sleep(0)
+            if _has_hung_up(accepted):
+                # Handshakes with clients that have timed out would make their retries time out too.
+                raise ConnectionResetError("connection closed")
             options.update(ssl=self._tls(), ssl_handshake_timeout=HEAD_MS_MAX / 1_000)
         await self._loop.connect_accepted_socket(lambda: protocol, accepted, **options)
 
