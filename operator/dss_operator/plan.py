@@ -113,9 +113,9 @@ def decoded_secret(obj: Object) -> dict[str, str]:
 def mounted_secrets(observed: Observed) -> set[str]:
     """Return the names of the Secrets that live StatefulSets and pods still depend on.
 
-    These are the mounted Secrets, plus the Secret with the plaintext API tokens. Nodes mount only
-    the hashes of those tokens. While any node does so, the operator needs its plaintext token to
-    call that node.
+    These are the mounted Secrets that are not optional, plus the Secret with the plaintext API
+    tokens. Nodes mount only the hashes of those tokens. While any node does so, the operator needs
+    its plaintext token to call that node.
     """
     specs = [
         live["spec"]["template"]["spec"]
@@ -123,9 +123,10 @@ def mounted_secrets(observed: Observed) -> set[str]:
         if kind == "StatefulSet"
     ]
     names = {
-        (volume.get("secret") or {}).get("secretName", "")
+        secret.get("secretName", "")
         for spec in (*specs, *(pod["spec"] for pod in observed.pods.values()))
         for volume in spec.get("volumes") or []
+        if (secret := volume.get("secret")) and not secret.get("optional")
     }
     tokens = {f"{name.removesuffix('-auth')}-tokens" for name in names if name.endswith("-auth")}
     return (names | tokens) - {""}

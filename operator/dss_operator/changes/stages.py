@@ -12,7 +12,6 @@ from typing import Final
 from msgspec.structs import replace
 
 from dss.topology.kube import render_objects
-from dss.topology.kube.names import tls_mode_of
 from dss.topology.kube.nodes import peers_config_map
 from dss.topology.model import ROLES, DSSCluster
 from dss_operator.changes.context import ReconcileContext
@@ -102,7 +101,7 @@ async def refresh_mounted_files(context: ReconcileContext, kube: Kube) -> None:
     patch = {"metadata": {"annotations": {FILES_CHANGED: f"{context.now:.0f}"}}}
     pods = list(pods_by_member(context.observed).values())
     redis = context.observed.pods.get(f"{context.ref.name}-redis-1")
-    for pod in [*pods, redis] if redis and tls_mode_of(redis) != "off" else pods:
+    for pod in [*pods, redis] if redis and context.spec.tls.enabled else pods:
         try:
             await kube.merge(PODS, context.ref.namespace, pod["metadata"]["name"], patch)
         except ApiError as error:

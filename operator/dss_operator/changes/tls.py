@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from dss.topology.kube import ClusterRef
 from dss.topology.kube.names import peer_host, service_host, tls_mode_of
+from dss.topology.kube.redis import mounts_identity
 from dss.topology.kube.tls import (
     BUNDLE,
     CERTIFICATE,
@@ -74,9 +75,9 @@ def trust_of(observed: Observed, ref: ClusterRef) -> Trust:
         peer_host(ref, member.partition("-")[0], int(member.rpartition("-")[2])): pod
         for member, pod in pods_by_member(observed).items()
     }
-    if redis := observed.pods.get(f"{ref.name}-redis-1"):
-        pods[service_host(ref, "redis")] = redis
     names = {_address(pod): name for name, pod in pods.items() if tls_mode_of(pod) != "off"}
+    if names and (redis := observed.pods.get(f"{ref.name}-redis-1")):
+        names[_address(redis)] = service_host(ref, "redis")
     bundle = mounted_certificates(observed, ref.name, ROLES).bundle
     return Trust(pem.to_pem(bundle.values()), names)
 
@@ -90,6 +91,8 @@ async def reconcile_tls(
         ca_request: the `dss.io/rotate-ca` annotation.
     """
     spec, ref, observed = context.spec, context.ref, context.observed
+    if redis := observed.owned.get(("StatefulSet", f"{ref.name}-redis")):
+        ref = replace(ref, redis_predates_tls=not mounts_identity(redis["spec"]["template"]))
     if not spec.tls.enabled and not uses_tls([*observed.owned.values(), *observed.pods.values()]):
         context.findings.tls = {}
         return TlsStep(ref, _remaining_objects(context))
@@ -103,8 +106,8 @@ async def reconcile_tls(
         objects.append(tls_secret(ref, authority_name(ref.name), ca))
     added_at = _ca_added_at(context, desired or mounted)
     certificates, rotation = mounted, ""
+    loaded = await _loaded(context, nodes, reports)
     if desired is not None:
-        loaded = await _loaded(context, nodes, reports)
         overlap_ends = datetime.fromtimestamp(added_at + spec.tls.ca_overlap_s, UTC)
         certificates, rotation = next_certificates(
             mounted, desired, loaded, overlap_ends, context.time
@@ -112,7 +115,9 @@ async def reconcile_tls(
         _report_changes(context, mounted, certificates)
     objects += _render(ref, certificates, added_at)
     complete = desired is not None and mounted.identities.keys() >= set(components(spec))
-    mode, pods = next_mode(context, reports, has_certificates=complete), pod_modes(observed)
+    redis_has_tls = bool(loaded.get("redis-1", Loaded()).certificate)
+    mode = next_mode(context, reports, has_certificates=complete, redis_has_tls=redis_has_tls)
+    pods = pod_modes(observed)
     context.findings.tls = _status(context, mounted, reports, rotation)
     context.findings.degraded += [
         ("CertificatesUnusable", f"{member} keeps its previous certificate: {tls['problem']}")
@@ -155,19 +160,19 @@ async def _loaded(
     context: ReconcileContext, nodes: NodeClient, reports: Reports
 ) -> dict[str, Loaded]:
     """Return the files that each pod with TLS uses. A pod that has yet to start is left out."""
-    pods = pods_by_member(context.observed)
-    if redis := context.observed.pods.get(f"{context.ref.name}-redis-1"):
-        pods["redis-1"] = redis
     loaded = {
         member: Loaded()
-        for member, pod in sorted(pods.items())
+        for member, pod in sorted(pods_by_member(context.observed).items())
         if tls_mode_of(pod) != "off" and not is_idle(pod)
     }
     for member, tls in tls_reports(reports).items():
         loaded[member] = Loaded(tls["sha256"], frozenset(tls["ca_sha256"]))
-    if "redis-1" in loaded and (address := _address(pods["redis-1"])):
-        with contextlib.suppress(NodeError):
-            loaded["redis-1"] = Loaded(await nodes.fingerprint(address, REDIS_TLS_PORT))
+    redis = context.observed.pods.get(f"{context.ref.name}-redis-1")
+    if loaded and redis and not is_idle(redis):
+        loaded["redis-1"] = Loaded()
+        if address := _address(redis):
+            with contextlib.suppress(NodeError):
+                loaded["redis-1"] = Loaded(await nodes.fingerprint(address, REDIS_TLS_PORT))
     return loaded
 
 

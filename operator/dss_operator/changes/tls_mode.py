@@ -14,7 +14,7 @@ from dss.base.limits import PLAINTEXT_CLIENT_MS
 from dss.topology.kube.names import tls_mode_of
 from dss.topology.model import ROLES
 from dss_operator.changes.context import ReconcileContext, member_ids
-from dss_operator.members import pod_ready, pods_by_member, replicas_of
+from dss_operator.members import pods_by_member, replicas_of
 from dss_operator.node_client import NodeError
 from dss_operator.rollout import is_idle, is_rolling
 from dss_operator.state import Observed
@@ -41,7 +41,9 @@ def template_modes(observed: Observed, cluster: str) -> set[str]:
     return {tls_mode_of(live["spec"]["template"]) for live in sets if live}
 
 
-def next_mode(context: ReconcileContext, reports: Reports, *, has_certificates: bool) -> str:
+def next_mode(
+    context: ReconcileContext, reports: Reports, *, has_certificates: bool, redis_has_tls: bool
+) -> str:
     """Return the mode that the pod templates get now, and report the progress."""
     tls, observed = context.spec.tls, context.observed
     goal = "off" if not tls.enabled else "allow" if tls.mode == "Allow" else "require"
@@ -59,7 +61,7 @@ def next_mode(context: ReconcileContext, reports: Reports, *, has_certificates: 
     elif "off" in pods:
         mode = "allow"
     elif goal == "require" and "require" not in pods | templates:
-        waiting = _obstacle_to_require(context, reports)
+        waiting = _obstacle_to_require(context, reports, redis_has_tls=redis_has_tls)
         mode = "allow" if waiting else "require"
     progress = waiting or f"the pods are restarting in the mode {mode}"
     context.findings.in_progress.append(("ChangingTLS", f"to the TLS mode {goal}: {progress}"))
@@ -113,15 +115,15 @@ def _obstacle_to_allow(
     return f"{', '.join(silent)} did not respond" if silent else ""
 
 
-def _obstacle_to_require(context: ReconcileContext, reports: Reports) -> str:
+def _obstacle_to_require(
+    context: ReconcileContext, reports: Reports, *, redis_has_tls: bool
+) -> str:
     """Return why the nodes cannot refuse plaintext yet, or "" if they can."""
     name, observed = context.ref.name, context.observed
     if any(is_rolling(observed, f"{name}-{role}") for role in ROLES):
         return "the pods are restarting in the mode allow"
-    if context.spec.redis.enabled:
-        redis = observed.pods.get(f"{name}-redis-1")
-        if redis is None or not pod_ready(redis) or tls_mode_of(redis) == "off":
-            return "Redis is restarting with TLS"
+    if context.spec.redis.enabled and not redis_has_tls:
+        return "waiting for Redis to load its certificate (spec.redis.image must support TLS)"
     if silent := [member for member in _members(context) if member not in tls_reports(reports)]:
         return f"{', '.join(silent)} did not report on TLS"
     if nodes := plaintext_nodes(reports):

@@ -62,12 +62,11 @@ def plugin(*args):
     return done.stdout
 
 
-def test_enabling_tls_under_load__fails_requests_only_while_redis_restarts(cluster):
+def test_enabling_tls_under_load__fails_no_client_and_does_not_restart_redis(cluster):
+    redis = uids(cluster)["safe-redis-1"]
     with clients(cluster, "off to allow") as failures:
         cluster.patch({"tls": {"enabled": True, "mode": "Allow", "caOverlap": "100s"}})
-    # Redis has no replica, so the cache cannot serve while Redis restarts with its certificate.
-    assert [each for each in failures if "backing store (redis" not in each] == []
-    redis = uids(cluster)["safe-redis-1"]
+    assert failures == []
     assert cluster.status()["endpoints"]["lock"].startswith("https://")
     assert tls(cluster)["mode"] == "allow"
     wait_until("the status names the client", lambda: tls(cluster).get("plaintextClients"))

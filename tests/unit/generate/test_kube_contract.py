@@ -94,7 +94,7 @@ def test_ports__what_compose_publishes_the_pod_listens_on(service: str) -> None:
     if component(service) in ROLES:
         assert ports == [8_000, 9_000]
     elif service == "redis":
-        assert (ports, published) == ([6_379], [])
+        assert (ports, published) == ([6_379, 6_380], [])
     else:
         assert ports == published
 

@@ -7,9 +7,10 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 from changes_lab import NEW, OLD, scenario
+from msgspec.structs import replace
 from tls_lab import TlsLab, serving, user_secret
 
-from dss.topology import authority
+from dss.topology import authority, kube
 from dss_operator import pem
 
 ON = {"enabled": True, "caOverlap": "1m"}
@@ -17,6 +18,10 @@ DAY_S = 86_400
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
 CA, OTHER_CA = authority.create_authority(NOW), authority.create_authority(NOW)
 GOOD = user_secret(CA, "lock", NOW)
+
+
+def redis_restarts(lab):
+    return [pod for pod, _ in lab.api.evictions].count("demo-redis-1")
 
 
 @scenario
@@ -58,15 +63,47 @@ async def test_on_and_off__passes_through_allow_and_leaves_nothing_behind(writes
     assert [port["port"] for port in lab.api.get("services", "demo-redis")["spec"]["ports"]] == [
         6380
     ]
-    assert [pod for pod, _ in lab.api.evictions].count("demo-redis-1") == 1
     assert "Repaired" not in lab.api.reasons()
     lab.want(tls={"enabled": False})
     await lab.converge()
     await lab.run_rounds(12)
+    assert redis_restarts(lab) == 0
     assert (lab.modes(), lab.state()) == ({"off"}, before)
     assert "tls" not in lab.status
     assert lab.status["endpoints"]["lock"].startswith("http://")
     assert bool(lab.kills) == bool(writes)
+
+
+@pytest.mark.slow
+@scenario
+async def test_redis_without_its_certificate__delays_require():
+    lab = await serving()
+    lab.nodes.frozen = {"redis-1"}
+    lab.want(tls=ON | {"mode": "Require"})
+    await lab.run_until(lambda: "Redis to load its certificate" in lab.message("Progressing"))
+    await lab.run_rounds(5)
+    assert lab.modes() == {"allow"}
+    lab.nodes.frozen = set()
+    await lab.converge()
+    assert lab.modes() == {"require"}
+
+
+@pytest.mark.slow
+@scenario
+async def test_redis_of_an_earlier_operator__restarts_only_when_tls_is_turned_on(monkeypatch):
+    with monkeypatch.context() as earlier:
+        render = kube.redis_stateful_set
+        earlier.setattr(
+            kube,
+            "redis_stateful_set",
+            lambda cluster, ref: render(cluster, replace(ref, redis_predates_tls=True)),
+        )
+        lab = await serving()
+    await lab.run_rounds(5)
+    assert redis_restarts(lab) == 0
+    lab.want(tls=ON)
+    await lab.converge()
+    assert (lab.modes(), redis_restarts(lab)) == ({"require"}, 1)
 
 
 @pytest.mark.slow

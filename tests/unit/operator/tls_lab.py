@@ -12,6 +12,7 @@ from changes_lab import NEW, RELEASES, ChangesLab, Members
 
 from dss.topology import authority
 from dss.topology.kube.names import tls_mode_of
+from dss.topology.kube.redis import mounts_identity
 from dss_operator import pem
 from dss_operator.node_client import NodeError
 from dss_operator.plan import decoded_secret
@@ -36,11 +37,16 @@ class TlsMembers(Members):
         super().work()
         for member, pod in self.pods().items():
             uid = pod["metadata"]["uid"]
+            is_new = uid not in self.started
             self.started.setdefault(uid, self.clock())
             name = f"demo-{member[:-2]}-identity"
-            mounts = tls_mode_of(pod) != "off" and self.api.has("secrets", name)
-            if mounts and (uid not in self.files or member not in self.frozen):
+            mounts = mounts_identity(pod) and self.api.has("secrets", name)
+            if mounts and (is_new or member not in self.frozen):
                 self.files[uid] = decoded_secret(self.api.get("secrets", name))
+
+    def has_started(self, member):
+        pod = self.pods().get(member)
+        return pod is not None and pod["metadata"]["uid"] in self.started
 
     def loaded(self, member):
         """Return the identity and the bundle that a pod uses, or None if it has none."""
@@ -142,15 +148,16 @@ class TlsLab(ChangesLab):
         nodes = [files for m in pods if m != "redis-1" and (files := self.nodes.loaded(m))]
         for identity, _ in loaded:
             assert all(identity.issuers(bundle) for _, bundle in nodes)
-            assert identity.issuers(self.bundle())
+            assert not nodes or identity.issuers(self.bundle())
         for member, pod in pods.items():
             if member.startswith("cache-"):
                 (volume,) = (v["secret"] for v in pod["spec"]["volumes"] if v["name"] == "memory")
                 url = self.secret("demo-redis")[volume["items"][0]["key"]]
                 ports = self.api.get("services", "demo-redis")["spec"]["ports"]
                 assert any(f":{each['port']}/" in url for each in ports)
-                if url.startswith("rediss:") and "redis-1" in pods:
-                    assert tls_mode_of(pods["redis-1"]) != "off"
+                uses_tls = url.startswith("rediss:") and self.nodes.loaded(member)
+                if uses_tls and self.nodes.has_started("redis-1"):
+                    assert self.nodes.loaded("redis-1")
 
 
 def user_secret(ca, part, now, *, role=None, hosts=None, **options):

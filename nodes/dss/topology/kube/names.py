@@ -38,6 +38,8 @@ class ClusterRef(msgspec.Struct, frozen=True, kw_only=True):
         tls_mode: the TLS mode of the pod templates, which moves towards the spec step by step.
         https: True if every node speaks TLS, so that its clients can use it.
         tls_only: True if every node requires TLS, so that none uses Redis's plaintext port.
+        redis_predates_tls: True if an earlier operator created the Redis pod, without a mount for
+            a certificate. Adding the mount restarts Redis, so it waits until TLS is turned on.
     """
 
     name: str
@@ -52,6 +54,7 @@ class ClusterRef(msgspec.Struct, frozen=True, kw_only=True):
     tls_mode: str = "off"
     https: bool = False
     tls_only: bool = False
+    redis_predates_tls: bool = False
 
     @property
     def tls(self) -> bool:

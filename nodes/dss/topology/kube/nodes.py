@@ -183,8 +183,8 @@ def node_environment(cluster: DSSCluster, ref: ClusterRef, role: str) -> list[Ob
             # OpenSSL's default CA file.
             plain["SSL_CERT_FILE"] = f"{MEMORY_CA_PATH}/ca.crt"
         elif cluster.redis.enabled and ref.tls:
-            # redis-py loads OpenSSL's default CAs for every connection. On a busy machine, parsing
-            # the system's bundle takes longer than the connect timeout.
+            # Replace the system's bundle. The node would parse it for every connection to Redis,
+            # which on a busy machine takes longer than the connect timeout.
             plain["SSL_CERT_FILE"] = CA_FILE
     if ref.tls:
         plain |= tls_environment(ref.tls_mode)
@@ -206,7 +206,7 @@ def memory_secret(cluster: DSSCluster, ref: ClusterRef) -> tuple[str, str] | Non
     if cluster.redis.external_url:
         return None
     # The TLS URL has its own key, because all cache nodes exit at once if their URL file changes.
-    # Redis restarts after the nodes, so it is certain to speak TLS only in the mode `require`.
+    # Redis gets its certificate last, so it is certain to speak TLS only in the mode `require`.
     return resource_name(ref, "redis"), "tls-url" if ref.tls_mode == "require" else "url"
 
 

@@ -2,9 +2,9 @@
 
 Redis persists every write before acknowledging it, and evicts only if `maxmemoryPolicy` allows.
 
-With TLS, Redis listens on a second port. Its plaintext port stays open for the probes, and once no
-node uses that port, the Service and the NetworkPolicy omit it. Closing the port in Redis would cost
-a second restart.
+Redis has no replica, so turning TLS on must not restart it. Its pod therefore always mounts the
+identity Secret, and Redis opens a second port for TLS once that Secret exists. The plaintext port
+stays open for the probes. Once no node uses that port, the Service and the NetworkPolicy omit it.
 """
 
 from __future__ import annotations
@@ -52,14 +52,15 @@ _MIB: Final = {"Mi": 1, "Gi": 1024, "Ti": 1024**2}
 _MAXMEMORY_OPTION: Final = re.compile(r"--maxmemory (\d+)mb")
 _CLI: Final = f'REDISCLI_AUTH="$(cat {PASSWORD_PATH}/password)" redis-cli'
 _PING: Final = f"{_CLI} ping | grep -q PONG"
-_TLS_OPTIONS: Final = (
-    f"--tls-port {REDIS_TLS_PORT} --tls-auth-clients no "
-    f"--tls-cert-file {TLS_PATH}/{CERTIFICATE} --tls-key-file {TLS_PATH}/{KEY}"
+_LOAD_CERTIFICATE: Final = (
+    f"[ -s {TLS_PATH}/{CERTIFICATE} ] && printf 'config set %s\\n' 'tls-auth-clients no' "
+    f"'tls-key-file {TLS_PATH}/{KEY}' 'tls-cert-file {TLS_PATH}/{CERTIFICATE}' "
+    f"'tls-port {REDIS_TLS_PORT}' | {_CLI} > /dev/null"
 )
-_RELOAD: Final = f"{_CLI} config set tls-cert-file {TLS_PATH}/{CERTIFICATE} > /dev/null"
-"""Makes Redis read its certificate and key again, which it never does by itself.
+"""Makes Redis read its certificate and key, if it has any, and open its TLS port.
 
-The liveness probe runs this command, and ignores its result. Open connections are not affected.
+Redis never reads these files again by itself, so the startup and liveness probes run this command,
+and ignore its result. Open connections are not affected.
 """
 
 
@@ -87,6 +88,11 @@ def set_maxmemory(pod: Object, mib: int) -> None:
         command[:] = [_MAXMEMORY_OPTION.sub(f"--maxmemory {mib}mb", part) for part in command]
 
 
+def mounts_identity(pod: Object) -> bool:
+    """Return True if a Redis pod or pod template can get a certificate without a restart."""
+    return any(volume["name"] == "tls" for volume in pod["spec"].get("volumes") or [])
+
+
 def redis_ports(ref: ClusterRef) -> dict[str, int]:
     """Return the ports that cache nodes may use, by name."""
     plaintext = {} if ref.tls_only else {"redis": REDIS_PORT}
@@ -108,17 +114,16 @@ def redis_service(ref: ClusterRef) -> Object:
 
 def redis_stateful_set(cluster: DSSCluster, ref: ClusterRef) -> Object:
     """Return the Redis StatefulSet, with an append-only file and an fsync on every write."""
-    ping = liveness = ["sh", "-c", _PING]
+    ping = load_and_ping = ["sh", "-c", _PING]
     mib = maxmemory_mib(cluster.redis)
     start = _START.replace("MAXMEMORY", str(mib)).replace("POLICY", cluster.redis.maxmemory_policy)
     ports = [{"name": "redis", "containerPort": REDIS_PORT, "protocol": "TCP"}]
     volumes = [secret_volume("password", resource_name(ref, "redis"), "password")]
     mounts = [mount("password", PASSWORD_PATH)]
-    if ref.tls:
-        start = f"{start.rstrip()} {_TLS_OPTIONS}\n"
-        liveness = ["sh", "-c", f"{_RELOAD}; {_PING}"]
+    if ref.tls or not ref.redis_predates_tls:
+        load_and_ping = ["sh", "-c", f"{_LOAD_CERTIFICATE}; {_PING}"]
         ports.append({"name": "rediss", "containerPort": REDIS_TLS_PORT, "protocol": "TCP"})
-        volumes.append(identity_volume(ref, "redis"))
+        volumes.append(identity_volume(ref, "redis", optional=True))
         mounts.append(tls_mount())
     workload = Workload(
         component="redis",
@@ -136,8 +141,8 @@ def redis_stateful_set(cluster: DSSCluster, ref: ClusterRef) -> Object:
                 # Twice maxmemory, because rewriting the append-only file copies memory pages.
                 {"memory": f"{2 * max(mib, REDIS_MIB)}Mi"},
             ),
-            "startupProbe": exec_probe(ping, period=2, failures=300),
-            "livenessProbe": exec_probe(liveness, period=10, failures=6),
+            "startupProbe": exec_probe(load_and_ping, period=2, failures=300),
+            "livenessProbe": exec_probe(load_and_ping, period=10, failures=6),
             "readinessProbe": exec_probe(ping, period=5, failures=3),
             "volumeMounts": mounts,
         },
@@ -145,6 +150,5 @@ def redis_stateful_set(cluster: DSSCluster, ref: ClusterRef) -> Object:
         storage_size=cluster.redis.storage.size,
         data_path="/data",
         grace_seconds=30,
-        tls_mode="allow" if ref.tls else "off",
     )
     return stateful_set(cluster, ref, workload)

@@ -83,9 +83,9 @@ def issued_hosts(cluster: DSSCluster, ref: ClusterRef, component: str) -> tuple[
     return (*in_dns, *(f"{host}.cluster.local" for host in in_dns), *hosts)
 
 
-def identity_volume(ref: ClusterRef, component: str) -> Object:
+def identity_volume(ref: ClusterRef, component: str, *, optional: bool = False) -> Object:
     source = {"secretName": identity_name(ref.name, component), "defaultMode": SECRET_MODE}
-    return {"name": "tls", "secret": source}
+    return {"name": "tls", "secret": source | ({"optional": True} if optional else {})}
 
 
 def bundle_volume(ref: ClusterRef) -> Object:
