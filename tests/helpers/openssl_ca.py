@@ -1,4 +1,4 @@
-"""A private CA from the openssl command, for the servers that DSS connects to: Redis and S3."""
+"""A private CA from the openssl command, for certificates that DSS did not issue."""
 
 from __future__ import annotations
 

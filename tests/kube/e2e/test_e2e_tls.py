@@ -12,6 +12,7 @@ from e2e_dss import Cluster, small_spec
 from e2e_faults import ingress_url
 from e2e_kubectl import log
 from e2e_operator import NODE_IMAGE
+from openssl_ca import OpensslCa
 from waiting import wait_until
 
 pytestmark = pytest.mark.kube
@@ -100,6 +101,24 @@ def test_rotating_the_ca_and_the_secret_under_load__fails_no_client_and_restarts
     cluster.wait_settled()
 
 
+def test_switch_to_the_users_secrets_under_load__fails_no_client(cluster, tmp_path):
+    ca, names, pods = OpensslCa(tmp_path / "ca"), {}, uids(cluster)
+    for part in ("lock", "queue", "cache", "redis"):
+        hosts = f"DNS:safe-{part}.{NAMESPACE}.svc,DNS:*.safe-{part}-nodes.{NAMESPACE}.svc"
+        certificate, key = ca.issue(part, f"{hosts},URI:urn:dss:role:{part}")
+        files = {"tls.crt": certificate, "tls.key": key, "ca.crt": ca.bundle}
+        options = [f"--from-file={name}={path}" for name, path in files.items()]
+        names[part] = f"own-{part}"
+        cluster.kubectl("-n", NAMESPACE, "create", "secret", "generic", names[part], *options)
+    with clients(cluster, "the user's certificates") as failures:
+        cluster.patch({"tls": {"secretNames": names}})
+        wait_until(
+            "only the user's CA remains", lambda: bundle(cluster) == ca.bundle.read_text(), 600
+        )
+    assert failures == []
+    assert uids(cluster) == pods
+
+
 def test_prometheus_the_ingress_and_the_plugin__reach_nodes_that_require_tls(cluster):
     query = "http://safe-prometheus:9090/api/v1/query?query=sum(up%7Bnode!=%22%22%7D)"
     program = f"import urllib.request as r; print(r.urlopen({query!r}).read().decode())"
@@ -116,7 +135,7 @@ def test_prometheus_the_ingress_and_the_plugin__reach_nodes_that_require_tls(clu
     assert "lock-" in plugin("hand-over")
 
 
-def test_backup_and_restore__work_over_tls(cluster, kubectl):
+def test_backup_over_tls__restores_into_a_cluster_that_can_turn_tls_off(cluster, kubectl):
     assert in_pod(cluster, "dss", "queue", "create", "kept").returncode == 0
     claim = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "128Mi"}}}
     meta = {"name": "backups", "namespace": NAMESPACE}
@@ -131,3 +150,11 @@ def test_backup_and_restore__work_over_tls(cluster, kubectl):
     restored.wait("Restored")
     restored.wait_settled()
     assert tls(restored)["mode"] == "require"
+    restored.patch({"tls": {"enabled": False}})
+    restored.wait_settled()
+    assert restored.status()["endpoints"]["lock"].startswith("http://")
+    wait_until(
+        "the CA and the certificates are deleted",
+        lambda: not any("identity" in n or "ca-key" in n for _, n in restored.owned("secrets")),
+        180,
+    )
