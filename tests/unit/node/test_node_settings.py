@@ -40,7 +40,7 @@ def cache_node(tmp_path, monkeypatch):
 
     The node's settings are mounted files in the folder `etc`.
     """
-    monkeypatch.setattr(watched_file.WatchedFile.__init__, "__kwdefaults__", {"poll_s": 0.02})
+    monkeypatch.setitem(watched_file.WatchedFile.__init__.__kwdefaults__, "poll_s", 0.02)
     etc = tmp_path / "etc"
     etc.mkdir()
     lock, cache = specs("lock-1", "cache-1")
