@@ -19,6 +19,7 @@ from dss.api.cluster import ClusterLookup
 from dss.api.problem import read_body
 from dss.base.errors import Indeterminate, Invalid, NotFound, Overloaded, Unavailable
 from dss.base.limits import CONSOLE_READ_MS_MAX, CONSOLE_REQUESTS_MAX, KIB, SWEEP_WAIT_MS
+from dss.base.trust import describe_tls_error
 from dss.transport.tls import Tls
 
 PATH: Final = "/ui/api/{kind:nodes|roles}/{target}/v1/{rest:.*}"
@@ -126,6 +127,9 @@ class ConsoleProxy:
                     ssl=self._tls.certificates.client if self._tls else True,
                     timeout=_READ_TIMEOUT if is_read else _WRITE_TIMEOUT,
                 )
+            except aiohttp.ClientConnectorCertificateError as error:
+                reason = describe_tls_error(error.certificate_error, "TLS_CA_FILE")
+                failures.append(f"{member['id']}: {reason}")
             except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError):
                 failures.append(f"{member['id']} does not accept connections")
             except (aiohttp.ClientError, TimeoutError):

@@ -14,8 +14,10 @@ from dss.base.limits import PEM_FILE_BYTES_MAX
 _CERTIFICATE: Final = re.compile(
     r"-----BEGIN CERTIFICATE-----([A-Za-z0-9+/=\s]*)-----END CERTIFICATE-----", re.ASCII
 )
+_BEGIN_AS_BASE64: Final = b"LS0tLS1CRUdJ"
 _UNKNOWN_ISSUER: Final = (2, 7, 18, 19, 20, 21)
 """OpenSSL's verification codes for a certificate that no trusted CA has signed."""
+_EXPIRED: Final = 10
 
 
 def read_pem(setting: str, path: str) -> bytes:
@@ -31,6 +33,11 @@ def read_pem(setting: str, path: str) -> bytes:
         raise ConfigProblem(f"{setting}: {path} has more than {PEM_FILE_BYTES_MAX} bytes.")
     if data.startswith((b"\xff\xfe", b"\xfe\xff")):
         raise ConfigProblem(f"{setting}: {path} is UTF-16 text. Save it as ASCII or UTF-8.")
+    if data.lstrip().startswith(_BEGIN_AS_BASE64):
+        raise ConfigProblem(
+            f"{setting}: {path} is encoded once more, as in a Kubernetes Secret. Decode it with: "
+            "base64 -d FILE"
+        )
     return data
 
 
@@ -42,10 +49,12 @@ def certificate_blocks(source: str, data: bytes) -> str:
     """
     text = data.decode("latin-1")
     bodies = ["\n".join(body.split()) for body in _CERTIFICATE.findall(text)]
-    if len(bodies) != text.count("-----BEGIN CERTIFICATE"):
+    requests = text.count("-----BEGIN CERTIFICATE REQUEST")
+    if len(bodies) + requests != text.count("-----BEGIN CERTIFICATE"):
         raise ConfigProblem(f"{source} has a damaged certificate. Copy the file again.")
     if not bodies:
         hint = " To convert DER, run: openssl x509 -inform der -in FILE" * data.startswith(b"0\x82")
+        hint += " It is a signing request: use the file that the CA returns." * bool(requests)
         raise ConfigProblem(f"{source} has no PEM certificate (-----BEGIN CERTIFICATE-----).{hint}")
     return "".join(
         f"-----BEGIN CERTIFICATE-----\n{body}\n-----END CERTIFICATE-----\n" for body in bodies
@@ -109,7 +118,12 @@ class _ReloadingContext(ssl.SSLContext):
         return self._newest().wrap_socket(*args, **options)
 
 
-def describe_tls_error(error: ssl.SSLError, ca_setting: str = "DSS_CA_FILE") -> str:
+def is_expired_certificate(error: object) -> bool:
+    """Return True if a connection has failed because the server's certificate or CA has expired."""
+    return isinstance(error, ssl.SSLCertVerificationError) and error.verify_code == _EXPIRED
+
+
+def describe_tls_error(error: Exception, ca_setting: str = "DSS_CA_FILE") -> str:
     """Return why a TLS connection failed, and the next step, without OpenSSL's codes."""
     if isinstance(error, ssl.SSLCertVerificationError):
         if error.verify_code in _UNKNOWN_ISSUER:

@@ -79,6 +79,8 @@ def _collect_status(client: HttpClient) -> dict[str, Any]:
     caches = [view for view in views if view["role"] == "cache"]
     problems += check_cache_homes(client, caches, probes)
     problems += tls_problems(_tls_reports(views))
+    # Such a node cannot be probed, and its links stay up, so it would only be shown as "linked".
+    problems += [f"{url}: its certificate has expired. Renew it" for url in sorted(client.expired)]
     locks = [view for view in views if view["role"] == "lock"]
     leader = _leader(locks, probes)
     # Through a port-forward to a queue or cache node, no lock node can be probed. If that node is

@@ -26,7 +26,7 @@ import msgspec
 from dss.base import error_text
 from dss.base.bearer import authorization, require_single_line
 from dss.base.errors import EXIT_FAILED, EXIT_TRY_AGAIN, EXIT_UNREACHABLE, EXIT_USAGE
-from dss.base.trust import client_context, describe_tls_error
+from dss.base.trust import client_context, describe_tls_error, is_expired_certificate
 from dss.cli import json_bodies
 from dss.cli.suggestions import program
 
@@ -127,6 +127,8 @@ class HttpClient:
         self._endpoint_by_role: dict[str, str] = {}
         self._unresponsive: set[str] = set()
         """Endpoints that failed to respond. Later requests try them last."""
+        self.expired: set[str] = set()
+        """Endpoints that have presented an expired certificate."""
         # Ignore proxy settings and connect to the nodes directly, as the SDK does.
         self._opener = urllib.request.build_opener(
             urllib.request.ProxyHandler({}),
@@ -301,6 +303,8 @@ class HttpClient:
                 raise _indeterminate(f"{endpoint} returned HTTP {error.code}") from None
             raise Problem(error.code, document, endpoint) from None
         except urllib.error.URLError as error:
+            if is_expired_certificate(error.reason):
+                self.expired.add(endpoint)
             if _failed_before_send(error.reason):
                 raise _NoResponse(error.reason) from None
             raise self._connection_lost(method, endpoint, error.reason) from None

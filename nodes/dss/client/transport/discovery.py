@@ -19,7 +19,6 @@ from dss.base.endpoints import local_endpoints
 from dss.base.errors import Invalid
 from dss.base.ids import LOCK_GROUP
 
-"""The ports on which `dss up` and Compose publish the nodes."""
 REQUEST_TIMEOUT: Final = aiohttp.ClientTimeout(total=2.0)
 """The timeout of one discovery request. All nodes are queried concurrently."""
 
