@@ -20,7 +20,7 @@ from aiohttp.http import HttpProcessingError
 from dss.api.plaintext import PlaintextClients
 from dss.api.problem import problem_response
 from dss.base.errors import DssError
-from dss.base.limits import HEAD_MS_MAX, IDLE_CONNECTIONS_MAX
+from dss.base.limits import HEAD_MS_MAX, IDLE_CONNECTIONS_MAX, IDLE_TLS_CONNECTIONS_MAX
 from dss.observe.logs import event
 from dss.transport.accept import (
     ACCEPT_RETRY_S,
@@ -73,6 +73,7 @@ class Connections:
         self._server = server
         self._keep_alive_s = keep_alive_s
         self._open_max = open_max or connections_max()
+        self._idle_max = IDLE_CONNECTIONS_MAX if plaintext is None else IDLE_TLS_CONNECTIONS_MAX
         self._loop = asyncio.get_running_loop()
         self._open: set[_Connection] = set()
         self._awaiting_head: dict[_Connection, float] = {}
@@ -121,7 +122,7 @@ class Connections:
         serving a request.
         """
         without_request = len(self._awaiting_head) + len(self._idle)
-        if len(self._open) < self._open_max and without_request < IDLE_CONNECTIONS_MAX:
+        if len(self._open) < self._open_max and without_request < self._idle_max:
             return 0.0
         victim = next(iter(self._awaiting_head), None)
         if victim is None or self._awaiting_head[victim] + EVICTION_GRACE_S > self._loop.time():

@@ -63,6 +63,10 @@ IDLE_CONNECTIONS_MAX: Final = 10_000
 """Each idle HTTP connection costs the node up to 14 KiB. At this limit, or when file descriptors
 run short, the node closes the longest-idle connection to accept a new one.
 """
+IDLE_TLS_CONNECTIONS_MAX: Final = 2_000
+"""Applies instead if TLS is not off. A TLS connection costs the node 40 to 60 KiB, and about
+350 KiB once it has carried a large request.
+"""
 OPEN_FILES_RESERVED: Final = 128
 """A node reserves this many of its file descriptors (`ulimit -n`) for its log, snapshots and peers.
 The rest are for HTTP clients; when none is free, new connections wait.
