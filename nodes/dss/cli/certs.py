@@ -6,7 +6,8 @@ import argparse
 import contextlib
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from ipaddress import ip_address
 from typing import Final
 
 from dss.base.errors import ConfigProblem
@@ -16,15 +17,14 @@ from dss.topology.authority import Subject
 from dss.topology.config import Settings, report
 from dss.topology.variables import PEER_LISTS
 
-_HOST: Final = re.compile(r"(\*\.)?[A-Za-z0-9._:-]{1,253}")
+_HOST: Final = re.compile(r"(\*\.)?[A-Za-z0-9._-]{1,253}")
 _PUBLISHED_HOSTS: Final = ("127.0.0.1", "localhost")
 
 
 def issue(args: argparse.Namespace) -> int:
     """Issue the certificates that the nodes in the peer lists lack."""
     for host in args.host:
-        if not _HOST.fullmatch(host) or "//" in host:
-            raise ConfigProblem(f"--host {host!r}: expected an ASCII host name or an IP address.")
+        _check_host(host)
     is_compose = args.env_file is not None
     stack = load_env_file(args.env_file).values if is_compose else {}
     settings = Settings({**stack, **os.environ}, ("cluster",))
@@ -42,6 +42,8 @@ def issue(args: argparse.Namespace) -> int:
     if is_compose:
         subjects += [Subject(name, name, (name,)) for name in ("redis", "prometheus")]
     with _directory(args) as directory:
+        if not args.force:
+            _check_no_host_is_dropped(directory, subjects)
         for name, reason in directory.issue(subjects, force=args.force, mounted=is_compose).items():
             print(f"{name}: issued, because {reason}" if reason else f"{name}: still valid")
         print(f"For clients: export DSS_CA_FILE={directory.bundle.absolute()}")
@@ -51,6 +53,11 @@ def issue(args: argparse.Namespace) -> int:
 def add_ca(args: argparse.Namespace) -> int:
     """Create a new CA, and trust it beside the old ones."""
     with _directory(args) as directory:
+        if not directory.bundle.exists():
+            raise ConfigProblem(
+                f"{directory.path} has no ca.crt. Pass the directory of dss certs issue, which "
+                "creates the first CA."
+            )
         directory.add_authority()
         print(f"added a new CA to {directory.bundle} and to each node's ca.crt")
         print("Next: give the bundle to every node and client, and then run dss certs issue.")
@@ -64,6 +71,27 @@ def remove_old_ca(args: argparse.Namespace) -> int:
         print(f"only the newest CA remains in {directory.bundle} and in each node's ca.crt")
         print("Next: give the bundle to every node and client.")
     return 0
+
+
+def _check_host(host: str) -> None:
+    if not _HOST.fullmatch(host):
+        try:
+            ip_address(host)
+        except ValueError:
+            raise ConfigProblem(
+                f"--host {host!r}: expected an ASCII host name or an IP address, without a port."
+            ) from None
+
+
+def _check_no_host_is_dropped(directory: CertificateDirectory, subjects: Iterable[Subject]) -> None:
+    """Refuse a renewal that lacks an earlier --host, which would lock out that name's clients."""
+    for subject in subjects:
+        if dropped := directory.dropped_hosts(subject):
+            raise ConfigProblem(
+                f"the certificate of {subject.name} would no longer be valid for "
+                f"{', '.join(dropped)}. Repeat the earlier --host and --env-file options, or pass "
+                "--force to drop the names."
+            )
 
 
 @contextlib.contextmanager

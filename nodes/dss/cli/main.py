@@ -495,7 +495,10 @@ def _add_certs(commands: Commands) -> None:
         "--env-file", type=Path, metavar="FILE",
         help="issue the certificates of the Compose stack that this .env file configures",
     )  # fmt: skip
-    issue.add_argument("--force", action="store_true", help="replace every certificate and key")
+    issue.add_argument(
+        "--force", action="store_true",
+        help="replace every certificate and key, even if that drops a name from a certificate",
+    )  # fmt: skip
     add(
         "add-ca", "create a new CA, and add it to the bundles",
         "This is the first step of a CA rotation. The nodes' certificates stay as they are.",

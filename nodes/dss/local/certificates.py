@@ -9,6 +9,7 @@ Each file is replaced atomically, because running nodes reload them.
 
 from __future__ import annotations
 
+import contextlib
 import os
 from collections.abc import Iterable
 from datetime import UTC, datetime
@@ -72,8 +73,19 @@ class CertificateDirectory:
             _write(directory / "tls.crt", pair.certificate, 0o644)
         return reasons
 
+    def dropped_hosts(self, subject: Subject) -> list[str]:
+        """Return the hosts that the subject's current certificate names, but a new one won't."""
+        return authority.dropped_hosts(
+            _read_or_empty(self.path / subject.name / "tls.crt"), subject
+        )
+
     def add_authority(self) -> None:
         """Create a CA that issues all further certificates, and add it to every bundle."""
+        if self._key.exists() and not self._has_own_key():
+            raise ConfigProblem(
+                f"{self._key} would be overwritten, but is not the key of a CA that dss created. "
+                "Move it to another directory first."
+            )
         self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
         new = authority.create_authority(datetime.now(UTC))
         self._write_bundles(new.certificate + _read_or_empty(self.bundle).lstrip(b"\xef\xbb\xbf"))
@@ -103,6 +115,11 @@ class CertificateDirectory:
                 f"{self._key} is not the unencrypted ECDSA key of a CA in {self.bundle}. Restore "
                 f"both files, or create a CA with: dss certs add-ca {self.path}"
             ) from None
+
+    def _has_own_key(self) -> bool:
+        with contextlib.suppress(ConfigProblem):
+            return authority.is_own_authority(self._authority().certificate)
+        return False
 
     def _node_directories(self) -> list[Path]:
         return sorted(certificate.parent for certificate in self.path.glob("*/tls.crt"))

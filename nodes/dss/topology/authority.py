@@ -24,6 +24,7 @@ CA_LIFETIME: Final = timedelta(days=3_650)
 NODE_LIFETIME: Final = timedelta(days=365)
 CLOCK_SKEW: Final = timedelta(hours=1)
 """A certificate is valid from this long before its creation, for machines with a late clock."""
+_CA_NAME: Final = "DSS CA"
 
 
 class KeyPair(NamedTuple):
@@ -46,7 +47,7 @@ class Subject(NamedTuple):
 def create_authority(now: datetime, lifetime: timedelta = CA_LIFETIME) -> KeyPair:
     """Return a new self-signed CA. Its name is unique, so that a bundle can hold several."""
     key = ec.generate_private_key(ec.SECP256R1())
-    name = _name(f"DSS CA {now:%Y-%m-%d} {secrets.token_hex(4)}")
+    name = _name(f"{_CA_NAME} {now:%Y-%m-%d} {secrets.token_hex(4)}")
     builder = _builder(name, name, key, now, now + lifetime, is_ca=True)
     return _to_pem(builder.sign(key, hashes.SHA256()), key)
 
@@ -106,6 +107,24 @@ def is_issued_by(certificate: bytes, authority: bytes) -> bool:
 def expiry(certificate: bytes) -> datetime:
     """Return when a PEM certificate expires."""
     return x509.load_pem_x509_certificate(certificate).not_valid_after_utc
+
+
+def dropped_hosts(certificate: bytes, subject: Subject) -> list[str]:
+    """Return the hosts that a PEM certificate names, but one for `subject` would not."""
+    try:
+        extensions = x509.load_pem_x509_certificate(certificate).extensions
+        names = extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    except (ValueError, x509.ExtensionNotFound):
+        return []
+    kept = set(_alternative_names(subject))
+    hosts = (name for name in names if isinstance(name, x509.DNSName | x509.IPAddress))
+    return [str(name.value) for name in hosts if name not in kept]
+
+
+def is_own_authority(certificate: bytes) -> bool:
+    """Return True if `create_authority` has made a PEM certificate."""
+    subject = x509.load_pem_x509_certificate(certificate).subject
+    return subject.rfc4514_string().startswith(f"CN={_CA_NAME} ")
 
 
 def authority_in(bundle: bytes, key: bytes) -> KeyPair:

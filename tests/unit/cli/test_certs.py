@@ -41,7 +41,32 @@ def test_issue__keeps_a_good_certificate_and_replaces_one_with_other_names(certs
     assert key.read_bytes() == first
     assert "its names have changed" in certs("issue", "--host", "dss.example.com")
     assert key.read_bytes() != first
-    assert "expected an ASCII host name" in certs("issue", "--host", "https://a", expect=78)
+
+
+@pytest.mark.parametrize("host", ["https://a", "dss.example.com:443", "10.0.0.1:8001", "a,b"])
+def test_host_that_no_client_would_match__is_refused(certs, host):
+    assert "expected an ASCII host name" in certs("issue", "--host", host, expect=78)
+
+
+def test_issue_without_the_earlier_host_options__keeps_the_names_that_clients_use(certs, tmp_path):
+    certs("issue", "--host", "dss.example.com", "--host", "::1")
+    certs("add-ca")
+    before = (tmp_path / "certs/lock-1/tls.crt").read_bytes()
+    assert "lock-1 would no longer be valid for dss.example.com, ::1" in certs("issue", expect=78)
+    assert (tmp_path / "certs/lock-1/tls.crt").read_bytes() == before
+    assert "lock-1: issued" in certs("issue", "--force")
+
+
+def test_add_ca__needs_an_existing_ca_and_never_overwrites_the_key_of_another(certs, tmp_path):
+    assert "has no ca.crt" in certs("add-ca", expect=78)
+    assert not (tmp_path / "certs").exists()
+    certs("issue")
+    key = tmp_path / "certs/ca.key"
+    key.write_text("the key of a company's CA")
+    assert "Move it" in certs("add-ca", expect=78)
+    assert key.read_text() == "the key of a company's CA"
+    key.unlink()
+    certs("add-ca")
 
 
 def test_compose__each_container_can_read_its_key_but_other_users_cannot(
