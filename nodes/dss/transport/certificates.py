@@ -6,9 +6,10 @@ The three files are accepted together or not at all. Each error names one file a
 from __future__ import annotations
 
 import contextlib
+import os
 import re
 import ssl
-from collections.abc import Iterable
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Final, NamedTuple
@@ -28,6 +29,9 @@ _USAGES: Final = {
     ExtendedKeyUsageOID.CLIENT_AUTH: "clientAuth",
 }
 _PRIVATE_KEY: Final = re.compile(r"-----BEGIN [A-Z ]*PRIVATE KEY-----")
+_UNENCRYPTED_KEY: Final = re.compile(
+    rb"(-----BEGIN [A-Z ]*PRIVATE KEY-----)([A-Za-z0-9+/=\s]*)(-----END [A-Z ]*PRIVATE KEY-----)"
+)
 
 
 class PemFiles(NamedTuple):
@@ -36,6 +40,12 @@ class PemFiles(NamedTuple):
     certificate: bytes
     key: bytes
     authorities: bytes
+
+
+class _Context(ssl.SSLContext):
+    """A context that remembers its bundle. `get_ca_certs` omits certificates that are not CAs."""
+
+    trusted: frozenset[x509.Certificate]
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,11 +63,18 @@ class Certificates:
     """When the first of the CAs that the node's own certificate depends on expires."""
     authorities: tuple[x509.Certificate, ...]
 
-    def has_issuer_of(self, certificate: bytes) -> bool:
-        """Return True if a CA in the bundle has directly signed `certificate`, which is DER."""
+    def still_trusts(self, certificate: bytes, verified_by: ssl.SSLContext) -> bool:
+        """Return True if the bundle covers a DER `certificate` that an earlier context verified.
+
+        Its intermediate CAs are unknown. If it needs one, any removal from the bundle withdraws it.
+        """
+        assert isinstance(verified_by, _Context)
+        if verified_by.trusted.issubset(self.authorities):
+            return True
         for authority in self.authorities:
             with contextlib.suppress(ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
-                x509.load_der_x509_certificate(certificate).verify_directly_issued_by(authority)
+                if authority.public_bytes(serialization.Encoding.DER) != certificate:
+                    x509.load_der_x509_certificate(certificate).verify_directly_issued_by(authority)
                 return True
         return False
 
@@ -77,7 +94,8 @@ def load_certificates(config: NodeConfig, files: PemFiles) -> Certificates:
     chain = _parse_certificates(own, files.certificate)
     authorities = _parse_certificates(f"TLS_CA_FILE: {config.tls_ca_file}", files.authorities)
     leaf = chain[0]
-    _check_key(config, files.key, leaf)
+    key = _key_block(files.key)
+    _check_key(config, key, leaf)
     if problem := _usage_problem(leaf) or identity_problem(
         _names(leaf), config.me.host, config.role
     ):
@@ -86,16 +104,17 @@ def load_certificates(config: NodeConfig, files: PemFiles) -> Certificates:
     ca_expiries = [_expiry_ms(each) for each in chain[1:]]
     ca_expiries.append(max(map(_expiry_ms, issuers or authorities)))
     try:
-        certificates = Certificates(
-            http_server=_context(config, ssl.PROTOCOL_TLS_SERVER, ()),
-            peer_server=_context(config, ssl.PROTOCOL_TLS_SERVER, authorities),
-            client=_context(config, ssl.PROTOCOL_TLS_CLIENT, authorities),
-            sha256=_fingerprint(leaf),
-            expires_ms=_expiry_ms(leaf),
-            ca_sha256=tuple(map(_fingerprint, authorities)),
-            ca_expires_ms=min(ca_expiries),
-            authorities=tuple(authorities),
-        )
+        with _paths_of(config, chain, key) as paths:
+            certificates = Certificates(
+                http_server=_context(paths, ssl.PROTOCOL_TLS_SERVER, ()),
+                peer_server=_context(paths, ssl.PROTOCOL_TLS_SERVER, authorities),
+                client=_context(paths, ssl.PROTOCOL_TLS_CLIENT, authorities),
+                sha256=_fingerprint(leaf),
+                expires_ms=_expiry_ms(leaf),
+                ca_sha256=tuple(map(_fingerprint, authorities)),
+                ca_expires_ms=min(ca_expiries),
+                authorities=tuple(authorities),
+            )
         _handshake_in_memory(certificates, config.me.host)
     except ssl.SSLCertVerificationError as error:
         raise ConfigProblem(
@@ -113,6 +132,12 @@ def _parse_certificates(source: str, data: bytes) -> list[x509.Certificate]:
         return x509.load_pem_x509_certificates(certificate_blocks(source, data).encode())
     except ValueError:
         raise ConfigProblem(f"{source} has a damaged certificate. Copy the file again.") from None
+
+
+def _key_block(data: bytes) -> bytes:
+    """Return the PEM key in `data` with regular line breaks, or `data` if it has no such key."""
+    found = _UNENCRYPTED_KEY.search(data)
+    return b"\n".join((found[1], *found[2].split(), found[3], b"")) if found else data
 
 
 def _check_key(config: NodeConfig, data: bytes, leaf: x509.Certificate) -> None:
@@ -166,15 +191,36 @@ def _names(leaf: x509.Certificate) -> Names:
     return [(kinds[type(name)], str(name.value)) for name in names if type(name) in kinds]
 
 
+@contextlib.contextmanager
+def _paths_of(
+    config: NodeConfig, chain: Sequence[x509.Certificate], key: bytes
+) -> Iterator[tuple[str, str]]:
+    """Yield the paths from which OpenSSL can load `chain` and `key`, as it accepts only files.
+
+    The configured files may have changed since they were validated, and OpenSSL rejects unusual
+    whitespace. So on Linux, it reads a copy in memory.
+    """
+    if not hasattr(os, "memfd_create") or not os.path.isdir("/proc/self/fd"):
+        yield config.tls_cert_file, config.tls_key_file
+        return
+    with open(os.memfd_create("dss-tls"), "wb") as file:
+        file.writelines(each.public_bytes(serialization.Encoding.PEM) for each in chain)
+        file.write(key)
+        file.flush()
+        path = f"/proc/self/fd/{file.fileno()}"
+        yield path, path
+
+
 def _context(
-    config: NodeConfig, protocol: int, authorities: Iterable[x509.Certificate]
+    paths: tuple[str, str], protocol: int, authorities: Sequence[x509.Certificate]
 ) -> ssl.SSLContext:
     """Return a context with the node's certificate. With `authorities`, it verifies the other side.
 
     Only the HTTP port accepts TLS 1.2. It asks for no client certificate, which probes lack.
     """
-    context = ssl.SSLContext(protocol)
-    context.load_cert_chain(config.tls_cert_file, config.tls_key_file, password="")
+    context = _Context(protocol)
+    context.trusted = frozenset(authorities)
+    context.load_cert_chain(*paths, password="")
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     if protocol == ssl.PROTOCOL_TLS_SERVER:
         context.num_tickets = 0  # asyncio clients never resume a session

@@ -83,7 +83,7 @@ class Links:
         role_of: Callable[[str], str | None] = lambda node_id: None,
     ) -> None:
         self.tls = tls
-        self._role_of = role_of
+        self.role_of = role_of
         self.loop = asyncio.get_running_loop()
         self.identity = identity
         self.dropped = 0
@@ -357,7 +357,7 @@ class Links:
 
     def identity_problem(self, names: Names, node_id: str, role: str) -> str:
         """Return why a certificate is not that of a node which claims this id and role, or ""."""
-        member, member_role = self._peers.get(node_id), self._role_of(node_id)
+        member, member_role = self._peers.get(node_id), self.role_of(node_id)
         if not role or member_role not in (None, role):
             return f"was presented for the role {role[:20]!r}, which the node does not have"
         return identity_problem(names, member.host if member and member_role else None, role)

@@ -71,6 +71,9 @@ class Renewals:
         links = self._links
         self._end_overlap()
         for node_id, link in list(links.up.items()):
+            if self._has_wrong_role(link):
+                link.close(f"{node_id} has become a member with another role than its certificate")
+                continue
             if withdrawn := self._withdrawn(link):
                 link.withdrawn_checks += 1
                 if link.withdrawn_checks > WITHDRAWN_CHECKS_MAX:
@@ -93,6 +96,16 @@ class Renewals:
             links.identity = msgspec.structs.replace(identity, previous_secret=None)
             log.info("CLUSTER_SECRET: the previous secret is no longer accepted")
 
+    def _has_wrong_role(self, link: Link) -> bool:
+        """Return True if the membership contradicts the role that the peer's certificate proved.
+
+        Any node may connect under an id that is not a member's. If a node of another role then
+        joins with that id, the link would receive the messages for it.
+        """
+        if link.tls_context is None or link.peer is None:
+            return False
+        return self._links.role_of(link.node_id) not in (None, link.peer.role)
+
     def _is_outdated(self, link: Link) -> bool:
         """Return True if this node's credentials have changed since the link's handshake."""
         if link.offered_secret != self._links.identity.secret:
@@ -109,9 +122,7 @@ class Renewals:
         if self._links.tls is None or link.tls_context is None or not self._is_outdated(link):
             return ""
         current = self._links.tls.certificates
-        before, now = (set(c.get_ca_certs(True)) for c in (link.tls_context, current.client))
-        # The link's intermediate CAs are unknown, so a peer that needs one must prove itself again.
-        is_trusted = before <= now or current.has_issuer_of(link.peer_certificate)
+        is_trusted = current.still_trusts(link.peer_certificate, link.tls_context)
         return "" if is_trusted else "the CA of the peer's certificate"
 
     def _renew(self, node_id: str, *, upgrade_only: bool) -> None:

@@ -1,7 +1,9 @@
 """A node's certificate files: what is accepted, and what each mistake is reported as."""
 
+import base64
 import codecs
 import logging
+import os
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -20,6 +22,7 @@ from dss.transport.tls import Tls
 ME = NodeSpec("lock-1", "127.0.0.1", 1, 2)
 NOW = datetime.now(UTC)
 PEM, DER = serialization.Encoding.PEM, serialization.Encoding.DER
+REQUEST = b"-----BEGIN CERTIFICATE REQUEST-----\nAAAA\n-----END CERTIFICATE REQUEST-----\n"
 
 
 class Files:
@@ -70,6 +73,11 @@ MISTAKES = {
     "half a key": (lambda f: f.write("tls.key", f.read("tls.key")[:90]), "tls.key has a damaged"),
     "swapped": (lambda f: f.write("tls.key", f.read("tls.crt")), "tls.key has no PEM private key"),
     "DER": (lambda f: f.as_der("ca.crt"), "ca.crt has no PEM certificate.*convert DER"),
+    "request": (lambda f: f.write("tls.crt", REQUEST), "tls.crt has no PEM.*signing request"),
+    "copied from a Secret": (
+        lambda f: f.write("ca.crt", base64.b64encode(f.read("ca.crt"))),
+        "ca.crt is encoded once more",
+    ),
     "UTF-16": (
         lambda f: f.write("tls.crt", f.read("tls.crt").decode().encode("utf-16")),
         "tls.crt is UTF-16",
@@ -123,12 +131,31 @@ def test_invalid_files__stop_a_start_and_leave_a_running_node_as_it_is(
         lambda data: codecs.BOM_UTF8 + data.replace(b"\n", b"\r\n"),
         lambda data: "# Zertifikat für lock-1\n".encode() + data + b"\n\n",
         bytes.rstrip,
+        lambda data: REQUEST + data,
     ],
 )
 def test_files_as_editors_save_them__are_accepted(files, resave):
     expected = Tls(files.config).certificates.sha256
     for name in ("tls.crt", "tls.key", "ca.crt"):
         files.write(name, resave(files.read(name)))
+    assert Tls(files.config).certificates.sha256 == expected
+
+
+@pytest.mark.skipif(not hasattr(os, "memfd_create"), reason="OpenSSL reads the files themselves")
+@pytest.mark.parametrize(
+    "paste",
+    [
+        pytest.param(lambda data: data.replace(b"\n", b"\n    "), id="indented in YAML"),
+        pytest.param(lambda data: data.replace(b"\n", b" "), id="unquoted echo"),
+        pytest.param(lambda data: data.replace(b"\n", b"\n\n"), id="blank lines"),
+        pytest.param(lambda data: data.replace(b"-\n-", b"--"), id="cat without a final newline"),
+    ],
+)
+def test_files_as_people_paste_them__are_accepted(files, paste):
+    expected = Tls(files.config).certificates.sha256
+    files.write("tls.crt", files.read("tls.crt") + files.ca.certificate)
+    for name in ("tls.crt", "tls.key", "ca.crt"):
+        files.write(name, paste(files.read(name)))
     assert Tls(files.config).certificates.sha256 == expected
 
 

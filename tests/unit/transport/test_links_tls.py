@@ -41,6 +41,7 @@ class Net:
         self.directory.issue(map(subject, NAMES))
         self.specs = {spec.id: spec for spec in specs(*NAMES)}
         self.started = []
+        self.roles = {}
 
     async def start(self, name, mode="require", *, files_of="", knows=NAMES[:2], **options):
         """Start a node. With `files_of`, it uses the certificate of that other node."""
@@ -49,7 +50,7 @@ class Net:
         tls = None if mode == "off" else Tls(tls_config(directory, me, mode, files_of))
         peers = options.pop("peers", [self.specs[each] for each in knows])
         role = options.pop("role", name.partition("-")[0])
-        roles = {peer.id: peer.id.partition("-")[0] for peer in peers}
+        roles = self.roles[name] = {peer.id: peer.id.partition("-")[0] for peer in peers}
         links = Links(identity(name, role=role, **options), me, "127.0.0.1", peers, tls, roles.get)
         self.started.append(links)
         await links.start()
@@ -181,6 +182,17 @@ def test_node_in_no_peer_list__is_admitted_only_in_its_certificates_role(net, ca
     net.run(scenario)
 
 
+def test_cache_key_takes_the_id_of_a_future_lock_node__is_disconnected_when_that_joins(net):
+    async def scenario():
+        one = await net.start("lock-1", knows=["lock-1"])
+        await net.start("lock-2", files_of="cache-1", role="cache")
+        await until(lambda: one.peer("lock-2"))
+        net.roles["lock-1"]["lock-2"] = "lock"
+        await until(lambda: not one.up)
+
+    net.run(scenario)
+
+
 def test_cache_node__cannot_send_raft_messages_or_lock_requests(net):
     async def scenario():
         lock = await net.start("lock-1", knows=["cache-1"])
@@ -269,6 +281,20 @@ def test_ca_is_removed__closes_the_link_of_a_node_that_has_only_an_old_key(net, 
         honest.tls.reload()
         await until(lambda: not honest.up)
         assert reasons[-1].endswith("has been withdrawn")
+
+    net.run(scenario)
+
+
+def test_bundle_lists_node_certificates_instead_of_a_ca__removing_one_closes_its_link(net):
+    async def scenario():
+        path = net.directory.path
+        pinned = [(path / name / "tls.crt").read_bytes() for name in NAMES[:2]]
+        for name in NAMES[:2]:
+            (path / name / "ca.crt").write_bytes(b"".join(pinned))
+        one, _ = await net.pair()
+        (path / "lock-1/ca.crt").write_bytes(pinned[0])
+        one.tls.reload()
+        await until(lambda: not one.up)
 
     net.run(scenario)
 
@@ -395,7 +421,6 @@ def test_stalled_connections__are_evicted_and_do_not_keep_a_peer_out(net, sent):
         await two.stop()
         for _, writer in stalled:
             writer.close()
-        await until(lambda: open_sockets() <= open_before)
-        assert not one._unauthenticated
+        await until(lambda: open_sockets() <= open_before and not one._unauthenticated)
 
     net.run(scenario)
