@@ -18,13 +18,7 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any, Final
 
-import msgspec
-
-from dss.base.errors import DssError, Unavailable
 from dss.base.limits import PEER_HANDSHAKES_MAX
-from dss.core.machine import DECODE_ERRORS
-from dss.core.raft.messages import GroupMessage
-from dss.observe.logs import log_unexpected
 from dss.topology.nodes import NodeSpec
 from dss.transport.accept import (
     ACCEPT_RETRY_S,
@@ -35,13 +29,14 @@ from dss.transport.accept import (
 )
 from dss.transport.calls import PendingCalls
 from dss.transport.dialer import NO_TLS, TlsRefused, dial
+from dss.transport.dispatch import Dispatcher, RaftListener
 from dss.transport.handshake import Identity
 from dss.transport.link import Link, describe_error
 from dss.transport.peer_access import Names, identity_problem
 from dss.transport.ports import CacheList, CallHandler, Peer
 from dss.transport.renewal import Renewals
 from dss.transport.tls import Tls
-from dss.transport.wire import Call, Cast, Message, Return
+from dss.transport.wire import Call, Cast, Message
 
 log = logging.getLogger("dss.transport")
 
@@ -56,9 +51,6 @@ FALLBACK_DIAL_AFTER_S: Final = 0.5
 """The minimum delay before dialing a peer with a higher id, which normally dials first."""
 REFUSALS_REMEMBERED_MAX: Final = 64
 """How many distinct handshake failures are remembered, so that each is logged only once."""
-RaftListener = Callable[[Peer, list[GroupMessage]], None]
-
-_encode = msgspec.msgpack.Encoder().encode
 
 
 class Links:
@@ -87,7 +79,6 @@ class Links:
         self.loop = asyncio.get_running_loop()
         self.identity = identity
         self.dropped = 0
-        self.frames_received = 0
         self.connections: dict[Link, None] = {}
         self._me = me
         self._bind_host = bind_host
@@ -101,11 +92,9 @@ class Links:
         }
         self._dirty: dict[Link, None] = {}
         self._flush_due = False
-        self._raft: RaftListener | None = None
         self._on_link: list[Callable[[str, bool, str], None]] = []
-        self._call_handlers: dict[str, CallHandler] = {}
-        self._cast_handlers: dict[str, Callable[[Peer, bytes], None]] = {}
         self._calls = PendingCalls(self.loop)
+        self._dispatcher = Dispatcher(me.id, self, self._calls, self._warn_once)
         self._server: TcpListener | None = None
         self._unauthenticated: dict[Link, float] = {}
         """Maps accepted, unauthenticated connections to their accept times, oldest first."""
@@ -302,15 +291,13 @@ class Links:
         self.send(node_id, Cast(method, body))
 
     def on_call(self, method: str, handler: CallHandler) -> None:
-        assert method not in self._call_handlers, method
-        self._call_handlers[method] = handler
+        self._dispatcher.on_call(method, handler)
 
     def on_cast(self, method: str, handler: Callable[[Peer, bytes], None]) -> None:
-        assert method not in self._cast_handlers, method
-        self._cast_handlers[method] = handler
+        self._dispatcher.on_cast(method, handler)
 
     def on_raft(self, listener: RaftListener) -> None:
-        self._raft = listener
+        self._dispatcher.on_raft(listener)
 
     def on_link(self, listener: Callable[[str, bool, str], None]) -> None:
         self._on_link.append(listener)
@@ -429,77 +416,7 @@ class Links:
         return (state[2] or "link is down") if state else "it is in no peer list"
 
     def received(self, link: Link, messages: list[Message]) -> None:
-        """Pass the messages of a received frame to their handlers.
-
-        RPC and one-way messages are dispatched individually, and Raft messages as one batch.
-        """
-        peer = link.peer
-        assert peer is not None
-        self.frames_received += 1
+        """Pass the messages of a received frame to their handlers."""
+        assert link.peer is not None
         link.frames += 1
-        if link.allowed_methods is not None:
-            messages = self._only_allowed(link.allowed_methods, peer, messages)
-        raft: list[GroupMessage] = []
-        for message in messages:
-            if isinstance(message, Call):
-                self._handle_call(peer, message)
-            elif isinstance(message, Return):
-                self._calls.on_return(peer.node_id, message)
-            elif isinstance(message, Cast):
-                cast_handler = self._cast_handlers.get(message.method)
-                if cast_handler is not None:
-                    self._handle_cast(cast_handler, peer, message)
-            else:
-                raft.append(message)
-        if raft and self._raft is not None:
-            self._raft(peer, raft)
-
-    def _only_allowed(
-        self, methods: frozenset[str], peer: Peer, messages: list[Message]
-    ) -> list[Message]:
-        """Return the messages that a node of another role may send, and refuse the others."""
-        allowed: list[Message] = []
-        for message in messages:
-            method = message.method if isinstance(message, Call | Cast) else "Raft messages"
-            if isinstance(message, Return) or method in methods:
-                allowed.append(message)
-                continue
-            refusal = f"{peer.node_id} is a {peer.role} node, and may not send {method[:64]} here"
-            self._warn_once(refusal)
-            if isinstance(message, Call):
-                body = _encode(Unavailable(refusal).body())
-                self.send(peer.node_id, Return(message.call_id, Unavailable.status, body))
-        return allowed
-
-    def _handle_cast(
-        self, handler: Callable[[Peer, bytes], None], peer: Peer, message: Cast
-    ) -> None:
-        try:
-            handler(peer, message.body)
-        except (DssError, *DECODE_ERRORS) as error:
-            log.warning("cast %s from %s: %s", message.method, peer.node_id, error)
-        except Exception as error:  # one bad message must not break the link for all groups
-            log_unexpected(log, f"cast {message.method} from {peer.node_id}", error)
-
-    def _handle_call(self, peer: Peer, call: Call) -> None:
-        call_id, node_id = call.call_id, peer.node_id
-
-        def reply(status: int, body: bytes) -> None:
-            # Reply only on the link that carried the call, or on its renewal, which shares the
-            # Peer object. A restarted peer reuses call ids.
-            if self.peer(node_id) is peer:
-                self.send(node_id, Return(call_id, status, body))
-
-        handler = self._call_handlers.get(call.method)
-        try:
-            if handler is None:
-                raise Unavailable(f"{self._me.id} does not serve {call.method!r} (yet)")
-            handler(peer, call.body, reply)
-        except DssError as error:
-            reply(error.status, _encode(error.body()))
-        except DECODE_ERRORS as error:
-            body = {"code": "invalid", "message": f"{call.method}: {error}"}
-            reply(422, _encode(body))
-        except Exception as error:
-            log_unexpected(log, f"call {call.method} from {node_id}", error)
-            reply(500, _encode({"code": "internal", "message": "see the node's log"}))
+        self._dispatcher.dispatch(link.peer, messages, link.allowed_methods)
