@@ -184,6 +184,12 @@ def test_bad_raft_peers__one_line_with_position_expectation_and_example(
     assert report(check(good(RAFT_PEERS=value))) == f"{line} {RAFT_EXAMPLE}"
 
 
+TLS_SETTINGS = {
+    "TLS": "require",
+    "TLS_CERT_FILE": "/etc/dss/tls/tls.crt",
+    "TLS_KEY_FILE": "/etc/dss/tls/tls.key",
+    "TLS_CA_FILE": "/etc/dss/tls/ca.crt",
+}
 BAD_VALUES = [
     ({"NODE_ID": None}, "NODE_ID is not set: expected 1 to 63 characters of a-z, 0-9 and '-', "
      "like lock-1. Example: NODE_ID=lock-1"),
@@ -274,6 +280,12 @@ BAD_VALUES = [
     ({"TEST_MODE": "split-vote", "ALLOW_TEST_MODE": "1", "NODE_ID": "queue-1",
       "NODE_ROLE": "queue"}, "TEST_MODE is set on a queue node: expected it only on lock nodes. "
      "Example: TEST_MODE=split-vote"),
+    ({"TLS": "on"}, 'TLS: expected one of off, allow, require, found "on". Example: TLS=require'),
+    *(
+        (TLS_SETTINGS | {name: None}, f"{name} is not set, but TLS is require: expected the path "
+         f"of a PEM file. Example: {name}={TLS_SETTINGS[name]}")
+        for name in ("TLS_CERT_FILE", "TLS_KEY_FILE", "TLS_CA_FILE")
+    ),
     ({"QUEUE_NODES": None}, "QUEUE_NODES is not set: expected a JSON array of 0 to 9 "
      '{id, host, port, peer_port}. Example: QUEUE_NODES=[{"id": "queue-1", "host": "queue-1", '
      '"port": 8000, "peer_port": 9000}]'),
