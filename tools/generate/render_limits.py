@@ -57,6 +57,7 @@ _GROUPS: Final = {
         Row("BODY_MS_MAX", "time to send a request body"),
         Row("IDLE_CONNECTIONS_MAX", "idle connections per node", "connections", note=True),
         Row("IDLE_TLS_CONNECTIONS_MAX", "idle connections with TLS", "connections", note=True),
+        Row("IDLE_TLS_BUFFER_BYTES_MAX", "buffers of idle TLS connections", "bytes", note=True),
         Row("OPEN_FILES_RESERVED", "file descriptors unavailable to clients", "descriptors"),
         Row("PEER_HANDSHAKES_MAX", "unauthenticated peer connections", "connections"),
     ),

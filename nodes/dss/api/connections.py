@@ -5,6 +5,9 @@ request head (the request line and headers). At the connection limit, the connec
 awaited its head longest is closed first, and then the one that has been idle longest. A connection
 that is serving a request (a long poll, an event stream, a WebSocket, a slow upload) is never
 evicted. The timeouts for request bodies are in problem.py.
+
+The buffers of a TLS connection grow with its largest read and response, and never shrink. Idle
+connections with grown buffers therefore share a memory budget as well.
 """
 
 from __future__ import annotations
@@ -20,7 +23,13 @@ from aiohttp.http import HttpProcessingError
 from dss.api.plaintext import PlaintextClients
 from dss.api.problem import problem_response
 from dss.base.errors import DssError
-from dss.base.limits import HEAD_MS_MAX, IDLE_CONNECTIONS_MAX, IDLE_TLS_CONNECTIONS_MAX
+from dss.base.limits import (
+    HEAD_MS_MAX,
+    IDLE_CONNECTIONS_MAX,
+    IDLE_TLS_BUFFER_BYTES_MAX,
+    IDLE_TLS_CONNECTIONS_MAX,
+    KIB,
+)
 from dss.observe.logs import event
 from dss.transport.accept import (
     ACCEPT_RETRY_S,
@@ -33,6 +42,8 @@ from dss.transport.accept import (
 
 _LOG_INTERVAL_S: Final = 1.0
 """Malformed requests are logged at most once per this interval, with their count."""
+_SMALL_BYTES_MAX: Final = 16 * KIB
+"""Reads and responses up to this size fit into the buffers that every TLS connection has."""
 _TOO_LONG: Final = "a line or a header of the request's head is longer than 8,190 bytes"
 _MALFORMED: Final = (
     "the request's head is not HTTP/1.1. Check for a control character in a header, such as the "
@@ -82,6 +93,9 @@ class Connections:
         """
         self._idle: dict[_Connection, None] = {}
         """The connections that are idle between requests, longest idle first."""
+        self._grown: dict[_Connection, int] = {}
+        """The size of the buffers of each idle TLS connection whose buffers have grown."""
+        self._grown_bytes = 0
         self._timer: asyncio.TimerHandle | None = None
         self._malformed_count = 0
         self._malformed_logged_at = -_LOG_INTERVAL_S
@@ -91,12 +105,14 @@ class Connections:
     def _tracked(
         self, handler: Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
     ) -> Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]:
-        awaiting_head, idle = self._awaiting_head, self._idle
+        awaiting_head, idle, grown = self._awaiting_head, self._idle, self._grown
 
         def handle(request: web.BaseRequest) -> Awaitable[web.StreamResponse]:
             connection = request.protocol
             if awaiting_head.pop(connection, None) is None:  # type: ignore[call-overload]
                 idle.pop(connection, None)  # type: ignore[call-overload]
+            if grown:
+                self._grown_bytes -= grown.pop(connection, 0)  # type: ignore[call-overload]
             connection.idle = False  # type: ignore[attr-defined]
             return handler(request)
 
@@ -137,21 +153,29 @@ class Connections:
 
         This applies to a new connection, and to an idle one that has begun to send a request.
         """
-        self._idle.pop(connection, None)
+        self._forget(connection)
         now = self._awaiting_head[connection] = self._loop.time()
         if self._timer is None:
             self._timer = self._loop.call_at(now + HEAD_MS_MAX / 1_000, self._close_overdue)
 
     def mark_idle(self, connection: _Connection) -> None:
-        """Record that a connection has sent its response and is now idle."""
+        """Record that a connection is idle, or that its buffers have grown while it was idle."""
+        if connection not in self._open:
+            return
         self._idle[connection] = None
+        size = connection.largest_read + connection.largest_response
+        if size <= _SMALL_BYTES_MAX or not connection.uses_tls():
+            return
+        self._grown_bytes += size - self._grown.get(connection, 0)
+        self._grown[connection] = size
+        while self._grown_bytes > IDLE_TLS_BUFFER_BYTES_MAX and len(self._grown) > 1:
+            self._close(next(each for each in self._grown if each is not connection))
 
     def remove(self, connection: _Connection) -> None:
         self._open.discard(connection)
         if self._plaintext is not None:
             self._plaintext.on_disconnect(connection)
-        self._awaiting_head.pop(connection, None)
-        self._idle.pop(connection, None)
+        self._forget(connection)
 
     def log_malformed(self, remote: str | None, reason: str) -> None:
         """Log a malformed request, with rate limiting and without any of the request's content."""
@@ -173,9 +197,13 @@ class Connections:
                 return
             self._close(connection)
 
-    def _close(self, connection: _Connection) -> None:
+    def _forget(self, connection: _Connection) -> None:
         self._awaiting_head.pop(connection, None)
         self._idle.pop(connection, None)
+        self._grown_bytes -= self._grown.pop(connection, 0)
+
+    def _close(self, connection: _Connection) -> None:
+        self._forget(connection)
         connection.force_close()
         if self.listener is not None:
             self.listener.abandon(connection)
@@ -184,7 +212,7 @@ class Connections:
 class _Connection(web.RequestHandler):
     """An aiohttp connection handler that reports its state changes to `Connections`."""
 
-    __slots__ = ("idle", "tracker", "unread_body")
+    __slots__ = ("idle", "largest_read", "largest_response", "tracker", "unread_body")
 
     tracker: Connections
     idle: bool
@@ -196,6 +224,11 @@ class _Connection(web.RequestHandler):
         super().__init__(server, **options)
         self.idle = False
         self.unread_body = None
+        self.largest_read = self.largest_response = 0
+
+    def uses_tls(self) -> bool:
+        transport = self.transport
+        return transport is not None and transport.get_extra_info("ssl_object") is not None
 
     def connection_lost(self, exc: BaseException | None) -> None:
         self.tracker.remove(self)
@@ -205,6 +238,10 @@ class _Connection(web.RequestHandler):
         if self.idle and (self.unread_body is None or self.unread_body.is_eof()):
             self.idle = False
             self.tracker.mark_awaiting_head(self)
+        if len(data) > self.largest_read:
+            self.largest_read = len(data)
+            if self.idle:  # the rest of a rejected request's body
+                self.tracker.mark_idle(self)
         super().data_received(data)
 
     def log_access(
@@ -212,6 +249,7 @@ class _Connection(web.RequestHandler):
     ) -> None:
         """Mark the connection as idle. aiohttp calls this hook after it has sent a response."""
         self.unread_body = None if request.content.is_eof() else request.content
+        self.largest_response = max(self.largest_response, response.body_length)
         self.idle = True
         self.tracker.mark_idle(self)
 

@@ -64,8 +64,10 @@ IDLE_CONNECTIONS_MAX: Final = 10_000
 run short, the node closes the longest-idle connection to accept a new one.
 """
 IDLE_TLS_CONNECTIONS_MAX: Final = 2_000
-"""Applies instead if TLS is not off. A TLS connection costs the node 40 to 60 KiB, and about
-350 KiB once it has carried a large request.
+"""Applies instead if TLS is not off. A TLS connection costs the node 40 to 60 KiB."""
+IDLE_TLS_BUFFER_BYTES_MAX: Final = 64 * MIB
+"""A TLS connection keeps the buffers of its largest request and response. When those of all idle
+connections exceed this size, the node closes the longest-idle connection with large buffers.
 """
 OPEN_FILES_RESERVED: Final = 128
 """A node reserves this many of its file descriptors (`ulimit -n`) for its log, snapshots and peers.

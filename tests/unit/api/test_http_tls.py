@@ -97,3 +97,29 @@ def test_idle_connections__have_a_lower_limit_with_tls(directory, monkeypatch):
             assert not readers[-1].at_eof()
 
     run(scenario())
+
+
+def test_idle_connections_with_grown_buffers__share_a_memory_budget(directory, monkeypatch):
+    monkeypatch.setattr(connections, "IDLE_TLS_BUFFER_BYTES_MAX", 40_000)
+    small = b"HEAD /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n"
+    large = small[:-2] + b"Content-Length: 30000\r\n\r\n" + bytes(30_000)
+
+    async def scenario():
+        async with AsyncExitStack() as stack:
+            node = await start(stack, directory, "cache-1", [])
+            pairs = []
+            for request in (small, large, large):
+                reader, writer = await asyncio.open_connection(
+                    "127.0.0.1", node.port, ssl=client_context()
+                )
+                stack.push_async_callback(writer.wait_closed)
+                stack.callback(writer.close)
+                writer.write(request)
+                await reader.readuntil(b"\r\n\r\n")
+                pairs.append((reader, writer))
+            assert await asyncio.wait_for(pairs.pop(1)[0].read(), 10) == b""
+            for reader, writer in pairs:
+                writer.write(small)
+                assert (await reader.readline()).startswith(b"HTTP/1.1 ")
+
+    run(scenario())
