@@ -84,7 +84,9 @@ class Cluster:
         data_dir: Path,
         counts: tuple[int, int, int] = (3, 3, 2),
         env: dict[str, str] | None = None,
+        options: tuple[str, ...] = (),
     ) -> None:
+        self.options = options
         self.data_dir = data_dir
         self.env = env or {}
         self.counts = dict(zip(ROLE_OFFSET, counts, strict=True))
@@ -99,7 +101,7 @@ class Cluster:
             copy_authority(self.data_dir / "tls")
         self.process = subprocess.Popen(
             [sys.executable, "-m", "dss.cli.main", "up", *counts, *["--tls"] * self.tls,
-             "--base-port", str(self.base_port), "--data-dir", str(self.data_dir)],
+             "--base-port", str(self.base_port), "--data-dir", str(self.data_dir), *self.options],
             stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
             env={**environment(), **self.env},
         )  # fmt: skip

@@ -58,6 +58,11 @@ SESSION = {"session": 32 * "0"}
 HOLD = SESSION | {"token": 1}
 RECEIPT = {"receipt": "0-1-1"}
 BATCH = ["own/first", NAME]
+ON_ANY_NAME = (
+    "POST /v1/locks/{name}/release", "POST /v1/locks/{name}/cancel",
+    "/v1/locks:stream release", "/v1/locks:stream cancel",
+)  # fmt: skip
+"""The operations that need their action, but not on the name in the request."""
 SETTLEMENTS = ("ack", "nack", "reject", "release", "extend")
 
 # fmt: off
@@ -243,7 +248,8 @@ async def try_route(http, base, line):
         for token in (None, "wrong", *TOKENS):
             headers = bearer_of(token) if token else {}
             async with http.request(method, url, data=data, headers=headers) as response:
-                wanted = expected(token, action, writes=writes, is_foreign=name != "own/a")
+                is_foreign = name != "own/a" and line not in ON_ANY_NAME
+                wanted = expected(token, action, writes=writes, is_foreign=is_foreign)
                 if outcome(response.status) != wanted:
                     yield f"{line} on {name} with {token}: {response.status}, expected {wanted}"
 
@@ -294,7 +300,8 @@ def test_every_stream_operation__allows_exactly_the_documented_tokens(guarded, r
             for op, action, args in STREAMS[path]:
                 for name in names_for(str(args)):
                     [(status, _)] = await stream.request_many((op, with_name(args, name)))
-                    wanted = expected(token, action, writes=True, is_foreign=name != "own/a")
+                    is_foreign = name != "own/a" and f"{path} {op}" not in ON_ANY_NAME
+                    wanted = expected(token, action, writes=True, is_foreign=is_foreign)
                     if outcome(status) != wanted:
                         yield f"{op} on {name} with {token}: {status}, expected {wanted}"
 

@@ -5,17 +5,21 @@ from __future__ import annotations
 import asyncio
 import json
 import re
+from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from urllib.parse import quote
 
 import aiohttp
 import pytest
+import redis
 from cluster_process import Cluster, dss, request
+from memory_servers import redis_server
 from raw_stream import RawStream
 from token_specs import bearer_of, secret_of, token_entry
 from waiting import run, until, wait_until
 
-from dss.client import Forbidden, Unauthenticated, Worker, connect
+from dss.client import Forbidden, Unauthenticated, Worker, connect, sync
 
 pytestmark = pytest.mark.slow
 
@@ -26,20 +30,26 @@ TOKENS = [
         "app", "app/", actions=["lock.acquire", "queue.send", "queue.receive", "cache.write"]
     ),
     token_entry("site", "django:shop:", actions=["cache.write"]),
+    token_entry("actors", "shop.", actions=["queue.send", "queue.receive"]),
 ]
 
 
-@pytest.fixture(scope="module")
-def guarded(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("scopes")
+@contextmanager
+def guarded_cluster(folder, counts, *options):
     (folder / "tokens.json").write_text(json.dumps(TOKENS))
     env = {"AUTH_TOKENS_FILE": str(folder / "tokens.json"), "DSS_TOKEN": secret_of("ops")}
-    cluster = Cluster(folder / "data", (3, 1, 1), env)
+    cluster = Cluster(folder / "data", counts, env, options)
     try:
         cluster.start()
         yield cluster
     finally:
         cluster.stop()
+
+
+@pytest.fixture(scope="module")
+def guarded(tmp_path_factory):
+    with guarded_cluster(tmp_path_factory.mktemp("scopes"), (3, 1, 1)) as cluster:
+        yield cluster
 
 
 def send(cluster, token, method, path, body=None):
@@ -121,23 +131,76 @@ def test_django_cache__works_within_its_key_prefix(guarded):
             backend._clients.popitem()[1].close()
 
 
+def test_dramatiq__runs_and_retries_an_actor_with_the_documented_actions(guarded):
+    dramatiq = pytest.importorskip("dramatiq")
+    from dss.dramatiq import DssBroker
+
+    attempts = []
+    with sync.connect(guarded.endpoints(), token=secret_of("actors")) as client:
+        broker = DssBroker(client, middleware=[dramatiq.middleware.Retries(min_backoff=10)])
+
+        @dramatiq.actor(broker=broker, queue_name="shop.mail")
+        def flaky():
+            attempts.append(1)
+            if len(attempts) == 1:
+                raise ConnectionError
+
+        flaky.send()
+        worker = dramatiq.Worker(broker, worker_threads=1)
+        worker.start()
+        try:
+            broker.join("shop.mail", timeout=60_000)
+        finally:
+            worker.stop()
+            broker.close()
+    assert len(attempts) == 2
+    assert "access_denied by=actors" not in logs(guarded)
+
+
+def test_keys_in_redis__are_listed_and_deleted_only_within_the_scope(tmp_path):
+    allowed = {f"{team}/{number}" for team in "ac" for number in range(40)}
+
+    async def main(cluster):
+        async with (
+            connect(cluster.endpoints(), token=secret_of("ops")) as ops,
+            connect(cluster.endpoints(), token=secret_of("team")) as team,
+        ):
+            await ops.cache.set_many(dict.fromkeys([*allowed, "b/1", "b/a/1"], 1))
+            assert {key async for key in team.cache.keys("")} == allowed
+            for limit in (1, 7):
+                assert set(pages(cluster, f"cache:keys?limit={limit}", "after", "keys")) == allowed
+            for prefix in ("a/", "c/"):
+                assert await team.cache.delete_prefix(prefix) == 40
+            assert {key async for key in ops.cache.keys("")} == {"b/1", "b/a/1"}
+
+    with (
+        redis_server(tmp_path) as port,
+        guarded_cluster(tmp_path, (1, 1, 1), "--memory", f"redis://127.0.0.1:{port}/0") as cluster,
+    ):
+        run(main(cluster))
+        with redis.Redis(port=port) as store:
+            assert store.keys("*b/a/1")
+
+
+def pages(cluster, path, cursor_name, field):
+    """Yield the items of all pages of a list, as the token `team` sees them."""
+    cursor = ""
+    while cursor is not None:
+        page = send(cluster, "team", "GET", path + (cursor and f"&{cursor_name}={cursor}")).body
+        yield from page[field]
+        cursor = page["next"]
+
+
 def test_lists__page_through_exactly_the_allowed_names(guarded):
     for name in ("a%2F1", "a%2F2", "a%2F3", "b%2F1", "c%2F1", "c%2F" + 254 * "x", "d%2F1"):
         assert send(guarded, "ops", "PUT", f"queues/{name}", {}).status < 300
         assert send(guarded, "ops", "PUT", f"cache/{name}", {}).status < 300
     allowed = ["a/1", "a/2", "a/3", "c/1", "c/" + 254 * "x"]
 
-    def pages(path, cursor_name, field):
-        cursor = ""
-        while cursor is not None:
-            page = send(guarded, "team", "GET", path + (cursor and f"&{cursor_name}={cursor}")).body
-            yield from page[field]
-            cursor = page["next"]
-
     for limit in (1, 2, 3, 100):
-        assert list(pages(f"cache:keys?limit={limit}", "after", "keys")) == allowed
+        assert list(pages(guarded, f"cache:keys?limit={limit}", "after", "keys")) == allowed
         for sort in ("name", "ready"):
-            queues = pages(f"queues?limit={limit}&sort={sort}", "cursor", "items")
+            queues = pages(guarded, f"queues?limit={limit}&sort={sort}", "cursor", "items")
             assert [queue["name"] for queue in queues] == allowed
     assert send(guarded, "team", "GET", "queues").body["total"] == len(allowed)
     assert send(guarded, "team", "GET", "cache:keys?after=b%2F1").status == 422
@@ -245,6 +308,31 @@ def test_expiry__ends_a_long_poll_and_stops_the_sdk(guarded):
     run(main())
     assert "connections_closed by=guest reason=expired" in logs(guarded)
     assert "'guest' expired at" in send(guarded, "guest", "GET", "queues").body["detail"]
+
+
+def test_lost_prefix__does_not_leave_the_sdks_locks_held(guarded):
+    def state(name):
+        return send(guarded, "ops", "GET", f"locks/{quote(name, safe='')}").body
+
+    async def main():
+        async with (
+            connect(guarded.endpoints(), token=secret_of("mover")) as mover,
+            connect(guarded.endpoints(), token=secret_of("ops")) as ops,
+            mover.lock("kept/leader"),
+        ):
+            async with ops.lock("lost/awaited"), mover.lock("lost/held"):
+                waiting = asyncio.create_task(mover.lock("lost/awaited", wait=600).acquire())
+                await until(lambda: state("lost/awaited")["waiting"])
+                narrowed = [*TOKENS, token_entry("mover", "kept/")]
+                await asyncio.to_thread(write_tokens, guarded, narrowed)
+                with pytest.raises(Forbidden):
+                    await waiting
+            assert state("lost/held")["state"] == "free"
+            async with ops.lock("lost/awaited", wait=30):
+                assert state("kept/leader")["state"] == "held"
+
+    write_tokens(guarded, [*TOKENS, token_entry("mover", "kept/", "lost/")])
+    run(main())
 
 
 def test_emptied_file__lets_nobody_in_and_says_so_until_it_is_restored(guarded):

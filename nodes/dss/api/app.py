@@ -334,7 +334,7 @@ def _access_check(guard: Guard | None, hosts: HostAllowlist, route: Route) -> Ch
                 check_origin(request.headers)
 
         return check_host_and_origin
-    permission, role = permissions.for_route(route.action), route.role
+    permission, role = permissions.for_route(route.action, any_name=route.any_name), route.role
 
     def check_access(request: web.Request) -> Token:
         token = request[TOKEN] = guard.authenticate(request.headers.get(AUTHORIZATION))

@@ -80,7 +80,7 @@ def idempotency_key(request: web.Request) -> str:
     caller = caller_of(request)
     if caller.scope is None:
         return key
-    key = f"{caller.name}:{key}"
+    key = f"{caller.name}\t{key}"  # No client's own key can contain a tab.
     return key if len(key) <= LABEL_CHARS_MAX else blake2b(key.encode(), digest_size=32).hexdigest()
 
 
@@ -299,7 +299,7 @@ def _lock_routes(handlers: _Handlers) -> list[Route]:
         Route(
             method="POST", path="/v1/locks/{name}/release", handler=handlers.release,
             request=schemas.REQUESTS[Release], response=schemas.Empty,
-            errors=_SESSION_WRITE_ERRORS, headers=KEY_HEADERS, action=LOCK_ACQUIRE,
+            errors=_SESSION_WRITE_ERRORS, headers=KEY_HEADERS, action=LOCK_ACQUIRE, any_name=True,
             summary="Release a lock",
         ),
         Route(
@@ -323,7 +323,7 @@ def _lock_routes(handlers: _Handlers) -> list[Route]:
         Route(
             method="POST", path="/v1/locks/{name}/cancel", handler=handlers.cancel,
             request=schemas.REQUESTS[Cancel], response=schemas.CancelAnswer,
-            errors=_SESSION_WRITE_ERRORS, headers=KEY_HEADERS, action=LOCK_ACQUIRE,
+            errors=_SESSION_WRITE_ERRORS, headers=KEY_HEADERS, action=LOCK_ACQUIRE, any_name=True,
             summary="Cancel a wait for a lock",
         ),
         Route(

@@ -52,12 +52,14 @@ def unrestricted(args: object) -> Iterable[Requirement]:
     return ()
 
 
-def for_route(action: str | None) -> Permission | None:
+def for_route(action: str | None, *, any_name: bool = False) -> Permission | None:
     """Return the permission of a route with this action. It takes the route's path parameters."""
     if action is None:
         return None
     if action == ANY_TOKEN:
         return unrestricted
+    if any_name:
+        return _on_any_name(action)
 
     def requirements(path: Mapping[str, str]) -> Iterable[Requirement]:
         name = path.get("name", path.get("key"))
@@ -88,10 +90,10 @@ LOCKS: Final[Mapping[str, Permission]] = {
         ("session.create", "session.keepalive", "session.end", "session.get", "session.watch"),
         _on_any_name(LOCK_ACQUIRE),
     ),
-    **dict.fromkeys(
-        ("acquire", "release", "upgrade", "downgrade", "confirm", "cancel"),
-        _on_name(LOCK_ACQUIRE, "name"),
-    ),
+    # These affect only the session's own locks and waits, like `session.end`. If they needed the
+    # name, a token that has lost it could not release its lock, and keepalives would keep it held.
+    **dict.fromkeys(("release", "cancel"), _on_any_name(LOCK_ACQUIRE)),
+    **dict.fromkeys(("acquire", "upgrade", "downgrade", "confirm"), _on_name(LOCK_ACQUIRE, "name")),
     "acquire_many": _on_names(LOCK_ACQUIRE, "locks"),
     **dict.fromkeys(("get", "explain", "history", "verify"), _on_name(LOCK_READ, "name")),
     **dict.fromkeys(("list", "events"), _listing(LOCK_READ)),

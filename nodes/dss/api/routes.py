@@ -44,6 +44,8 @@ class Route(msgspec.Struct, frozen=True, kw_only=True):
     The action is checked for the path parameter `name` or `key`. The handler must authorize names
     from the query or the body, and must filter listings (see permissions.py).
     """
+    any_name: bool = False
+    """True if a scoped token may have `action` on any name, instead of on the name in the path."""
     waits: bool = False
     """True if a request can wait for other clients, so that its duration is not a latency."""
     query: dict[str, str] = {}

@@ -11,11 +11,13 @@ import pytest
 from lock_server import events_of, get, keyed, post, server, session_of
 from machine_world import sid
 from raw_stream import RawStream
-from token_specs import audit_lines, bearer_of, token_spec
+from token_specs import audit_lines, bearer_of, secret_of, token_spec
 from waiting import run, until
 
 from dss.api import permissions
 from dss.api.auth import Guard
+from dss.client import Forbidden, connect
+from dss.core.locks.commands import SessionEnd
 from dss.services.locks.reads import CHECKED_CURSORS_LEVEL
 
 OPS = token_spec("ops", role="admin")
@@ -107,6 +109,16 @@ def test_session_ids_of_others__leak_neither_by_idempotency_key_nor_to_a_scoped_
     run_with_server(scenario, token_spec("lead", "a-", role="admin"))
 
 
+def test_idempotency_key__of_a_scoped_token_never_equals_that_of_another_client():
+    async def scenario(guard, machine, http):
+        _, theirs = await keyed(http, "/v1/sessions", {}, "team:start")
+        http.headers.update(bearer_of("team"))
+        _, mine = await keyed(http, "/v1/sessions", {}, "start")
+        assert mine["session"] != theirs["session"]
+
+    run_with_server(scenario, TEAM)
+
+
 def test_operation_without_a_declaration__is_denied_only_to_scoped_tokens(monkeypatch):
     monkeypatch.delitem(permissions.LOCKS, "get")
 
@@ -166,6 +178,30 @@ def test_lost_right__closes_the_streams_and_waits_of_that_token(
     closed = {"by": "team", "reason": reason, "count": 3}
     assert audit_lines(caplog) == [("connections_closed", closed)]
     assert "ERROR" not in [record.levelname for record in caplog.records]
+
+
+@pytest.mark.parametrize("is_granted", [False, True])
+def test_sdk_wait_for_a_lost_name__leaves_neither_a_waiter_nor_a_holder(is_granted):
+    async def scenario(guard, machine, http):
+        holder = await session_of(http)
+        await post(http, "/v1/locks/c-1/acquire", {"session": holder})
+        async with (
+            connect(str(http._base_url), token=secret_of("team")) as client,
+            client.lock("a-1"),
+        ):
+            waiting = asyncio.create_task(client.lock("c-1", wait=20).acquire())
+            await until(lambda: machine.waiting)
+            guard.replace([OPS, token_spec("team", "a-")])
+            if is_granted:  # before the client can reconnect
+                machine.apply(machine._index + 1, machine._now_ms, [SessionEnd(holder)])
+                assert (machine.held, machine.waiting) == (2, 0)
+            with pytest.raises(Forbidden):
+                await waiting
+            await post(http, f"/v1/sessions/{holder}", method="DELETE")
+            await until(lambda: not machine.is_held("c-1"))
+            assert machine.is_held("a-1")
+
+    run_with_server(scenario, TEAM)
 
 
 @pytest.mark.parametrize(

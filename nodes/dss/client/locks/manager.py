@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Callable, Coroutine, Mapping
 from typing import Any, Final
 
-from dss.base.errors import Conflict, DssError, Indeterminate
+from dss.base.errors import Conflict, DssError, Forbidden, Indeterminate
 from dss.client.affinity import Affinity
 from dss.client.clock import clock_s
 from dss.client.errors import RETRYABLE, Closed
@@ -73,7 +73,7 @@ class Locks(SessionPool):
                 return await self._try_acquire(request, session, owner, until_s)
             except NoSlot:
                 crowded = True
-            except (asyncio.CancelledError, Indeterminate, *RETRYABLE) as error:
+            except (asyncio.CancelledError, Forbidden, Indeterminate, *RETRYABLE) as error:
                 if self._closed and isinstance(error, DssError):  # any grant ends with its session
                     raise Closed from error
                 raise  # the background cleanup frees the owner
@@ -114,6 +114,9 @@ class Locks(SessionPool):
         except (asyncio.CancelledError, Indeterminate, *RETRYABLE):
             self._run_in_background(self._undo(wait, request, session, owner))
             raise
+        except Forbidden:
+            self._run_in_background(self._undo_denied(request, session, owner))
+            raise
         except (DssError, NoSlot) as error:
             self._remove_use(session, owner)
             if isinstance(error, Conflict) and error.code == "session_expired":
@@ -148,6 +151,31 @@ class Locks(SessionPool):
             self.owners.free(owner, request.names)
         finally:
             self._remove_use(session, owner)
+
+    async def _undo_denied(self, request: LockRequest, session: Session, owner: str) -> None:
+        """Cancel a denied request's wait, and release the locks that it may have acquired.
+
+        If the bearer token loses a lock's name during a wait, only the retry is denied. The first
+        attempt stays in the wait queue, and no retry can return its grant.
+        """
+        cancel = {"session": session.id, "name": request.names[0], "owner": owner}
+        until_s = clock_s() + RELEASE_S
+        try:
+            await self.channel.call_until("cancel", cancel, until_s)
+            found = await self.channel.call_until("session.get", {"session": session.id}, until_s)
+            tokens = {
+                hold["name"]: hold["token"]
+                for hold in found["locks"]
+                if hold["owner"] == owner and hold["name"] in request.names
+            }
+            await self._release_surplus(session, owner, tokens)
+            if found["held"] > len(found["locks"]):  # the list is truncated
+                self._retire(session)
+        except DssError:
+            self._retire(session)
+        finally:
+            self._remove_use(session, owner)
+            self.owners.free(owner, request.names)
 
     async def _release_surplus(
         self, session: Session, owner: str, tokens: Mapping[str, int]

@@ -75,6 +75,7 @@ LOCK: Final[Mapping[str, Operation]] = {
     "session.create": Operation("POST", "/v1/sessions"),
     "session.keepalive": Operation("POST", "/v1/sessions/{session}/keepalive", idempotent=True),
     "session.end": Operation("DELETE", "/v1/sessions/{session}", idempotent=True),
+    "session.get": Operation("GET", "/v1/sessions/{session}", idempotent=True),
     "acquire_many": Operation("POST", "/v1/locks:acquire"),
     "acquire": _lock("acquire"),
     "release": _lock("release"),
