@@ -9,10 +9,10 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
-from dss.base.errors import DssError
+from dss.base.errors import DssError, Invalid, NotFound
 from dss.base.limits import AUDIT_LINES_MAX, AUDIT_NAMES_MAX, AUDIT_TEXT_CHARS_MAX, AUDIT_WINDOW_S
 from dss.core.machine import Result
 from dss.observe.logs import AUDIT_LOGGER, event
@@ -46,8 +46,17 @@ class AuditLog:
         Args:
             token_name: "" if the caller has no known token.
         """
-        if name not in RATE_LIMITED:
-            return True
+        return name not in RATE_LIMITED or self._count(name, token_name)
+
+    def admit_no_op(self, name: str, token_name: str) -> bool:
+        """Return True if an event that `admit` let through, but that deleted nothing, gets a line.
+
+        A client can repeat such a request thousands of times per second. Only these repetitions
+        are limited, so that they cannot hide a purge that did delete messages.
+        """
+        return name in RATE_LIMITED or self._count(name, token_name)
+
+    def _count(self, name: str, token_name: str) -> bool:
         if self._window is None:
             self._window = asyncio.get_running_loop().call_later(AUDIT_WINDOW_S, self.end_window)
         count = self._counts[name, token_name] = self._counts[name, token_name] + 1
@@ -69,10 +78,19 @@ def write(name: str, /, **fields: Any) -> None:
     event(_log, name, **{key: _short(value) for key, value in fields.items() if value is not None})
 
 
-async def write_outcome(name: str, work: Awaitable[Result], /, **fields: Any) -> Result:
+async def write_outcome(
+    name: str,
+    work: Awaitable[Result],
+    admit_no_op: Callable[[], bool] = lambda: True,
+    /,
+    **fields: Any,
+) -> Result:
     """Await an operation, and write an audit line with its status.
 
     A failure is logged too, because a failed purge or a 504 may still have deleted data.
+
+    Args:
+        admit_no_op: called if the operation deleted nothing. It returns False to omit the line.
     """
     status, body = DssError.status, None
     try:
@@ -82,7 +100,9 @@ async def write_outcome(name: str, work: Awaitable[Result], /, **fields: Any) ->
         raise
     finally:
         count = getattr(body, "count", getattr(body, "deleted", None))
-        write(name, **fields, status=status, deleted=count)
+        is_no_op = count == 0 or status in (NotFound.status, Invalid.status)
+        if not is_no_op or admit_no_op():
+            write(name, **fields, status=status, deleted=count)
     return status, body
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable
+from functools import partial
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -55,7 +56,11 @@ class Caller(msgspec.Struct, frozen=True):
 
     def is_audited(self, event: str) -> bool:
         """Count an event against the audit log's rate limit. Return True if it must be logged."""
-        return self.audit_log.admit(event, self.token.name if self.token is not None else "")
+        return self.audit_log.admit(event, self._token_name)
+
+    @property
+    def _token_name(self) -> str:
+        return self.token.name if self.token is not None else ""
 
     def audit(self, event: str, /, **fields: Any) -> None:
         """Write an audit line, unless the rate limit has been reached."""
@@ -66,7 +71,8 @@ class Caller(msgspec.Struct, frozen=True):
         self, event: str, work: Awaitable[Result], /, **fields: Any
     ) -> Awaitable[Result]:
         """Return `work`, wrapped so that it writes an audit line. Check `is_audited` first."""
-        return audit.write_outcome(event, work, by=self.name, address=self.address, **fields)
+        admit = partial(self.audit_log.admit_no_op, event, self._token_name)
+        return audit.write_outcome(event, work, admit, by=self.name, address=self.address, **fields)
 
     async def audit_removal(self, node_id: str, removal: Awaitable[Value]) -> Value:
         """Await the removal of a node from the cluster, and write an audit line."""

@@ -9,6 +9,7 @@ from waiting import run, until
 from dss.api import audit
 from dss.api.auth import Token
 from dss.api.callers import Caller
+from dss.api.queue_browsing import Count
 from dss.base.errors import Indeterminate
 from dss.base.limits import AUDIT_LINES_MAX
 
@@ -35,6 +36,25 @@ def test_flood__is_summarized_and_hides_no_other_token_or_event(caplog, monkeypa
         ("access_denied", {"by": "app", "address": "10.0.0.1"}),
         ("lines_suppressed", {"kind": "access_denied", "count": 7}),
     ]
+
+
+@pytest.mark.parametrize("result", [(200, Count(0)), (404, {}), (422, {})])
+def test_flood_of_purges_without_effect__is_limited_and_hides_no_real_one(caplog, result):
+    caplog.set_level("INFO", logger="dss.audit")
+
+    async def purge(result):
+        return result
+
+    async def main():
+        app = Caller(Token(token_spec("app")), "10.0.0.1", audit.AuditLog())
+        for each in (*(AUDIT_LINES_MAX + 7) * [result], (200, Count(3)), (504, {})):
+            await app.audit_outcome("queue_purged", purge(each))
+        app.audit_log.end_window()
+
+    run(main())
+    *flood, real, unknown, summary = audit_lines(caplog)
+    assert (len(flood), real[1]["deleted"], unknown[1]["status"]) == (AUDIT_LINES_MAX, 3, 504)
+    assert summary == ("lines_suppressed", {"by": "app", "kind": "queue_purged", "count": 7})
 
 
 def test_failed_deletion__is_logged_with_its_status_and_a_short_list(caplog):
