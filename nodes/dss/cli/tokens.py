@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
 import secrets
+import sys
 import time
 from hashlib import sha256
+from io import FileIO
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -55,6 +58,7 @@ def add_tokens(commands: Commands) -> None:
 def create(args: argparse.Namespace) -> int:
     """Generate a token. Print it, and print its entry or add the entry to a file."""
     from dss.cli.output import Output
+    from dss.topology.tokens import parse_time
 
     token = secrets.token_hex(_TOKEN_BYTES)
     entry = {"name": args.name, "role": args.role, "sha256": sha256(token.encode()).hexdigest()}
@@ -66,6 +70,8 @@ def create(args: argparse.Namespace) -> int:
     elif args.until is not None:
         entry["until"] = args.until
     _checked_list([entry])
+    if args.until and (until := parse_time(args.until)) and until.timestamp() <= time.time():
+        raise Invalid(f"no token was created: --until {args.until} is in the past")
     if args.file is None:
         lines = [f"token: {token}", f"entry: {json.dumps(entry)}"]
     else:
@@ -97,15 +103,40 @@ def _add_to_file(path: Path, entry: dict[str, Any]) -> None:
     from dss.topology.tokens import is_empty_list
 
     try:
-        entries = []
-        if path.exists():
-            with path.open(encoding="utf-8-sig") as file:
-                text = file.read(SETTING_FILE_BYTES_MAX + 1)
+        if not path.exists():
+            path.touch()
+        with FileIO(path, "r+") as file:
+            if sys.platform != "win32":
+                import fcntl
+
+                fcntl.flock(file, fcntl.LOCK_EX)  # or a concurrent command would drop this entry
+            text, entries = file.read(SETTING_FILE_BYTES_MAX + 1).decode("utf-8-sig"), []
             if text.strip() and not is_empty_list(text):
                 parse_watched("AUTH_TOKENS", str(path), text)
                 entries = json.loads(text)
-        # Writing in place keeps the file's owner and mode, and a container's bind mount of it.
-        path.write_text(_checked_list([*entries, entry]))
+            _overwrite(file, _checked_list([*entries, entry]).encode())
     except (OSError, UnicodeDecodeError) as error:
         reason = getattr(error, "strerror", None) or "it is not UTF-8 text"
         raise ConfigProblem(f"no token was created: cannot update {path}: {reason}") from error
+
+
+def _overwrite(file: FileIO, content: bytes) -> None:
+    """Replace a JSON file's content in place, which keeps its owner, mode and bind mounts.
+
+    The file first grows by whitespace, so a full disk fails the command before any token is lost.
+    Truncating it first could leave it empty, and the nodes would then revoke all tokens.
+    """
+    size = file.seek(0, os.SEEK_END)
+    try:
+        _write_all(file, b" " * (len(content) - size))
+    except OSError:
+        file.truncate(size)
+        raise
+    file.seek(0)
+    _write_all(file, content)
+    file.truncate()
+
+
+def _write_all(file: FileIO, data: bytes) -> None:
+    while data:
+        data = data[file.write(data) :]

@@ -118,7 +118,9 @@ class ListReader:
             return _TYPE_NAMES[mark]
         if not mark:
             return "the end"
-        if self.secret:
+        if self.text.startswith(("#", "//", "/*"), self.at):
+            return "a comment, which JSON does not allow"
+        if self.secret and mark not in "]},":
             return "something else"
         word = re.match(r"[-+.\w]+", self.text[self.at :])
         return show(word.group()[:40] if word else mark)

@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import json
 import time
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 import pytest
+from token_specs import token_entry
 
 from dss.api.auth import Guard
 from dss.cli.main import main
+from dss.cli.tokens import _add_to_file
 from dss.topology.tokens import parse_tokens
 
 
@@ -27,10 +31,10 @@ def test_file__gains_one_entry_per_token_and_never_the_token(tmp_path, capsys):
 
 
 def test_without_a_file__prints_the_token_and_its_entry(capsys):
-    assert main(["tokens", "create", "app", "--until", "2030-01-31T00:00:00Z", "--json"]) == 0
+    assert main(["tokens", "create", "app", "--until", "2930-01-31T00:00:00Z", "--json"]) == 0
     printed = json.loads(capsys.readouterr().out)
     guard = Guard(parse_tokens(json.dumps([printed["entry"]]))[0])
-    assert guard.authenticate(f"Bearer {printed['token']}").until.year == 2030
+    assert guard.authenticate(f"Bearer {printed['token']}").until.year == 2930
 
 
 GOOD = json.dumps([{"name": "ops", "role": "admin", "sha256": 64 * "0"}])
@@ -43,6 +47,7 @@ GOOD = json.dumps([{"name": "ops", "role": "admin", "sha256": 64 * "0"}])
         (GOOD, ["app", "--allow", "queue.send"], 2, "expected ACTION,…=PREFIX"),
         (GOOD, ["app", "--allow", "send=a/"], 2, "unknown action"),
         (GOOD, ["app", "--until", "soon"], 2, "must be a time"),
+        (GOOD, ["app", "--until", "2020-01-31T00:00:00Z"], 2, "is in the past"),
         (GOOD[:-1], ["app"], 78, "line 1"),
     ],
 )
@@ -53,3 +58,25 @@ def test_bad_input__leaves_the_file_alone(tmp_path, capsys, content, arguments, 
     out, error = capsys.readouterr()
     assert (out, path.read_text()) == ("", content)
     assert message in error
+
+
+def test_full_disk__leaves_the_file_as_it_was(tmp_path, capsys):
+    resource = pytest.importorskip("resource")
+    path = tmp_path / "tokens.json"
+    path.write_text(GOOD)
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (len(GOOD) + 10, limits[1]))
+    try:
+        code = main(["tokens", "create", "app", "--file", str(path)])
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+    assert (code, capsys.readouterr().out, path.read_text()) == (78, "", GOOD)
+
+
+def test_concurrent_commands__each_add_their_entry(tmp_path):
+    pytest.importorskip("fcntl")
+    path, names = tmp_path / "tokens.json", [f"app-{number}" for number in range(40)]
+    entries = [token_entry(name) for name in names]
+    with ThreadPoolExecutor(8) as pool:
+        list(pool.map(partial(_add_to_file, path), entries))
+    assert {token.name for token in parse_tokens(path.read_text())[0]} == set(names)

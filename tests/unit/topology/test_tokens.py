@@ -63,6 +63,8 @@ BAD = [
     ('[{"allow": ' + 60_000 * "[", 1, None, 'expected a value for "allow", found '),
     (json.dumps([entry(until="2030-01-01T00:00:00")]), 1, None, '"until" must be a time with'),
     (json.dumps([entry(until=1893456000)]), 1, None, '"until" must be a string'),
+    (f"[{json.dumps(entry())},\n]", 2, 1, 'expected an object {…} for a token, found "]"'),
+    ("// ops\n[]", 1, 1, "expected a JSON array of tokens, starting with '[', found a comment"),
     ("{}", 1, 1, "expected a JSON array of tokens, starting with '[', found an object"),
     ("[]", 1, 1, "the list is empty, so no client could log in: expected at least one token"),
     (json.dumps([entry(role="root")]), 1, None, '"role" must be admin, client or viewer'),
