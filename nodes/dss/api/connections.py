@@ -164,7 +164,7 @@ class Connections:
             return
         self._idle[connection] = None
         size = connection.largest_read + connection.largest_response
-        if size <= _SMALL_BYTES_MAX or not connection.uses_tls():
+        if size <= _SMALL_BYTES_MAX or connection.tls_transport is None:
             return
         self._grown_bytes += size - self._grown.get(connection, 0)
         self._grown[connection] = size
@@ -204,6 +204,9 @@ class Connections:
 
     def _close(self, connection: _Connection) -> None:
         self._forget(connection)
+        if connection.tls_transport is not None:
+            # An orderly shutdown would keep the buffers until the client confirms it.
+            connection.tls_transport.abort()
         connection.force_close()
         if self.listener is not None:
             self.listener.abandon(connection)
@@ -212,7 +215,7 @@ class Connections:
 class _Connection(web.RequestHandler):
     """An aiohttp connection handler that reports its state changes to `Connections`."""
 
-    __slots__ = ("idle", "largest_read", "largest_response", "tracker", "unread_body")
+    __slots__ = ("idle", "largest_read", "largest_response", "tls_transport", "tracker", "unread_body")
 
     tracker: Connections
     idle: bool
@@ -224,14 +227,17 @@ class _Connection(web.RequestHandler):
         super().__init__(server, **options)
         self.idle = False
         self.unread_body = None
+        self.tls_transport: asyncio.Transport | None = None
         self.largest_read = self.largest_response = 0
 
-    def uses_tls(self) -> bool:
-        transport = self.transport
-        return transport is not None and transport.get_extra_info("ssl_object") is not None
+    def connection_made(self, transport: Any) -> None:
+        if transport.get_extra_info("ssl_object") is not None:
+            self.tls_transport = transport
+        super().connection_made(transport)
 
     def connection_lost(self, exc: BaseException | None) -> None:
         self.tracker.remove(self)
+        self.tls_transport = None
         super().connection_lost(exc)
 
     def data_received(self, data: bytes) -> None:

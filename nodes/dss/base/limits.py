@@ -65,9 +65,9 @@ run short, the node closes the longest-idle connection to accept a new one.
 """
 IDLE_TLS_CONNECTIONS_MAX: Final = 2_000
 """Applies instead if TLS is not off. A TLS connection costs the node 40 to 60 KiB."""
-IDLE_TLS_BUFFER_BYTES_MAX: Final = 64 * MIB
-"""A TLS connection keeps the buffers of its largest request and response. When those of all idle
-connections exceed this size, the node closes the longest-idle connection with large buffers.
+IDLE_TLS_BUFFER_BYTES_MAX: Final = 32 * MIB
+"""A TLS connection keeps buffers of about twice the size of its largest read and response. When
+these sizes add up to this limit, the node closes the longest-idle connection with large buffers.
 """
 OPEN_FILES_RESERVED: Final = 128
 """A node reserves this many of its file descriptors (`ulimit -n`) for its log, snapshots and peers.
