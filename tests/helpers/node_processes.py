@@ -71,7 +71,7 @@ class NodeProcesses(Cluster):
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
-            env=self.env_of(name) | (shared_settings(name) if TLS_EVERYWHERE else {}),
+            env=(shared_settings(name) if TLS_EVERYWHERE else {}) | self.env_of(name),
             start_new_session=True,
             preexec_fn=_die_with_parent if sys.platform == "linux" else None,
         )

@@ -215,7 +215,14 @@ class Connections:
 class _Connection(web.RequestHandler):
     """An aiohttp connection handler that reports its state changes to `Connections`."""
 
-    __slots__ = ("idle", "largest_read", "largest_response", "tls_transport", "tracker", "unread_body")
+    __slots__ = (
+        "idle",
+        "largest_read",
+        "largest_response",
+        "tls_transport",
+        "tracker",
+        "unread_body",
+    )
 
     tracker: Connections
     idle: bool

@@ -49,6 +49,16 @@ class _Response(aiohttp.ClientResponse):
                 raise
             raise aiohttp.ClientConnectionError(describe_error(error)) from error
 
+    def close(self) -> None:
+        """Close the connection without waiting for the node to confirm a TLS shutdown.
+
+        The event loop may end before the confirmation arrives, which would leave the socket open.
+        """
+        transport = self.connection.transport if self.connection else None
+        if transport is not None and transport.get_extra_info("ssl_object") is not None:
+            transport.abort()
+        super().close()
+
 
 class HttpTransport:
     """Sends requests to the lock, queue or cache nodes over HTTP. Many tasks may use it at once."""
