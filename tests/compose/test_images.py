@@ -14,7 +14,7 @@ from compose_stack import BUILD_S, docker_problem, run_command
 from lock_file_pins import pins
 from packaging.utils import canonicalize_name
 
-pytestmark = [pytest.mark.compose, pytest.mark.smoke]
+pytestmark = pytest.mark.compose
 
 LIST_PYTHON_PACKAGES = """
 from importlib.metadata import distributions
@@ -54,6 +54,7 @@ def python_packages(image: str) -> set[tuple[str, str]]:
     return {(canonicalize_name(name), version) for name, version in found.items()}
 
 
+@pytest.mark.smoke
 def test_python_packages__are_the_locked_versions(image: str) -> None:
     installed = {each for each in python_packages(image) if each[0] not in NOT_LOCKED}
     assert "aiohttp" in dict(installed)
