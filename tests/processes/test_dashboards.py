@@ -47,11 +47,15 @@ ABSENT_SERIES = {
     "dss_stream_errors_total": "A node has this series only after a 429 or 5xx response.",
     'status=~"50[04]"': "A node has this series only after a 500 or 504 response.",
     'result=~"api-error|defect"': "The operator has this series only after a failed reconcile.",
+    "dss_tls_": "A node has these series only with TLS.",
+    "dss_auth_tokens": "A node has these series only with a file of tokens.",
 }
 """The parts of selectors that may select nothing, with the reason."""
 EMPTY = {
     "Errors": "The cluster is healthy, so it sends no 429 or 5xx responses.",
     "DssServerErrors": "The cluster is healthy, so it sends no 500 or 504 responses.",
+    **dict.fromkeys(("DssCertificateExpiring", "DssCertificateNotLoaded"), "TLS is off."),
+    **dict.fromkeys(("DssNoValidTokens", "DssTokensNotReloaded"), "The cluster has no tokens."),
 }
 """The panels and alerts that may have no data, with the reason."""
 SELECTOR = re.compile(r"\b(?:(?:dss|process)_\w+|up|ALERTS)\b(?:\{[^}]*\})?")

@@ -137,7 +137,9 @@ def test_dss_up__serves_every_client_over_tls_only(tmp_path, monkeypatch):
         assert dss("cache", "get", "price", env=trust).stdout.strip() == "42"
         monkeypatch.setenv("DSS_CA_FILE", bundle)
         assert request("GET", f"{url}/ui/api/roles/queue/v1/node").body["tls"]["mode"] == "require"
-        assert b"dss_tls_reload_failed 0" in request("GET", f"{url}/metrics").body
+        metrics = request("GET", f"{url}/metrics").body
+        assert b"dss_tls_reload_failed 0" in metrics
+        assert b'dss_tls_expiry_timestamp_seconds{certificate="node"}' in metrics
         check = [sys.executable, "-I", "-S", ROOT / "docker/healthcheck.py", str(port)]
         assert subprocess.run(check, env={"TLS": "require"}).returncode == 0
 
