@@ -27,7 +27,7 @@ from dss.topology.scopes import (
     QUEUE_SEND,
 )
 
-ANY_TOKEN: Final = "any"  # noqa: S105
+ANY_TOKEN: Final = "any"  # noqa: S105 - the name of an action
 """The action of a route that needs none: it exposes no names, or it authorizes its requests one by
 one, as a stream does.
 """
