@@ -6,7 +6,8 @@ The nodes validate every request again.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final
+from datetime import timedelta
+from typing import Final, TypeAlias
 
 from dss.base.errors import Invalid
 from dss.base.limits import (
@@ -19,6 +20,9 @@ from dss.base.limits import (
     SESSION_TTL_MS_MIN,
 )
 from dss.base.names import has_dot_segment
+
+Duration: TypeAlias = float | timedelta
+"""A length of time: a number of seconds, or a timedelta."""
 
 _TTL_S_MIN: Final = SESSION_TTL_MS_MIN / 1_000
 _TTL_S_MAX: Final = SESSION_TTL_MS_MAX / 1_000
@@ -59,25 +63,35 @@ def check_names(names: Sequence[str]) -> tuple[str, ...]:
     return tuple(names)
 
 
-def check_ttl(ttl: float) -> int:
-    """Validate a session TTL in seconds, and return it in milliseconds."""
-    if not _TTL_S_MIN <= _number("ttl", ttl) <= _TTL_S_MAX:
+def seconds_of(option: str, duration: Duration) -> float:
+    """Return a duration in seconds, or raise Invalid. The caller checks the range."""
+    if isinstance(duration, timedelta):
+        return duration.total_seconds()
+    return _number(option, duration, "a number of seconds or a timedelta")
+
+
+def check_ttl(ttl: Duration) -> int:
+    """Validate a session TTL, and return it in milliseconds."""
+    ttl = seconds_of("ttl", ttl)
+    if not _TTL_S_MIN <= ttl <= _TTL_S_MAX:
         raise Invalid(f"ttl is {_TTL_S_MIN:g} to {_TTL_S_MAX:g} seconds, not {ttl:g}")
     return round(ttl * 1_000)
 
 
-def check_wait(wait: float | None) -> float:
-    """Validate a wait in seconds and return it. None becomes infinity."""
+def check_wait(wait: Duration | None) -> float:
+    """Validate a wait and return it in seconds. None becomes infinity."""
     if wait is None:
         return float("inf")
-    if not _number("wait", wait) >= 0:
+    wait = seconds_of("wait", wait)
+    if not wait >= 0:
         raise Invalid(f"wait is a number of seconds, 0 or more, or None; not {wait:g}")
     return wait
 
 
-def check_seconds(option: str, seconds: float) -> int:
-    """Validate a duration in seconds and return it in milliseconds. The nodes check the maximum."""
-    if not 0 <= _number(option, seconds) < float("inf"):
+def check_seconds(option: str, duration: Duration) -> int:
+    """Validate a duration and return it in milliseconds. The nodes check the maximum."""
+    seconds = seconds_of(option, duration)
+    if not 0 <= seconds < float("inf"):
         raise Invalid(f"{option} is a number of seconds, 0 or more, not {seconds:g}")
     return round(seconds * 1_000)
 
@@ -118,10 +132,10 @@ def _integer(option: str, value: float) -> int:
     return int(value)
 
 
-def _number(option: str, value: float) -> float:
+def _number(option: str, value: float, expected: str = "a number") -> float:
     kind = type(value)
     if kind is float or kind is int:
         return value
     if isinstance(value, bool) or not isinstance(value, int | float):
-        raise Invalid(f"{option} is a number, not {type(value).__name__}: {value!r:.60}")
+        raise Invalid(f"{option} is {expected}, not {type(value).__name__}: {value!r:.60}")
     return value

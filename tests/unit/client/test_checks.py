@@ -17,7 +17,7 @@ from dss.client.checks import check_permits, check_priority, check_wait
 WRONG: list[tuple[Callable[[Any], Any], str]] = [
     (lambda c: c.lock("a", ttl=0.01), r"ttl is 0\.1 to 86400 seconds, not 0\.01"),
     (lambda c: c.lock("a", ttl=math.nan), "ttl is"),
-    (lambda c: c.lock("a", ttl="10"), "ttl is a number, not str"),
+    (lambda c: c.lock("a", ttl="10"), "ttl is a number of seconds or a timedelta, not str"),
     (lambda c: c.lock("a", wait=-1), "wait is a number of seconds, 0 or more"),
     (lambda c: c.lock("a", wait=math.nan), "wait is"),
     (lambda c: c.lock("a", priority=10), "priority is 0 to 9, not 10"),
@@ -38,7 +38,7 @@ WRONG: list[tuple[Callable[[Any], Any], str]] = [
     (lambda c: c.locks(["a", "b", "a"]), "named twice: 'a'"),
     (lambda c: c.semaphore("a", limit=2, permits=3), "permits is 1 to the limit of 2, not 3"),
     (lambda c: c.semaphore("a", limit=0), "limit is 1 to 10000, not 0"),
-    (lambda c: c.rwlock("a", ttl=True), "ttl is a number, not bool"),
+    (lambda c: c.rwlock("a", ttl=True), "ttl is a number of seconds or a timedelta, not bool"),
     (lambda c: c.election("..", ttl=5), "no empty"),
 ]
 

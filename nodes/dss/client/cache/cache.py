@@ -29,7 +29,7 @@ from dss.client.cache.values import (
     value_of,
     version_number,
 )
-from dss.client.checks import check_wait
+from dss.client.checks import Duration, check_wait
 from dss.client.clock import now_s
 from dss.client.transport.channel import Channel
 
@@ -48,7 +48,7 @@ class Cache:
     """The cluster's cache. bytes and str values are returned unchanged, and others go through JSON.
 
     Pass `type`, such as a dataclass, to decode a JSON value to that type. A value that does not
-    match the type counts as a miss.
+    match the type counts as a miss. Every duration is a number of seconds or a `timedelta`.
 
     Example:
         await client.cache.set("price/42", {"eur": 7}, ttl=60)
@@ -113,7 +113,7 @@ class Cache:
         key: str,
         value: Any,
         *,
-        ttl: float | None = None,
+        ttl: Duration | None = None,
         if_version: str | int | None = None,
         claim: str | None = None,
         tags: Iterable[str] = (),
@@ -153,7 +153,7 @@ class Cache:
     """An alias of `set`."""
 
     async def add(
-        self, key: str, value: Any, *, ttl: float | None = None, tags: Iterable[str] = ()
+        self, key: str, value: Any, *, ttl: Duration | None = None, tags: Iterable[str] = ()
     ) -> bool:
         """Store a value only if the key has none. Return True if it was stored."""
         args = {"key": key, "if_none_match": "*", **_item(value, check_ttl(ttl), tags)}
@@ -163,7 +163,7 @@ class Cache:
         """Delete a key. Return False if it had no value."""
         return (await self._requests.call("delete", {"key": key}, (404,)))[0] != 404
 
-    async def touch(self, key: str, ttl: float | None) -> bool:
+    async def touch(self, key: str, ttl: Duration | None) -> bool:
         """Set a new TTL in seconds, or remove it with None. Return False if the key is missing."""
         ttl_ms = check_ttl(ttl)
         if ttl_ms == 0:
@@ -173,7 +173,7 @@ class Cache:
         ] != 404
 
     async def incr(
-        self, key: str, by: int = 1, *, ttl: float | None = None, ttl_from: str = "now"
+        self, key: str, by: int = 1, *, ttl: Duration | None = None, ttl_from: str = "now"
     ) -> int:
         """Add `by` to a 64-bit counter atomically, and return the sum. A missing key counts as 0.
 
@@ -211,11 +211,11 @@ class Cache:
         key: str,
         load: Callable[[], Any],
         *,
-        ttl: float | None = None,
-        stale: float = 0,
+        ttl: Duration | None = None,
+        stale: Duration = 0,
         tags: Iterable[str] = (),
         type: Any = None,
-        load_time: float = 10,
+        load_time: Duration = 10,
     ) -> Any:
         """Return the cached value. On a miss, call `load`, store its result and return that.
 
@@ -251,11 +251,11 @@ class Cache:
         self,
         key: str,
         *,
-        ttl: float | None = None,
-        stale: float = 0,
+        ttl: Duration | None = None,
+        stale: Duration = 0,
         tags: Iterable[str] = (),
         type: Any = None,
-        load_time: float = 10,
+        load_time: Duration = 10,
         ignore: Iterable[str] = (),
     ) -> Callable[[Callable[P, Awaitable[T]]], Cached[P, Awaitable[T]]]:
         """Return a decorator that caches a function's results with `get_or_load`.
@@ -276,9 +276,9 @@ class Cache:
         self,
         key: str,
         *,
-        wait: float | None = 10,
-        load_time: float = 10,
-        stale: float = 0,
+        wait: Duration | None = 10,
+        load_time: Duration = 10,
+        stale: Duration = 0,
         tags: Iterable[str] = (),
     ) -> Entry:
         """Return the cached value or, on a miss, acquire the exclusive right to load it.
@@ -343,7 +343,7 @@ class Cache:
         return found
 
     async def set_many(
-        self, values: Mapping[str, Any], *, ttl: float | None = None, tags: Iterable[str] = ()
+        self, values: Mapping[str, Any], *, ttl: Duration | None = None, tags: Iterable[str] = ()
     ) -> dict[str, str]:
         """Store several values, not atomically, and return their versions by key.
 
@@ -360,7 +360,7 @@ class Cache:
             args = {"key": key, **_item(values[key], check_ttl(ttl), given)}
             return args, len(args["value"]) + size
 
-        if ttl == 0:  # a TTL of 0 deletes, which `set_many` requests cannot do
+        if check_ttl(ttl) == 0:  # a TTL of 0 deletes, which `set_many` requests cannot do
             return checked(await one_by_one(list(values), alone))
         request = Request("set_many", "items", item, _version, alone, idempotent=False)
         return await many(self._requests, request, list(values))

@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple
 
 from dss.base.errors import DssError, Indeterminate, Invalid, Overloaded, Unavailable
 from dss.client.cache.near_cache import NearCache
+from dss.client.checks import Duration, seconds_of
 from dss.client.clock import clock_s
 from dss.client.errors import RETRYABLE
 from dss.client.transport.base import LateResponseHandler, Response
@@ -44,13 +45,14 @@ class CacheLimits(NamedTuple):
     """Treat a failed read as a miss. A failed write still raises: the old value may remain."""
 
     @staticmethod
-    def of(cache_wait: float | None, cache_on_error: str) -> CacheLimits:
+    def of(cache_wait: Duration | None, cache_on_error: str) -> CacheLimits:
         """Validate the options, or raise Invalid."""
         if cache_on_error not in ("raise", "miss"):
             raise Invalid(f'cache_on_error is "raise" or "miss", not {cache_on_error!r:.60}')
-        if cache_wait is not None and not cache_wait > 0:
-            raise Invalid(f"cache_wait is a number of seconds above 0, or None; not {cache_wait}")
-        return CacheLimits(cache_wait, cache_on_error == "miss")
+        wait_s = None if cache_wait is None else seconds_of("cache_wait", cache_wait)
+        if wait_s is not None and not wait_s > 0:
+            raise Invalid(f"cache_wait is a number of seconds above 0, or None; not {wait_s}")
+        return CacheLimits(wait_s, cache_on_error == "miss")
 
 
 NO_LIMITS: Final = CacheLimits()

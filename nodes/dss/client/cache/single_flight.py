@@ -28,6 +28,7 @@ from dss.base.errors import Conflict, DssError, Indeterminate, Invalid, TooLarge
 from dss.base.limits import WAIT_MS_MAX
 from dss.client.cache.requests import OUTAGE_ERRORS, CacheRequests
 from dss.client.cache.values import Entry, TypeMismatch, check_ttl, entry_of, stored, value_of
+from dss.client.checks import Duration, seconds_of
 from dss.client.clock import clock_s
 from dss.client.errors import RETRYABLE
 from dss.client.transport.older_nodes import OlderNode
@@ -105,18 +106,19 @@ class LoadOptions(NamedTuple):
     @staticmethod
     def of(
         key: str,
-        ttl: float | None = None,
-        stale: float = 0,
+        ttl: Duration | None = None,
+        stale: Duration = 0,
         tags: Iterable[str] = (),
         type: Any = None,
-        load_time: float = 10,
+        load_time: Duration = 10,
     ) -> LoadOptions:
-        """Validate the arguments of `get_or_load`, and convert their seconds to milliseconds."""
+        """Validate the arguments of `get_or_load`, and convert their durations to milliseconds."""
         ttl_ms, stale_ms = check_ttl(ttl), check_ttl(stale, "stale") or 0
         if stale_ms:
             if not ttl_ms:
                 raise Invalid("stale needs a ttl, after which the stale period starts")
             check_ttl((ttl_ms + stale_ms) / 1_000, "ttl and stale together")
+        load_time = seconds_of("load_time", load_time)
         if not LOAD_S_MIN <= load_time <= LOAD_S_MAX:
             low, high = LOAD_S_MIN, LOAD_S_MAX
             raise Invalid(f"load_time is {low:g} to {high:g} seconds, not {load_time:g}")

@@ -11,6 +11,7 @@ import msgspec
 from dss.base.charsets import decode_text
 from dss.base.errors import Invalid
 from dss.base.limits import CACHE_TTL_MS_MAX, CACHE_TTL_MS_MIN, NAME_BYTES_MAX
+from dss.client.checks import Duration, seconds_of
 from dss.client.json_text import json_text
 from dss.client.transport.http_codecs import BYTES_TYPE, TEXT_TYPE
 
@@ -90,12 +91,11 @@ def entry_of(body: dict[str, Any], type: Any = None) -> Entry:
     )
 
 
-def check_ttl(ttl: float | None, option: str = "ttl") -> int | None:
-    """Validate a TTL in seconds and return it in milliseconds. 0 and None pass unchanged."""
+def check_ttl(ttl: Duration | None, option: str = "ttl") -> int | None:
+    """Validate a TTL and return it in milliseconds. 0 and None pass unchanged."""
     if ttl is None:
         return None
-    if isinstance(ttl, bool) or not isinstance(ttl, int | float):
-        raise Invalid(f"{option} is a number of seconds, not {type(ttl).__name__}: {ttl!r:.60}")
+    ttl = seconds_of(option, ttl)
     low, high = CACHE_TTL_MS_MIN / 1_000, CACHE_TTL_MS_MAX / 1_000
     if ttl != 0 and not low <= ttl <= high:
         raise Invalid(f"{option} is {low:g} to {high:,.0f} seconds, 0 or None; not {ttl:g}")

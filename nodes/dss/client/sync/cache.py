@@ -14,6 +14,7 @@ from dss.client.cache import cache as caches
 from dss.client.cache.cached import Cached, CacheSpec
 from dss.client.cache.single_flight import LoadOptions, checked_tags
 from dss.client.cache.values import Entry
+from dss.client.checks import Duration
 from dss.client.sync.loop_thread import Wrapper
 
 P = ParamSpec("P")
@@ -46,7 +47,7 @@ class Cache(Wrapper[caches.Cache]):
         key: str,
         value: Any,
         *,
-        ttl: float | None = None,
+        ttl: Duration | None = None,
         if_version: str | int | None = None,
         claim: str | None = None,
         tags: Iterable[str] = (),
@@ -61,7 +62,7 @@ class Cache(Wrapper[caches.Cache]):
     """An alias of `set`."""
 
     def add(
-        self, key: str, value: Any, *, ttl: float | None = None, tags: Iterable[str] = ()
+        self, key: str, value: Any, *, ttl: Duration | None = None, tags: Iterable[str] = ()
     ) -> bool:
         """Store a value only if the key has none. Return True if it was stored."""
         return self._loop.run(self._inner.add(key, value, ttl=ttl, tags=checked_tags(tags)))
@@ -70,12 +71,12 @@ class Cache(Wrapper[caches.Cache]):
         """Delete a key. Return False if it had no value."""
         return self._loop.run(self._inner.delete(key))
 
-    def touch(self, key: str, ttl: float | None) -> bool:
+    def touch(self, key: str, ttl: Duration | None) -> bool:
         """Set a new TTL in seconds, or remove it with None. Return False if the key is missing."""
         return self._loop.run(self._inner.touch(key, ttl))
 
     def incr(
-        self, key: str, by: int = 1, *, ttl: float | None = None, ttl_from: str = "now"
+        self, key: str, by: int = 1, *, ttl: Duration | None = None, ttl_from: str = "now"
     ) -> int:
         """Add `by` to a counter atomically, and return the sum."""
         return self._loop.run(self._inner.incr(key, by, ttl=ttl, ttl_from=ttl_from))
@@ -85,11 +86,11 @@ class Cache(Wrapper[caches.Cache]):
         key: str,
         load: Callable[[], Any],
         *,
-        ttl: float | None = None,
-        stale: float = 0,
+        ttl: Duration | None = None,
+        stale: Duration = 0,
         tags: Iterable[str] = (),
         type: Any = None,
-        load_time: float = 10,
+        load_time: Duration = 10,
     ) -> Any:
         """Return the cached value. On a miss, call `load` in this thread and store its result."""
         options = LoadOptions.of(key, ttl, stale, tags, type, load_time)
@@ -115,11 +116,11 @@ class Cache(Wrapper[caches.Cache]):
         self,
         key: str,
         *,
-        ttl: float | None = None,
-        stale: float = 0,
+        ttl: Duration | None = None,
+        stale: Duration = 0,
         tags: Iterable[str] = (),
         type: Any = None,
-        load_time: float = 10,
+        load_time: Duration = 10,
         ignore: Iterable[str] = (),
     ) -> Callable[[Callable[P, T]], Cached[P, T]]:
         """Return a decorator that caches a function's results with `get_or_load`."""
@@ -130,9 +131,9 @@ class Cache(Wrapper[caches.Cache]):
         self,
         key: str,
         *,
-        wait: float | None = 10,
-        load_time: float = 10,
-        stale: float = 0,
+        wait: Duration | None = 10,
+        load_time: Duration = 10,
+        stale: Duration = 0,
         tags: Iterable[str] = (),
     ) -> Entry:
         """Return the cached value or, on a miss, a load lease: the exclusive right to load it."""
@@ -152,7 +153,7 @@ class Cache(Wrapper[caches.Cache]):
         return self._loop.run(self._inner.get_many(caches.key_list(keys)))
 
     def set_many(
-        self, values: Mapping[str, Any], *, ttl: float | None = None, tags: Iterable[str] = ()
+        self, values: Mapping[str, Any], *, ttl: Duration | None = None, tags: Iterable[str] = ()
     ) -> dict[str, str]:
         """Store several values, not atomically, and return their versions by key."""
         return self._loop.run(self._inner.set_many(dict(values), ttl=ttl, tags=checked_tags(tags)))

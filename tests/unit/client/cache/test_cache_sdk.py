@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
@@ -257,3 +257,24 @@ def test_set_and_put__are_the_same_operation_in_both_clients(tmp_path: Path) -> 
         assert client.cache.get_many(["a", "b", "c", "d"]) == {"a": 2, "b": 3, "c": 4, "d": 5}
 
     run_blocking(tmp_path, scenario)
+
+
+def test_timedelta__is_accepted_for_every_duration(tmp_path: Path) -> None:
+    minute, hour = timedelta(minutes=1), timedelta(hours=1)
+
+    async def scenario(one: Client, two: Client) -> None:
+        cache = one.cache
+        await cache.set("set", 1, ttl=hour)
+        await cache.add("add", 1, ttl=hour)
+        await cache.incr("incr", ttl=hour)
+        await cache.set_many({"many": 1, "touch": 1, "gone": 1}, ttl=hour)
+        await cache.touch("touch", hour)
+        await cache.get_or_load("load", lambda: 1, ttl=hour / 2, stale=hour / 2, load_time=minute)
+        await cache.set_many({"gone": 1}, ttl=timedelta(0))
+        for key in ("set", "add", "incr", "many", "touch", "load"):
+            assert 3_000 < (await two.cache.entry(key)).ttl <= 3_600, key
+        assert (await cache.claim("gone", wait=minute, load_time=minute, stale=minute)).claim
+        with pytest.raises(Invalid, match="not -60"):
+            await cache.set("set", 1, ttl=-minute)
+
+    run_with_cache_clients(tmp_path, scenario)
