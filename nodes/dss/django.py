@@ -19,6 +19,7 @@ import re
 import time
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from functools import lru_cache
 from typing import Any, Final
 from urllib.parse import quote
 
@@ -60,6 +61,8 @@ cache node's keys move to another node.
 _TTL_S_MIN: Final = CACHE_TTL_MS_MIN / 1_000
 _SALT: Final = "dss.django.DssCache"
 _SIGNATURE_BYTES: Final = 32
+_SECRETS_MAX: Final = 8
+"""How many of SECRET_KEY and its fallbacks keep their derived signing key in memory."""
 _COUNTER: Final = re.compile(r"-?[0-9]{1,19}")
 """Matches the text form in which a node returns a counter."""
 PREFIX_BYTES_MAX: Final = 128
@@ -93,6 +96,7 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
         endpoints = location.replace(";", ",") if isinstance(location, str) else list(location)
         self._connect: dict[str, Any] = {"endpoints": endpoints or None}
         self._connect |= {_OPTIONS[name]: value for name, value in given.items()}
+        self._client_key = repr(sorted(self._connect.items()))
         self._errors_are_misses = given.get("on_error") == "miss"
         self._prefix = f"django:{quote(str(self.key_prefix), safe='')}:"
         """The prefix of all keys of this Django cache. It is added outside KEY_FUNCTION, so caches
@@ -110,7 +114,7 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
 
     @property
     def _client(self) -> Client:
-        key = repr(sorted(self._connect.items()))
+        key = self._client_key
         client = _clients.get(key)
         if client is None:
             made = connect(**self._connect)
@@ -134,6 +138,7 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
             if callable(getattr(type(self), name, None)):
                 delattr(strict, name)
         strict._connect = {k: v for k, v in self._connect.items() if k not in _FAIL_FAST_OPTIONS}
+        strict._client_key = repr(sorted(strict._connect.items()))
         strict._errors_are_misses = False
         return strict
 
@@ -267,7 +272,7 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
         if _is_counted(delta):
             # Invalid: the value or the sum is no 64-bit integer, or the node is an older one.
             with suppress(Invalid, OlderNode):
-                return self._client.run(lambda client: client.cache._incr_existing(key, delta))
+                return self._client._run_direct(lambda one: one.cache._incr_existing(key, delta))
         while True:
             began_s = time.monotonic()
             entry = self._cache.entry(key)
@@ -392,16 +397,17 @@ def _loaded(key: str, raw: Any) -> Any:
 
     That is the case if its signature is wrong, or if the pickled class cannot be imported.
     """
-    if raw is _NOTHING:
-        return _NOTHING
-    if isinstance(raw, str) and _COUNTER.fullmatch(raw):
-        raw = int(raw)
-    if _is_counted(raw):
-        return raw
-    given = raw if isinstance(raw, bytes) else b""
-    signature, data = given[:_SIGNATURE_BYTES], given[_SIGNATURE_BYTES:]
-    secrets = (settings.SECRET_KEY, *settings.SECRET_KEY_FALLBACKS)
-    if not any(hmac.compare_digest(signature, _signature(each, key, data)) for each in secrets):
+    if not isinstance(raw, bytes):
+        if isinstance(raw, str) and _COUNTER.fullmatch(raw):
+            raw = int(raw)
+        if raw is _NOTHING or _is_counted(raw):
+            return raw
+        raw = b""
+    signature, data = raw[:_SIGNATURE_BYTES], raw[_SIGNATURE_BYTES:]
+    if not hmac.compare_digest(signature, _signature(settings.SECRET_KEY, key, data)) and not any(
+        hmac.compare_digest(signature, _signature(each, key, data))
+        for each in settings.SECRET_KEY_FALLBACKS
+    ):
         _log.warning("a value that was not signed with this SECRET_KEY counts as missing")
         return _NOTHING
     try:
@@ -414,5 +420,12 @@ def _loaded(key: str, raw: Any) -> Any:
 def _signature(secret: str | bytes, key: str, data: bytes) -> bytes:
     """Sign the data together with its key, so that a value cannot be copied to another key."""
     name = key.encode()
-    text = len(name).to_bytes(4) + name + data
-    return salted_hmac(_SALT, text, secret, algorithm="sha256").digest()  # type: ignore[no-any-return]
+    signer = _signer(secret).copy()
+    signer.update(len(name).to_bytes(4) + name + data)
+    return signer.digest()
+
+
+@lru_cache(_SECRETS_MAX)
+def _signer(secret: str | bytes) -> hmac.HMAC:
+    """Return an HMAC without data, to be copied. Deriving its key costs more than signing."""
+    return salted_hmac(_SALT, b"", secret, algorithm="sha256")  # type: ignore[no-any-return]

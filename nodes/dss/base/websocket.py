@@ -63,65 +63,34 @@ def accept_key(key: str) -> str:
     return base64.b64encode(digest).decode()
 
 
-class WebSocketConnection:
-    """The client or server side of an open WebSocket.
+class FrameParser:
+    """Turns a WebSocket's incoming bytes into messages, and responds to control frames.
 
-    Pass it to aiohttp's `protocol.set_parser()` to start receiving.
-
-    Args:
-        received: called with each binary message. Must not raise.
-        masks: returns the 4-byte masking key for each outgoing frame. None on the server side.
-        message_bytes_max: a longer incoming message closes the connection with code 1009.
-        unread_bytes_max: the connection is aborted when its write buffer exceeds this size.
-        heartbeat_s: a ping is sent after the peer has been silent for this many seconds. The
-            connection is aborted after 1.5 times this many seconds of silence.
-        close_s: how long to wait for the peer to complete the closing handshake.
-
-    Attributes:
-        loop: the event loop that owns the connection.
-        closed: resolves to the peer's close code, or ABNORMAL_CLOSURE, when the connection ends.
+    It does no I/O: a subclass writes the frames. `WebSocketConnection` describes the arguments.
     """
 
     __slots__ = (
-        "_close_s",
         "_closing",
         "_fragments",
-        "_heartbeat_s",
         "_ignore_input",
-        "_last_ping_s",
-        "_last_read_s",
         "_masks",
         "_message_bytes_max",
         "_needed",
         "_partial_frame",
         "_peer_masks",
         "_received",
-        "_timer",
-        "_transport",
-        "_unread_bytes_max",
-        "closed",
-        "loop",
     )
 
     def __init__(
         self,
-        transport: asyncio.Transport,
         received: Callable[[bytes], None],
-        *,
-        masks: Callable[[], bytes] | None = None,
+        masks: Callable[[], bytes] | None,
         message_bytes_max: int,
-        unread_bytes_max: int,
-        heartbeat_s: float,
-        close_s: float,
     ) -> None:
-        self._transport = transport
         self._received = received
         self._masks = masks
         self._peer_masks = 0 if masks is not None else 1
         self._message_bytes_max = message_bytes_max
-        self._unread_bytes_max = unread_bytes_max
-        self._heartbeat_s = heartbeat_s
-        self._close_s = close_s
         self._partial_frame = bytearray()
         """The bytes of an incomplete frame. Parsing resumes when there are `_needed` of them."""
         self._needed = 0
@@ -131,47 +100,17 @@ class WebSocketConnection:
         """True once our close frame has been sent. Incoming messages are dropped from then on."""
         self._ignore_input = False
         """True once input is ignored, because the connection ended or a frame was invalid."""
-        self.loop = loop = asyncio.get_running_loop()
-        self._last_read_s = self._last_ping_s = loop.time()
-        self._timer: asyncio.TimerHandle | None = loop.call_later(
-            heartbeat_s, self._check_heartbeat
-        )
-        self.closed: asyncio.Future[int] = loop.create_future()
 
-    @property
-    def is_open(self) -> bool:
-        """True if messages can still be sent."""
-        return not (self._closing or self._ignore_input or self._transport.is_closing())
-
-    @property
-    def unsent_bytes(self) -> int:
-        """The number of bytes waiting in the transport's write buffer."""
-        return self._transport.get_write_buffer_size()
-
-    # --- receiving ----------------------------------------------------------------------------
-
-    def feed_data(self, data: bytes) -> tuple[bool, bytes]:
-        """Parse bytes that aiohttp has read from the socket, and deliver the complete messages."""
-        self._last_read_s = self.loop.time()
+    def parse(self, data: bytes) -> None:
+        """Process every frame that `data` completes, and buffer the remaining bytes."""
         if self._ignore_input:
-            return _CONSUMED
+            return
         if self._needed:
             self._partial_frame += data
             if len(self._partial_frame) < self._needed:
-                return _CONSUMED
+                return
             data, self._partial_frame = bytes(self._partial_frame), bytearray()
             self._needed = 0
-        elif type(data) is not bytes:  # the Windows event loop passes another buffer type
-            data = bytes(data)
-        self._parse_frames(data)
-        return _CONSUMED
-
-    def feed_eof(self) -> None:
-        """Handle the loss of the connection. Called by aiohttp."""
-        self._finish(ABNORMAL_CLOSURE)
-
-    def _parse_frames(self, data: bytes) -> None:
-        """Process every complete frame in `data`, and buffer the remaining bytes."""
         position, end, peer_masks = 0, len(data), self._peer_masks
         while end - position >= 2:
             first, second = data[position], data[position + 1]
@@ -263,10 +202,102 @@ class WebSocketConnection:
             return
         if not self._closing:
             self._write(CLOSE, payload[:2])
-        self._finish(code)
-        self._transport.close()  # flushes the write buffer first
-        if self.unsent_bytes:
-            self.loop.call_later(self._close_s, self._transport.abort)
+        self._on_closed(code)
+
+    def _fail(self, code: int, reason: str) -> None:
+        """Send a close frame for a protocol violation, and ignore all further input."""
+        self.close(code, reason)
+        self._ignore_input = True
+
+    def close(self, code: int, reason: str = "") -> None:
+        """Close the connection from this side."""
+        raise NotImplementedError
+
+    def _write(self, opcode: int, payload: bytes) -> None:
+        """Send one frame."""
+        raise NotImplementedError
+
+    def _on_closed(self, code: int) -> None:
+        """Handle the end of the closing handshake. `code` is the peer's close code."""
+        raise NotImplementedError
+
+
+class WebSocketConnection(FrameParser):
+    """The client or server side of an open WebSocket, on an asyncio transport.
+
+    Pass it to aiohttp's `protocol.set_parser()` to start receiving.
+
+    Args:
+        received: called with each binary message. Must not raise.
+        masks: returns the 4-byte masking key for each outgoing frame. None on the server side.
+        message_bytes_max: a longer incoming message closes the connection with code 1009.
+        unread_bytes_max: the connection is aborted when its write buffer exceeds this size.
+        heartbeat_s: a ping is sent after the peer has been silent for this many seconds. The
+            connection is aborted after 1.5 times this many seconds of silence.
+        close_s: how long to wait for the peer to complete the closing handshake.
+
+    Attributes:
+        loop: the event loop that owns the connection.
+        closed: resolves to the peer's close code, or ABNORMAL_CLOSURE, when the connection ends.
+    """
+
+    __slots__ = (
+        "_close_s",
+        "_heartbeat_s",
+        "_last_ping_s",
+        "_last_read_s",
+        "_timer",
+        "_transport",
+        "_unread_bytes_max",
+        "closed",
+        "loop",
+    )
+
+    def __init__(
+        self,
+        transport: asyncio.Transport,
+        received: Callable[[bytes], None],
+        *,
+        masks: Callable[[], bytes] | None = None,
+        message_bytes_max: int,
+        unread_bytes_max: int,
+        heartbeat_s: float,
+        close_s: float,
+    ) -> None:
+        super().__init__(received, masks, message_bytes_max)
+        self._transport = transport
+        self._unread_bytes_max = unread_bytes_max
+        self._heartbeat_s = heartbeat_s
+        self._close_s = close_s
+        self.loop = loop = asyncio.get_running_loop()
+        self._last_read_s = self._last_ping_s = loop.time()
+        self._timer: asyncio.TimerHandle | None = loop.call_later(
+            heartbeat_s, self._check_heartbeat
+        )
+        self.closed: asyncio.Future[int] = loop.create_future()
+
+    @property
+    def is_open(self) -> bool:
+        """True if messages can still be sent."""
+        return not (self._closing or self._ignore_input or self._transport.is_closing())
+
+    @property
+    def unsent_bytes(self) -> int:
+        """The number of bytes waiting in the transport's write buffer."""
+        return self._transport.get_write_buffer_size()
+
+    # --- receiving ----------------------------------------------------------------------------
+
+    def feed_data(self, data: bytes) -> tuple[bool, bytes]:
+        """Parse bytes that aiohttp has read from the socket, and deliver the complete messages."""
+        self._last_read_s = self.loop.time()
+        # The Windows event loop passes another buffer type.
+        self.parse(data if type(data) is bytes else bytes(data))
+        return _CONSUMED
+
+    def feed_eof(self) -> None:
+        """Handle the loss of the connection. Called by aiohttp."""
+        self._finish(ABNORMAL_CLOSURE)
 
     # --- sending ------------------------------------------------------------------------------
 
@@ -304,10 +335,11 @@ class WebSocketConnection:
 
     # --- closing and heartbeats ---------------------------------------------------------------
 
-    def _fail(self, code: int, reason: str) -> None:
-        """Send a close frame for a protocol violation, and ignore all further input."""
-        self.close(code, reason)
-        self._ignore_input = True
+    def _on_closed(self, code: int) -> None:
+        self._finish(code)
+        self._transport.close()  # flushes the write buffer first
+        if self.unsent_bytes:
+            self.loop.call_later(self._close_s, self._transport.abort)
 
     def _finish(self, code: int) -> None:
         self._ignore_input = True

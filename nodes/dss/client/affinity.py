@@ -2,6 +2,10 @@
 
 A client's futures and sockets belong to that loop. Awaiting them in another loop would hang, or
 corrupt the first loop's state, so the client raises a clear error instead.
+
+The exception is a *direct call*: a coroutine that the blocking client starts in the calling thread,
+to save two thread switches. It may send requests with `Channel.call`, but it must await
+`to_io_thread` before it uses asyncio or changes any of the client's state.
 """
 
 from __future__ import annotations
@@ -10,14 +14,40 @@ import logging
 import os
 import sys
 import threading
+import types
 from asyncio import AbstractEventLoop, get_running_loop
+from collections.abc import Generator
+from contextvars import Context, ContextVar, copy_context
 from threading import get_ident
+from typing import Final
 
 from dss.base.errors import Invalid
 from dss.client.errors import Closed
 from dss.client.forks import in_child
 
 _log = logging.getLogger("dss.client")
+
+_calling_thread: Final = ContextVar("dss-calling-thread", default=0)
+"""In the context of a direct call, the id of the thread that started the call."""
+
+
+def direct_context() -> Context:
+    """Return a copy of the current context, in which this thread can start a direct call."""
+    context = copy_context()
+    context.run(_calling_thread.set, get_ident())
+    return context
+
+
+def in_direct_call() -> bool:
+    """Return True in a direct call that still runs in the calling thread."""
+    return _calling_thread.get() == get_ident()
+
+
+@types.coroutine
+def to_io_thread() -> Generator[None, None, None]:
+    """Move a direct call to the client's event loop. Do nothing in any other coroutine."""
+    if in_direct_call():
+        yield
 
 
 def running_loop() -> AbstractEventLoop:
@@ -75,6 +105,15 @@ class Affinity:
         """
         if get_ident() != self._thread_id or not self._loop.is_running():
             raise Closed(f"{self._client} belongs to {self._where()}")
+
+    def is_direct_call(self) -> bool:
+        """Return True in a direct call, and False on the client's event loop. Else raise Closed."""
+        thread_id = get_ident()
+        if thread_id == self._thread_id and self._loop.is_running():
+            return False
+        if thread_id != _calling_thread.get():
+            self.check()
+        return True
 
     @property
     def ended(self) -> bool:

@@ -43,7 +43,7 @@ from dss.client.locks.manager import Locks
 from dss.client.locks.sessions import Session
 from dss.client.locks.wait import LockRequest
 from dss.client.queues.queue import Queue
-from dss.client.transport.channel import Channel
+from dss.client.transport.channel import Channel, DirectTransport
 from dss.client.transport.discovery import Nodes, endpoints_of
 from dss.client.transport.http import HttpTransport, http_session
 from dss.client.transport.queue_router import QueueRouter
@@ -73,6 +73,11 @@ class Client:
         self._stack = stack
         self._queues = queues
         self.cache = cache
+
+    def _use_direct_transport(self, direct: DirectTransport) -> None:
+        """Let the blocking client's direct calls send their requests with `direct`."""
+        for channel in (self._locks.channel, self._queues, self.cache._requests.channel):
+            channel.direct = direct
 
     async def aclose(self) -> None:
         """Release all locks and disconnect. Leaving `async with connect(…)` calls this."""

@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from functools import partial
 from itertools import islice
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from dss.base.errors import Conflict, DssError, Indeterminate, Invalid, TooLarge
 from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX
+from dss.client.affinity import to_io_thread
 from dss.client.cache.requests import CacheRequests
 from dss.client.errors import RETRYABLE, error_of
 
@@ -64,7 +66,9 @@ async def many(requests: CacheRequests, request: Request[T], keys: Sequence[str]
     outcomes: dict[str, T | BaseException] = {}
     batches = _batches(request, keys, outcomes)
     while some := list(islice(batches, BATCHES_MAX)):
-        for found in await asyncio.gather(*(_batch(requests, request, items) for items in some)):
+        for found in await _gather(partial(_batch, requests, request), some):
+            if isinstance(found, BaseException):
+                raise found
             outcomes |= found
     return checked({key: outcomes[key] for key in keys})
 
@@ -127,9 +131,21 @@ async def one_by_one(
     outcomes: dict[str, T | BaseException] = {}
     for at in range(0, len(keys), concurrency):
         part = keys[at : at + concurrency]
-        responses = await asyncio.gather(*map(call, part), return_exceptions=True)
-        outcomes.update(zip(part, responses, strict=True))
+        outcomes.update(zip(part, await _gather(call, part), strict=True))
     return outcomes
+
+
+async def _gather(
+    call: Callable[[Any], Awaitable[T]], arguments: Sequence[Any]
+) -> Sequence[T | BaseException]:
+    """Call `call` with each argument concurrently, and return the results and errors in order."""
+    if len(arguments) > 1:
+        await to_io_thread()
+        return await asyncio.gather(*map(call, arguments), return_exceptions=True)
+    try:  # a single call needs no task, so the blocking client can stay in the calling thread
+        return [await call(arguments[0])]
+    except Exception as error:
+        return [error]
 
 
 def checked(outcomes: Outcomes[T]) -> dict[str, T]:

@@ -25,6 +25,7 @@ from dss.client.clock import now_s
 from dss.client.forks import in_child
 from dss.client.transport.base import LateResponseHandler, Response
 from dss.client.transport.channel import Channel
+from dss.client.transport.stream import Stream
 
 IDLE_S: Final = 5.0
 """How long the near cache keeps renewing its lease after the last read of a locally cached
@@ -95,6 +96,14 @@ class NearCache:
         """
         future = self._near_get(args["key"]) if op == "get" else None
         return future or self._channel.stream.request(op, args, on_late_response)
+
+    def stream_for(self, op: str, args: dict[str, Any]) -> Stream | None:
+        """Keep reads on the stream that receives the invalidations. See `Interceptor.stream_for`.
+
+        A write may use any connection, because the node completes it only after this client has
+        dropped its copy.
+        """
+        return None if op == "get" else self._channel.stream
 
     def _near_get(self, key: str) -> asyncio.Future[Response] | None:
         """Send a read whose value may be cached locally, or return None to use a plain `get`."""

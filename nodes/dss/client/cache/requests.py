@@ -6,7 +6,6 @@ for a few seconds. If that fails, a circuit breaker opens, and later callers mak
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Container
 from typing import Any, Final, NamedTuple
 
@@ -16,7 +15,7 @@ from dss.client.checks import Duration, seconds_of
 from dss.client.clock import clock_s
 from dss.client.errors import RETRYABLE
 from dss.client.transport.base import LateResponseHandler, Response
-from dss.client.transport.channel import Channel
+from dss.client.transport.channel import CallTimeoutError, Channel
 from dss.client.transport.older_nodes import OlderNode
 from dss.client.transport.retries import RETRY_S
 
@@ -119,12 +118,12 @@ class CacheRequests:
 
         try:
             # `wait_ms` is the wait for another caller's load, which the timeout does not limit.
-            async with asyncio.timeout(wait_s + args.get("wait_ms", 0) / 1_000):
-                return await self.channel.call(
-                    op, args, should_retry=should_retry, accept=accept,
-                    on_late_response=on_late_response,
-                )  # fmt: skip
-        except TimeoutError:
+            return await self.channel.call(
+                op, args, should_retry=should_retry, accept=accept,
+                on_late_response=on_late_response,
+                timeout_s=wait_s + args.get("wait_ms", 0) / 1_000,
+            )  # fmt: skip
+        except CallTimeoutError:
             self._open_circuit()
             subject = f"key {args['key']!r}" if "key" in args else op
             message = f"cache {subject}: no response within {wait_s:g} s (cache_wait)"

@@ -26,6 +26,7 @@ from typing import Any, Final, NamedTuple
 
 from dss.base.errors import Conflict, DssError, Indeterminate, Invalid, TooLarge
 from dss.base.limits import WAIT_MS_MAX
+from dss.client.affinity import to_io_thread
 from dss.client.cache.requests import OUTAGE_ERRORS, CacheRequests
 from dss.client.cache.values import Entry, TypeMismatch, check_ttl, entry_of, stored, value_of
 from dss.client.checks import Duration, seconds_of
@@ -220,6 +221,7 @@ class Loads:
             entry = await self._read(options)
             if entry is not None and not options.is_stale(entry):
                 return entry, ""
+            await to_io_thread()
             wait_s = deadline_s - clock_s() if loads_left else 0
             end = self._in_flight.get(options.key)
             if end is None:

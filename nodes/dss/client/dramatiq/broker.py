@@ -28,6 +28,7 @@ from dramatiq.worker import WorkerThread
 from dss.base.errors import DssError, Indeterminate, NotFound, TooLarge
 from dss.base.limits import DELAY_MS_MAX
 from dss.client import sync
+from dss.client.affinity import to_io_thread
 from dss.client.client import Client
 from dss.client.clock import clock_s
 from dss.client.dramatiq.consumer import DssConsumer, InFlight, Received, Redelivery, Subscription
@@ -239,7 +240,7 @@ class DssBroker(Broker):
                 await asyncio.sleep(OUTAGE_S)
             return await attempt()
 
-        self.ask(message.queue_name, send)
+        self.ask(message.queue_name, send, direct=True)
 
     def consume(self, queue_name: str, prefetch: int = 1, timeout: int = 5_000) -> Consumer:
         """Return a consumer of the queue. It yields None after `timeout` ms without a message."""
@@ -290,18 +291,29 @@ class DssBroker(Broker):
                     raise QueueJoinTimeout(queue_name)
                 time.sleep(interval / 1_000)
 
-    def ask(self, queue_name: str, work: Callable[[Queue], Coroutine[Any, Any, T]]) -> T:
-        """Run `work(queue)` in the client's I/O thread, and create the queue if it is missing."""
+    def ask(
+        self,
+        queue_name: str,
+        work: Callable[[Queue], Coroutine[Any, Any, T]],
+        *,
+        direct: bool = False,
+    ) -> T:
+        """Run `work(queue)` in the client's I/O thread, and create the queue if it is missing.
+
+        Args:
+            direct: start `work` as a direct call, in the calling thread (see affinity.py).
+        """
 
         async def made(client: Client) -> T:
             queue = client.queue(queue_name)
             try:
                 return await work(queue)
             except NotFound:
+                await to_io_thread()
                 await queue.create()
                 return await work(queue)
 
         try:
-            return self.client.run(made)
+            return self.client._run_direct(made) if direct else self.client.run(made)
         except (Indeterminate, *RETRYABLE) as error:
             raise ConnectionClosed(str(error)) from error

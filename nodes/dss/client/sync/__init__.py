@@ -210,6 +210,10 @@ class Client(BlockingOnly):
         """
         return self._loop.run(work(self._loop.client))
 
+    def _run_direct(self, work: Callable[[aio.Client], Coroutine[Any, Any, T]]) -> T:
+        """Run `work` like `run`, but as a direct call. See `LoopThread.run_direct`."""
+        return self._loop.run_direct(work(self._loop.client))
+
     def queue(self, name: str) -> Queue:
         """Return the queue with this name. No request is sent until the queue is used."""
         return Queue(self._loop, lambda client: client.queue(name))

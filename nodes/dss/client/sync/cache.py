@@ -1,4 +1,6 @@
-"""The cache of the blocking client, which passes each call to the asyncio client's I/O thread.
+"""The cache of the blocking client, which runs the asyncio client's methods.
+
+Simple requests are direct calls (see affinity.py). The others run in the client's I/O thread.
 
 Load functions run in the caller's thread. Iterable arguments are also consumed there, because
 iterating may block, as it does for a Django QuerySet or for `keys()`.
@@ -36,11 +38,11 @@ class Cache(Wrapper[caches.Cache]):
             copy = near.find(key)
             if copy is not None:
                 return copy.read(None)
-        return self._loop.run(self._inner.get(key, default, type=type))
+        return self._loop.run_direct(self._inner.get(key, default, type=type))
 
     def entry(self, key: str, *, type: Any = None) -> Entry | None:
         """Return the value with its version and remaining TTL, or None on a miss."""
-        return self._loop.run(self._inner.entry(key, type=type))
+        return self._loop.run_direct(self._inner.entry(key, type=type))
 
     def set(
         self,
@@ -54,7 +56,7 @@ class Cache(Wrapper[caches.Cache]):
     ) -> str:
         """Store a value, and return its version."""
         tags = checked_tags(tags)
-        return self._loop.run(
+        return self._loop.run_direct(
             self._inner.set(key, value, ttl=ttl, if_version=if_version, claim=claim, tags=tags)
         )
 
@@ -65,21 +67,21 @@ class Cache(Wrapper[caches.Cache]):
         self, key: str, value: Any, *, ttl: Duration | None = None, tags: Iterable[str] = ()
     ) -> bool:
         """Store a value only if the key has none. Return True if it was stored."""
-        return self._loop.run(self._inner.add(key, value, ttl=ttl, tags=checked_tags(tags)))
+        return self._loop.run_direct(self._inner.add(key, value, ttl=ttl, tags=checked_tags(tags)))
 
     def delete(self, key: str) -> bool:
         """Delete a key. Return False if it had no value."""
-        return self._loop.run(self._inner.delete(key))
+        return self._loop.run_direct(self._inner.delete(key))
 
     def touch(self, key: str, ttl: Duration | None) -> bool:
         """Set a new TTL in seconds, or remove it with None. Return False if the key is missing."""
-        return self._loop.run(self._inner.touch(key, ttl))
+        return self._loop.run_direct(self._inner.touch(key, ttl))
 
     def incr(
         self, key: str, by: int = 1, *, ttl: Duration | None = None, ttl_from: str = "now"
     ) -> int:
         """Add `by` to a counter atomically, and return the sum."""
-        return self._loop.run(self._inner.incr(key, by, ttl=ttl, ttl_from=ttl_from))
+        return self._loop.run_direct(self._inner.incr(key, by, ttl=ttl, ttl_from=ttl_from))
 
     def get_or_load(
         self,
@@ -99,7 +101,7 @@ class Cache(Wrapper[caches.Cache]):
         async def give_up(claim: str, error: BaseException) -> None:
             loads.give_up(key, claim, error)
 
-        entry, claim = self._loop.run(
+        entry, claim = self._loop.run_direct(
             loads.find(options), undo=lambda found: give_up(found[1], CancelledError())
         )
         if entry is not None:
@@ -150,24 +152,26 @@ class Cache(Wrapper[caches.Cache]):
 
     def get_many(self, keys: Iterable[str]) -> dict[str, Any]:
         """Return the values of these keys as a dict. Missing keys are left out."""
-        return self._loop.run(self._inner.get_many(caches.key_list(keys)))
+        return self._loop.run_direct(self._inner.get_many(caches.key_list(keys)))
 
     def set_many(
         self, values: Mapping[str, Any], *, ttl: Duration | None = None, tags: Iterable[str] = ()
     ) -> dict[str, str]:
         """Store several values, not atomically, and return their versions by key."""
-        return self._loop.run(self._inner.set_many(dict(values), ttl=ttl, tags=checked_tags(tags)))
+        return self._loop.run_direct(
+            self._inner.set_many(dict(values), ttl=ttl, tags=checked_tags(tags))
+        )
 
     put_many = set_many
     """An alias of `set_many`."""
 
     def delete_many(self, keys: Iterable[str]) -> int:
         """Delete keys and return how many had a value."""
-        return self._loop.run(self._inner.delete_many(caches.key_list(keys)))
+        return self._loop.run_direct(self._inner.delete_many(caches.key_list(keys)))
 
     def forget(self, *tags: str) -> None:
         """Invalidate every value that was stored with one of these tags."""
-        self._loop.run(self._inner.forget(*tags))
+        self._loop.run_direct(self._inner.forget(*tags))
 
     def keys(self, prefix: str = "") -> Iterator[str]:
         """Yield the keys with this prefix, in no order. This scans the whole backing store."""

@@ -9,18 +9,24 @@ computing.
 
 from __future__ import annotations
 
+import importlib
+import os
+import select
 import sys
 import threading
+import time
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import copy_context
 from functools import partial
 from typing import Any, Final
 
-_WAIT_S: Final = 0.2 if sys.platform == "win32" else -1
-"""The timeout of each wait on a thread lock; -1 means none. On Windows, Ctrl-C does not interrupt
-such a wait, so it is split into short ones.
-"""
+from dss.client.errors import Closed
+
+_WINDOWS_WAIT_S: Final = 0.2
+"""On Windows, Ctrl-C does not interrupt a wait, so a long wait is split into such intervals."""
+_WAIT_S: Final = _WINDOWS_WAIT_S if sys.platform == "win32" else -1
+"""The timeout of each wait on a thread lock; -1 means none."""
 
 
 def _gevent() -> Any:
@@ -77,6 +83,50 @@ def new_wakeup() -> Wakeup:
     """Return a one-time signal for which the calling thread or greenlet can wait."""
     gevent = _gevent()
     return Wakeup() if gevent is None else _GreenletWakeup(gevent)
+
+
+class _NotReadyError(Exception):
+    """Ends a greenlet's wait for a socket. A TimeoutError could be the application's own."""
+
+
+def socket_waiter(descriptor: int, *, writing: bool = False) -> Callable[[float], object]:
+    """Return a function that waits until a socket is readable, or else writable.
+
+    The function takes a timeout in seconds, and returns a false value if the timeout has passed.
+    Under gevent, the thread's other greenlets run during the wait.
+    """
+    if _gevent() is not None:
+        return partial(_wait_in_greenlet, descriptor, writing)
+    if not hasattr(select, "poll"):
+        return partial(_wait_with_select, descriptor, writing)
+    poller = select.poll()
+    poller.register(descriptor, select.POLLOUT if writing else select.POLLIN)
+    poll = poller.poll
+    return lambda timeout_s: poll(1_000 * timeout_s)
+
+
+def _wait_in_greenlet(descriptor: int, writing: bool, timeout_s: float) -> bool:
+    sockets = importlib.import_module("gevent.socket")
+    pid = os.getpid()
+    try:
+        (sockets.wait_write if writing else sockets.wait_read)(
+            descriptor, timeout_s, _NotReadyError()
+        )
+    except _NotReadyError:
+        return False
+    finally:
+        if pid != os.getpid():  # greenlets survive a fork, but the socket is the parent's
+            raise Closed("this call belongs to the parent process")
+    return True
+
+
+def _wait_with_select(descriptor: int, writing: bool, timeout_s: float) -> bool:
+    readers, writers = ([], [descriptor]) if writing else ([descriptor], [])
+    end_s = time.monotonic() + timeout_s
+    while (left_s := end_s - time.monotonic()) > 0:
+        if any(select.select(readers, writers, [], min(left_s, _WINDOWS_WAIT_S))):
+            return True
+    return False
 
 
 def start_os_thread(function: Callable[[], None], name: str) -> Callable[[], None]:

@@ -1,7 +1,8 @@
 """Runs the asyncio client in a background I/O thread, on behalf of the blocking client.
 
-Each blocking call runs as an asyncio task in that thread, while the calling thread waits for it. A
-forked child starts its own I/O thread. Three rules hold:
+A blocking call runs as an asyncio task in that thread, while the calling thread waits for it. A
+direct call instead starts in the calling thread, and becomes a task only if it needs the event
+loop. A forked child starts its own I/O thread. Three rules hold:
 
 * If an exception such as KeyboardInterrupt interrupts the waiting thread, the task is cancelled. If
   the task has already succeeded, its effect is undone: an acquired lock is released, for example.
@@ -15,16 +16,20 @@ import asyncio
 import concurrent.futures
 import logging
 import threading
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
+import types
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterator
 from contextlib import closing, suppress
+from contextvars import Context
 from functools import partial
 from typing import Any, Final, Generic, TypeVar
 
 from dss.base.errors import DssError, Invalid
+from dss.client.affinity import direct_context
 from dss.client.client import Client, Connection
 from dss.client.errors import Closed
 from dss.client.forks import detect_fork, in_child
 from dss.client.sync.concurrency import DaemonExecutor, Wakeup, new_wakeup, start_os_thread
+from dss.client.sync.pool import ConnectionPools
 
 T = TypeVar("T")
 Undo = Callable[[T], Awaitable[object]]
@@ -44,8 +49,10 @@ class _Call(Generic[T]):
 
     result: T
 
-    def __init__(self, work: Coroutine[Any, Any, T]) -> None:
+    def __init__(self, work: Coroutine[Any, Any, T], context: Context | None) -> None:
         self.work = work
+        self.context = context
+        """The context in which `work` was started, if it is a direct call."""
         self.wakeup = new_wakeup()
         self.task: asyncio.Task[None] | None = None
         self.error: BaseException | None = None
@@ -58,6 +65,12 @@ class _Call(Generic[T]):
             raise self.error
         finally:
             del self  # the traceback refers to this frame
+
+
+@types.coroutine
+def _resumed(work: Coroutine[Any, Any, T]) -> Generator[Any, None, T]:
+    """Await a coroutine that may have been started already, which a plain `await` refuses."""
+    return (yield from work)  # type: ignore[misc, no-any-return]
 
 
 class _IoThread:
@@ -90,8 +103,10 @@ class _IoThread:
                 "itself. Inside client.run(work), await the asyncio client that `work` receives"
             )
 
-    def run(self, work: Coroutine[Any, Any, T], undo: Undo[T] | None) -> T:
-        call = _Call(work)
+    def run(
+        self, work: Coroutine[Any, Any, T], undo: Undo[T] | None, context: Context | None = None
+    ) -> T:
+        call = _Call(work, context)
         try:
             self._calls.add(call)
             if not self.post(self._start, call):
@@ -130,10 +145,12 @@ class _IoThread:
             with closing(asyncio.new_event_loop()) as self._loop:
                 self._loop.set_default_executor(DaemonExecutor())
                 self.client = self._loop.run_until_complete(connection.__aenter__())
-                self._loop.call_soon(self._connected.set)
-                self._loop.run_forever()
-                self._closing = True
-                self._loop.run_until_complete(self._shut_down())
+                with closing(ConnectionPools(self._loop, self.post)) as pools:
+                    self.client._use_direct_transport(pools)
+                    self._loop.call_soon(self._connected.set)
+                    self._loop.run_forever()
+                    self._closing = True
+                    self._loop.run_until_complete(self._shut_down())
         except BaseException as error:
             self._error = error
             if not hasattr(self, "client"):
@@ -151,11 +168,11 @@ class _IoThread:
             call.work.close()
             self._finish(call, Closed())
         else:
-            call.task = self._loop.create_task(self._execute(call))
+            call.task = self._loop.create_task(self._execute(call), context=call.context)
 
     async def _execute(self, call: _Call[Any]) -> None:
         try:
-            call.result = await call.work
+            call.result = await _resumed(call.work)
         except asyncio.CancelledError:
             cancelled = concurrent.futures.CancelledError()
             self._finish(call, Closed(_CLOSED_MEANWHILE) if self._closing else cancelled)
@@ -275,6 +292,24 @@ class LoopThread:
             work.close()
             raise
         return running.run(work, undo)
+
+    def run_direct(self, work: Coroutine[Any, Any, T], undo: Undo[T] | None = None) -> T:
+        """Run `work` like `run`, but in the calling thread until it awaits `to_io_thread`.
+
+        Until then, `work` must follow the rules for direct calls in affinity.py, and `undo` does
+        not apply.
+        """
+        try:
+            running = self._now()
+            running.refuse_own_thread()
+            context = direct_context()
+            context.run(work.send, None)
+        except StopIteration as returned:
+            return returned.value  # type: ignore[no-any-return]
+        except BaseException:
+            work.close()
+            raise
+        return running.run(work, undo, context)
 
     def spawn(self, work: Callable[[], Awaitable[object]]) -> None:
         """Start `work` in the I/O thread without waiting. Do nothing if there is no I/O thread."""

@@ -3,16 +3,22 @@
 Requests go over a WebSocket (the stream). If a server responds but refuses the WebSocket upgrade,
 as some proxies do, the channel falls back to HTTP for a while. Callers get the same responses
 either way.
+
+In a direct call of the blocking client (see affinity.py), the first attempt uses a blocking
+connection in the calling thread. Unless that attempt succeeds, the call moves to the event loop,
+which handles the outcome like that of any other first attempt.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Container, Coroutine
-from typing import Any, Final
+from contextlib import suppress
+from typing import Any, Final, NamedTuple, Protocol
 
 from dss.base.errors import DssError, Indeterminate, Unavailable
-from dss.client.affinity import Affinity
+from dss.client.affinity import Affinity, in_direct_call, to_io_thread
 from dss.client.clock import clock_s, now_s
 from dss.client.errors import RETRYABLE, error_of
 from dss.client.transport import older_nodes
@@ -25,17 +31,58 @@ HTTP_FALLBACK_S: Final = 5.0
 """How long the channel falls back to HTTP before it tries to open a WebSocket again."""
 
 
+class CallTimeoutError(TimeoutError):
+    """A request's `timeout_s` has passed. The request may have been executed."""
+
+
+class Interceptor(Transport, Protocol):
+    """The transport for each request's first attempt: a `Stream`, or a wrapper around streams."""
+
+    def stream_for(self, op: str, args: dict[str, Any]) -> Stream | None:
+        """Return the stream to whose node a direct call may send the request. Thread-safe.
+
+        Return None if the request must go through `request`.
+        """
+
+
+class DirectTransport(Protocol):
+    """Sends a request once over a blocking connection, in the calling thread."""
+
+    def request(
+        self, stream: Stream, op: str, args: dict[str, Any], deadline_s: float
+    ) -> Response | Indeterminate | None:
+        """Send the request to the node of `stream`, and wait for the response until `deadline_s`.
+
+        Returns the response, Indeterminate if none arrived, or None if the request was certainly
+        not executed, for example because no connection is free.
+        """
+
+
+class DirectAttempt(NamedTuple):
+    """An attempt that a direct call has made. As a `Transport`, it returns the same outcome."""
+
+    outcome: Response | Indeterminate
+    started_s: float
+
+    async def request(self, *_: Any, **__: Any) -> Response:
+        if isinstance(self.outcome, Indeterminate):
+            raise self.outcome
+        return self.outcome
+
+
 class Channel:
     """Sends requests to the nodes of one role (lock, queue or cache), and retries them.
 
     Attributes:
         interceptor: the transport for each request's first attempt: the WebSocket `stream`, or a
             wrapper around it such as `SendBatcher`. Retries and the HTTP fallback bypass it.
+        direct: the blocking client's transport for direct calls, or None.
     """
 
     def __init__(self, role: str, stream: Stream, http: Transport, affinity: Affinity) -> None:
         self.stream = stream
-        self.interceptor: Transport = stream
+        self.interceptor: Interceptor = stream
+        self.direct: DirectTransport | None = None
         self._role = role
         self._http = http
         self._affinity = affinity
@@ -50,22 +97,68 @@ class Channel:
         should_retry: ShouldRetry | None = None,
         accept: Container[int] = (),
         on_late_response: LateResponseHandler | None = None,
+        timeout_s: float = math.inf,
     ) -> Coroutine[Any, Any, Response]:
         """Send a request, retry it as far as that is safe, and return the response.
 
         Args:
             should_retry: limits the retries; `Retries` describes the default.
             accept: error statuses to return instead of raising, such as 404 for a cache miss.
+            timeout_s: the time limit for all attempts together.
 
         Raises:
             Closed: the client is closed, or this is not its event loop.
             NoQuorum, Unavailable, Overloaded: the request had no effect.
             Indeterminate: the request may have been executed.
+            CallTimeoutError: `timeout_s` has passed.
             OlderNode: the node does not support the request.
             DssError: any other error that the node returned.
         """
-        self._affinity.check()
+        if self._affinity.is_direct_call() or timeout_s < math.inf:
+            return self._call(op, args, should_retry, accept, on_late_response, timeout_s)
         return self.call_unchecked(op, args, should_retry, accept, on_late_response)
+
+    async def _call(
+        self,
+        op: str,
+        args: dict[str, Any],
+        should_retry: ShouldRetry | None,
+        accept: Container[int],
+        on_late_response: LateResponseHandler | None,
+        timeout_s: float,
+    ) -> Response:
+        """Send a request that has a time limit, or that belongs to a direct call."""
+        started_s = now_s()
+        deadline_s = started_s + timeout_s
+        first = None
+        # Only the stream can cancel a request and deliver its late response.
+        if on_late_response is None and in_direct_call():
+            outcome = self.request_directly(op, args, deadline_s)
+            if isinstance(outcome, tuple) and (outcome[0] < 400 or outcome[0] in accept):
+                return outcome
+            first = None if outcome is None else DirectAttempt(outcome, started_s)
+        await to_io_thread()
+        if timeout_s == math.inf:
+            return await self.call_unchecked(
+                op, args, should_retry, accept, on_late_response, first
+            )
+        left_s = deadline_s - now_s()
+        if left_s > 0:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(left_s):
+                    return await self.call_unchecked(
+                        op, args, should_retry, accept, on_late_response, first
+                    )
+        raise CallTimeoutError
+
+    def request_directly(
+        self, op: str, args: dict[str, Any], deadline_s: float
+    ) -> Response | Indeterminate | None:
+        """Make one attempt in the calling thread, if possible. See `DirectTransport.request`."""
+        stream = self.interceptor.stream_for(op, args)
+        if stream is None or self.direct is None:
+            return None
+        return self.direct.request(stream, op, args, deadline_s)
 
     async def call_unchecked(
         self,
@@ -74,10 +167,19 @@ class Channel:
         should_retry: ShouldRetry | None = None,
         accept: Container[int] = (),
         on_late_response: LateResponseHandler | None = None,
+        first: DirectAttempt | None = None,
     ) -> Response:
-        """Send a request like `call`, without checking that this is the client's event loop."""
-        started_s = now_s()
-        transport = self._http if self._http_until_s and self._uses_http() else self.interceptor
+        """Send a request like `call`, without checking that this is the client's event loop.
+
+        Args:
+            first: the request's first attempt, if a direct call has already made it.
+        """
+        transport: Transport
+        if first is None:
+            started_s = now_s()
+            transport = self._http if self._http_until_s and self._uses_http() else self.interceptor
+        else:
+            started_s, transport = first.started_s, first
         retries = None
         while True:
             try:

@@ -72,6 +72,10 @@ class QueueRouter:
         response = self._last_send[queue] = route.request(op, args)
         return response
 
+    def stream_for(self, op: str, args: dict[str, Any]) -> Stream | None:
+        """Return the stream of the request's queue. See `Interceptor.stream_for`."""
+        return self._routes.get(args["queue"], self._default).stream
+
     async def close(self) -> None:
         """Disconnect from the leaders. The caller must have closed the default stream."""
         for batcher in self._direct.values():

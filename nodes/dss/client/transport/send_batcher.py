@@ -70,6 +70,10 @@ class SendBatcher:
         self._bytes += size
         return future
 
+    def stream_for(self, op: str, args: dict[str, Any]) -> Stream | None:
+        """Return the stream that carries every request. See `Interceptor.stream_for`."""
+        return self.stream
+
     def flush(self) -> None:
         """Send the collected messages as one batch, or one by one if they are too few to batch."""
         if not self._sends:

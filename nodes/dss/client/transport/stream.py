@@ -47,7 +47,7 @@ fail.
 """
 HEADER_BYTES: Final = 5
 """The size of the msgpack array header of a message."""
-_ONE: Final = b"\x91"
+ONE_ITEM: Final = b"\x91"
 """The msgpack header of an array with one item."""
 UNSENT_BYTES_MAX: Final = STREAM_MESSAGE_BYTES_MAX
 """The limit on unsent bytes in the socket's buffer. Further requests stay queued in the client, so
@@ -56,6 +56,21 @@ they can still go to another node if this connection breaks.
 
 Mark = tuple[int, WebSocketConnection | None]
 _Item = tuple[int, "asyncio.Future[Response]", bytes]
+
+_encode: Final = msgspec.msgpack.Encoder().encode
+decode_responses: Final = msgspec.msgpack.Decoder(list[tuple[int, Any, Any]]).decode
+
+
+def encode_request(request_id: int, op: str, args: Any) -> bytes:
+    """Encode one request of a message. Raise Invalid or TooLarge if it cannot be sent."""
+    try:
+        item = _encode((request_id, op, args))
+    except (TypeError, ValueError, OverflowError) as error:
+        raise Invalid(f"{op}: the request cannot be encoded: {error}") from error
+    if len(item) + HEADER_BYTES > STREAM_MESSAGE_BYTES_MAX:
+        limit = STREAM_MESSAGE_BYTES_MAX
+        raise TooLarge(f"{op}: the request is larger than {limit} bytes", limit=limit)
+    return item
 
 
 class Stream:
@@ -129,8 +144,8 @@ class Stream:
         self.closed = False
         self.no_websockets = False
         """True if a server refused the WebSocket upgrade in the last connection attempt."""
-        self._encode = msgspec.msgpack.Encoder().encode
-        self._decode = msgspec.msgpack.Decoder(list[tuple[int, Any, Any]]).decode
+        self.opened: Opened | None = None
+        """The current connection, or None."""
         self.endpoint: str | None = None
         """The base URL of the connected node, or None."""
 
@@ -170,6 +185,10 @@ class Stream:
                 future.cancel()
             raise
 
+    def stream_for(self, op: str, args: dict[str, Any]) -> Stream | None:
+        """Return this stream, which carries every request. See `Interceptor.stream_for`."""
+        return self
+
     def notify(self, op: str, args: dict[str, Any]) -> None:
         """Send a request and ignore its response. Do nothing if the stream is closed."""
         if not self.closed:
@@ -191,13 +210,7 @@ class Stream:
         if self.closed:
             raise Closed()
         request_id = self._last_id = self._last_id + 1
-        try:
-            item = self._encode((request_id, op, args))
-        except (TypeError, ValueError, OverflowError) as error:
-            raise Invalid(f"{op}: the request cannot be encoded: {error}") from error
-        if len(item) + HEADER_BYTES > STREAM_MESSAGE_BYTES_MAX:
-            limit = STREAM_MESSAGE_BYTES_MAX
-            raise TooLarge(f"{op}: the request is larger than {limit} bytes", limit=limit)
+        item = encode_request(request_id, op, args)
         end = self._end
         # get_running_loop makes a system call
         loop = asyncio.get_running_loop() if end is None else end.loop
@@ -207,7 +220,7 @@ class Stream:
             self._send_at_once = False
             if end is not None and end.is_open:
                 self._sent[request_id] = (request_id, future, item)
-                end.send(_ONE + item)
+                end.send(ONE_ITEM + item)
                 return future
         self._waiting.append((request_id, future, item))
         if end is not None:
@@ -261,6 +274,7 @@ class Stream:
             except DssError as error:
                 self._fail_waiting(error)
                 return
+            self.opened = opened
             end = self._end = opened.end
             try:
                 self._flush()
@@ -359,7 +373,7 @@ class Stream:
         sent = self._sent
         in_flight = len(sent)
         try:
-            for request_id, status, body in self._decode(message):
+            for request_id, status, body in decode_responses(message):
                 entry = sent.pop(request_id, None)
                 if entry is not None:
                     if not entry[1].done():
@@ -385,7 +399,7 @@ class Stream:
 
     def _on_disconnect(self, close_code: int | None) -> None:
         endpoint, self.endpoint = self.endpoint, None
-        self._end = None
+        self._end = self.opened = None
         self._failures += 1
         if self.on_broken is not None and not self.closed:
             self.on_broken()

@@ -7,11 +7,13 @@ from __future__ import annotations
 
 import base64
 import os
+import ssl
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any, Final, cast
+from typing import Any, Final, NamedTuple, cast
 
 import aiohttp
+from yarl import URL
 
 from dss.base.limits import STREAM_OUTBOX_BYTES_MAX
 from dss.base.websocket import WebSocketConnection, accept_key
@@ -22,6 +24,9 @@ typical lock session's TTL.
 """
 CLOSE_S: Final = 1.0
 """How long to wait for the node's close frame."""
+
+KEY_HEADER: Final = "Sec-WebSocket-Key"
+ACCEPT_HEADER: Final = "Sec-WebSocket-Accept"
 
 _NO_LIMITS: Final = aiohttp.ClientTimeout(total=None)
 _PROBE_LIMIT: Final = aiohttp.ClientTimeout(total=2.0)
@@ -38,11 +43,23 @@ class NoWebSocket(Exception):
         """The response's body if the status is 401 or 403, which may be a problem document."""
 
 
-@dataclass(slots=True, frozen=True)
+class Target(NamedTuple):
+    """How a WebSocket was opened: all that is needed to open another one to the same server."""
+
+    address: Any
+    """The server's socket address."""
+    family: int
+    tls: ssl.SSLContext | None
+    url: URL
+    headers: Mapping[str, str]
+
+
+@dataclass(slots=True, frozen=True, eq=False)
 class Opened:
     """An open WebSocket. Call `release` when it has closed, to free the HTTP connection."""
 
     end: WebSocketConnection
+    target: Target
     _response: aiohttp.ClientResponse
 
     def release(self) -> None:
@@ -62,12 +79,12 @@ async def open_websocket(
         NoWebSocket: the server refused the upgrade.
         aiohttp.ClientError, OSError: the server could not be reached.
     """
-    key = base64.b64encode(os.urandom(16)).decode()
+    key = new_key()
     upgrade = {
         "Upgrade": "websocket",
         "Connection": "Upgrade",
         "Sec-WebSocket-Version": "13",
-        "Sec-WebSocket-Key": key,
+        KEY_HEADER: key,
     }
     response = await http.get(
         url, headers={**headers, **upgrade}, timeout=_NO_LIMITS, raise_for_status=False
@@ -76,30 +93,34 @@ async def open_websocket(
         connection = response.connection
         if (
             response.status != 101
-            or response.headers.get("Sec-WebSocket-Accept") != accept_key(key)
+            or response.headers.get(ACCEPT_HEADER) != accept_key(key)
             or connection is None
         ):
             refused = response.status in (401, 403)
             raise NoWebSocket(response.status, await response.read() if refused else b"")
         protocol, transport = connection.protocol, connection.transport
-        if protocol is None or transport is None:
+        if protocol is None or transport is None or transport.is_closing():
             raise aiohttp.ServerDisconnectedError
         end = WebSocketConnection(
             transport,
             received,
-            masks=_masks().__next__,
+            masks=masks().__next__,
             # A `receive` response can be larger than any request, but not larger than this.
             message_bytes_max=STREAM_OUTBOX_BYTES_MAX,
             unread_bytes_max=STREAM_OUTBOX_BYTES_MAX,
             heartbeat_s=HEARTBEAT_S,
             close_s=CLOSE_S,
         )
+        sent, info = response.request_info, transport.get_extra_info
+        target = Target(
+            info("peername"), info("socket").family, info("sslcontext"), sent.url, sent.headers
+        )
         # aiohttp calls only `feed_data` and `feed_eof` on a parser.
         protocol.set_parser(cast(Any, end), aiohttp.EMPTY_PAYLOAD)
     except BaseException:
         response.close()
         raise
-    return Opened(end, response)
+    return Opened(end, target, response)
 
 
 async def reaches_node(http: aiohttp.ClientSession, url: str, headers: Mapping[str, str]) -> bool:
@@ -117,7 +138,12 @@ async def reaches_node(http: aiohttp.ClientSession, url: str, headers: Mapping[s
         return False
 
 
-def _masks() -> Iterator[bytes]:
+def new_key() -> str:
+    """Return a random value for the handshake's Sec-WebSocket-Key header."""
+    return base64.b64encode(os.urandom(16)).decode()
+
+
+def masks() -> Iterator[bytes]:
     """Yield unpredictable frame masks (RFC 6455 §5.3), reading random bytes in bulk."""
     while True:
         drawn = os.urandom(4 * _MASKS_AT_ONCE)

@@ -1,0 +1,236 @@
+"""A blocking WebSocket connection, which carries one request at a time for the calling thread.
+
+It uses the stream's protocol, framing and handshake headers. Its socket is non-blocking and of the
+standard library's C type, which gevent does not patch, so any thread or greenlet can use it.
+
+A signal handler may raise any exception during a request, including a TimeoutError. An OSError
+therefore counts as the connection's failure only if it has an `errno`.
+"""
+
+from __future__ import annotations
+
+import socket
+import ssl
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, Final
+
+import msgspec
+
+from dss.base.limits import KIB, STREAM_OUTBOX_BYTES_MAX
+from dss.base.websocket import ABNORMAL_CLOSURE, BINARY, PING, FrameParser, accept_key, frame
+from dss.client.clock import now_s
+from dss.client.sync.concurrency import socket_waiter
+from dss.client.transport.base import Response
+from dss.client.transport.stream import CONNECT_S, ONE_ITEM, decode_responses
+from dss.client.transport.websocket_handshake import (
+    ACCEPT_HEADER,
+    HEARTBEAT_S,
+    KEY_HEADER,
+    Target,
+    masks,
+    new_key,
+)
+
+REQUEST_ID: Final = 1
+"""The id of every request. A connection is never reused while a response is outstanding."""
+_READ_BYTES: Final = 64 * KIB
+_HEAD_BYTES_MAX: Final = 64 * KIB
+
+
+class BrokenError(Exception):
+    """The connection has ended, or has not delivered in time, and must not be used again.
+
+    Attributes:
+        code: the WebSocket close code.
+    """
+
+    def __init__(self, reason: str, code: int = ABNORMAL_CLOSURE) -> None:
+        super().__init__(reason)
+        self.code = code
+
+
+class BlockingConnection(FrameParser):
+    """A WebSocket to `target`, for one thread at a time. Only `shut_down` is thread-safe.
+
+    The socket is closed when this object is garbage-collected. No thread can therefore close it
+    while another still uses its file descriptor.
+
+    Args:
+        on_push: called with `(kind, body)` for each push message from the node.
+
+    Attributes:
+        used_s: when the connection last received data, on `clock_s()`.
+    """
+
+    def __init__(self, target: Target, on_push: Callable[[Any, Any], None]) -> None:
+        self._socket = socket.SocketType(target.family, socket.SOCK_STREAM)
+        self._messages: list[bytes] = []
+        self._next_mask = masks().__next__
+        super().__init__(self._messages.append, self._next_mask, STREAM_OUTBOX_BYTES_MAX)
+        self._target = target
+        self._on_push = on_push
+        self._wait_readable = socket_waiter(self._socket.fileno())
+        self._wait_writable = socket_waiter(self._socket.fileno(), writing=True)
+        self._tls: ssl.SSLObject | None = None
+        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._deadline_s = now_s() + CONNECT_S
+        self._close_code = 0
+        self.used_s = now_s()
+
+    def __del__(self) -> None:
+        with suppress(AttributeError):  # the process had no file descriptor left
+            self._socket.close()
+
+    def shut_down(self) -> None:
+        """End the connection. A thread that is waiting for a response gets BrokenError."""
+        with suppress(OSError):
+            self._socket.shutdown(socket.SHUT_RDWR)
+
+    # --- opening ------------------------------------------------------------------------------
+
+    def open(self) -> None:
+        """Connect and perform the handshakes. Raises OSError or BrokenError."""
+        target = self._target
+        self._socket.settimeout(CONNECT_S)
+        self._socket.connect(target.address)
+        self._socket.setblocking(False)
+        self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        if target.tls is not None:
+            self._start_tls(target.tls, (target.url.raw_host or "").rstrip("."))
+        key = new_key()
+        lines = [f"GET {target.url.raw_path_qs} HTTP/1.1"]
+        lines += [f"{k}: {key if k == KEY_HEADER else v}" for k, v in target.headers.items()]
+        self._send("\r\n".join([*lines, "", ""]).encode())
+        received = b""
+        while b"\r\n\r\n" not in received and len(received) < _HEAD_BYTES_MAX:
+            self._wait(self._wait_readable, CONNECT_S)
+            received += self._receive()
+        head, _, frames = received.partition(b"\r\n\r\n")
+        status, *lines = head.decode("latin-1").split("\r\n")
+        headers = {k.lower(): v.strip() for k, _, v in (line.partition(":") for line in lines)}
+        if status.split()[1:2] != ["101"] or headers.get(ACCEPT_HEADER.lower()) != accept_key(key):
+            raise BrokenError(f"the WebSocket upgrade was refused: {status!r:.60}")
+        self.parse(frames)
+
+    def _start_tls(self, context: ssl.SSLContext, host: str) -> None:
+        tls = context.wrap_bio(self._incoming, self._outgoing, server_hostname=host)
+        while True:
+            try:
+                tls.do_handshake()
+                break
+            except ssl.SSLWantReadError:
+                self._send(self._outgoing.read())
+            self._wait(self._wait_readable, CONNECT_S)
+            self._incoming.write(self._receive())
+        self._tls = tls
+
+    # --- requests -----------------------------------------------------------------------------
+
+    def is_quiet(self) -> bool:
+        """Return False if the idle connection has received anything, such as its end."""
+        try:
+            self._socket.recv(1, socket.MSG_PEEK)
+        except BlockingIOError:
+            return not self._close_code
+        except OSError as error:
+            if error.errno is None:
+                raise
+        return False
+
+    def request(self, item: bytes, deadline_s: float) -> Response:
+        """Send an encoded request with the id REQUEST_ID, and return the response.
+
+        Raises:
+            BrokenError: the connection ended, the node is silent, or `deadline_s` has passed.
+        """
+        self._deadline_s = deadline_s
+        try:
+            self._send(frame(BINARY, ONE_ITEM + item, self._next_mask()))
+            while True:
+                if not self._wait(self._wait_readable, HEARTBEAT_S):
+                    self._write(PING, b"")
+                    if not self._wait(self._wait_readable, HEARTBEAT_S / 2):
+                        raise BrokenError("the node is silent")
+                self.parse(self._receive())
+                if self._messages and (response := self._take_response()) is not None:
+                    return response
+                if self._close_code:
+                    raise BrokenError("the connection was closed", self._close_code)
+        except OSError as error:
+            if error.errno is None:
+                raise
+            raise BrokenError(str(error)) from None
+
+    def _take_response(self) -> Response | None:
+        response = None
+        for message in self._messages:
+            try:
+                responses = decode_responses(message)
+            except (msgspec.MsgspecError, UnicodeDecodeError):
+                raise BrokenError("the response is malformed") from None
+            for request_id, status, body in responses:
+                if request_id == REQUEST_ID:
+                    response = status, body
+                elif request_id == 0:
+                    self._on_push(status, body)
+        self._messages.clear()
+        return response
+
+    # --- the socket ---------------------------------------------------------------------------
+
+    def _wait(self, wait: Callable[[float], object], timeout_s: float) -> object:
+        """Return a true value once the socket is ready, or a false one after `timeout_s`."""
+        left_s = self._deadline_s - now_s()
+        if left_s > timeout_s:
+            return wait(timeout_s)
+        if left_s > 0 and wait(left_s):
+            return True
+        raise BrokenError("the time limit has passed")
+
+    def _send(self, data: bytes | memoryview) -> None:
+        if self._tls is not None:
+            self._tls.write(data)
+            data = self._outgoing.read()
+        while data:
+            try:
+                sent = self._socket.send(data)
+            except BlockingIOError:
+                if not self._wait(self._wait_writable, 1.5 * HEARTBEAT_S):
+                    raise BrokenError("the node does not read") from None
+                continue
+            if sent == len(data):
+                return
+            data = memoryview(data)[sent:]
+
+    def _receive(self) -> bytes:
+        """Return the bytes that have arrived, which may be none."""
+        try:
+            data = self._socket.recv(_READ_BYTES)
+        except BlockingIOError:
+            return b""
+        if not data:
+            raise BrokenError("the connection was lost")
+        self.used_s = now_s()
+        if self._tls is None:
+            return data
+        self._incoming.write(data)
+        records = []
+        with suppress(ssl.SSLWantReadError):
+            while record := self._tls.read(_READ_BYTES):
+                records.append(record)
+        return b"".join(records)
+
+    # --- FrameParser's hooks ------------------------------------------------------------------
+
+    def close(self, code: int, reason: str = "") -> None:
+        self._close_code = code
+
+    def _on_closed(self, code: int) -> None:
+        self._close_code = code
+        self._ignore_input = True
+
+    def _write(self, opcode: int, payload: bytes) -> None:
+        # If the node has already disconnected, the messages that it sent before must not be lost.
+        with suppress(ConnectionError):
+            self._send(frame(opcode, payload, self._next_mask()))
