@@ -122,6 +122,7 @@ ROUTES = {
     **{f"GET /v1/cache{path}": ("cache.read", None)
        for path in ("/{key}/line", ":line?key=NAME", ":keys?prefix=NAME")},
     "POST /v1/cache:get": ("cache.read", {"keys": BATCH}),
+    "POST /v1/cache:wait": ("cache.read", {"keys": dict.fromkeys(BATCH, 0), "wait_ms": 1}),
     "POST /v1/cache:set": ("cache.write", {"items": [{"key": k, "value": "1"} for k in BATCH]}),
     "POST /v1/cache:set?tags":
         ("cache.write", {"items": [{"key": "own/tagged", "value": "1", "tags": BATCH}]}),
@@ -168,6 +169,7 @@ STREAMS = {
     "/v1/cache:stream": [
         *((op, "cache.read", KEY) for op in ("get", "near_get")),
         ("get_many", "cache.read", {"keys": BATCH}),
+        ("wait", "cache.read", {"keys": dict.fromkeys(BATCH, 0), "wait_ms": 1}),
         ("keys", "cache.read", {"prefix": NAME}),
         ("near_renew", "cache.read", {"fresh": True}),
         ("near_gone", "cache.read", {"number": 1}),

@@ -118,6 +118,12 @@ def routes(service: CacheService) -> list[Route]:
             summary="Read a value; on a miss, one client gets a lease to load it (single-flight)",
         ),
         Route(
+            method="POST", path="/v1/cache:wait", handler=handlers.operation("wait"), waits=True,
+            request=schemas.WaitForKeys, response=schemas.ReadyKeys, errors=(429, 503),
+            action=CACHE_READ,
+            summary="Wait until any of up to 1,000 keys has a new value (long poll)",
+        ),
+        Route(
             method="POST", path="/v1/cache:forget", handler=handlers.operation("forget"),
             request=schemas.Forget, response=schemas.Forgotten, errors=(409, *_TRANSIENT),
             action=CACHE_WRITE,

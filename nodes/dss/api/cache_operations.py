@@ -123,6 +123,12 @@ def _claim_back(service: CacheService, args: schemas.ClaimBackArgs) -> Awaitable
     return load_leases.release(service, check_key(args.key), args.claim, failed=args.failed)
 
 
+def _wait(service: CacheService, args: schemas.WaitForKeys) -> Awaitable[list[str]]:
+    for key in args.keys:
+        check_key(key)
+    return operations.wait(service, args.keys, args.wait_ms)
+
+
 def _forget(service: CacheService, args: schemas.Forget) -> Awaitable[None]:
     check_tags(args.tags)
     return tags.invalidate(service, args.tags)
@@ -247,6 +253,9 @@ OPERATIONS: Final[dict[str, Operation]] = {
     "touch": Operation(schemas.Touch, _touch, _render_touch),
     "claim": Operation(schemas.ClaimValue, _claim, _render_claim),
     "claim_back": Operation(schemas.ClaimBackArgs, _claim_back, _render_no_content),
+    "wait": Operation(
+        schemas.WaitForKeys, _wait, lambda args, keys: (200, schemas.ReadyKeys(keys))
+    ),
     "forget": Operation(
         schemas.Forget, _forget, lambda args, _: (200, schemas.Forgotten()), CACHE_TAGS_INVALIDATED
     ),

@@ -190,6 +190,15 @@ class ClaimValue(msgspec.Struct, forbid_unknown_fields=True):
     """The tags that the loaded value will have."""
 
 
+class WaitForKeys(msgspec.Struct, forbid_unknown_fields=True):
+    """Wait until at least one key has a value that the caller does not know yet."""
+
+    keys: Annotated[dict[str, Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]], BATCH]
+    """Maps each key to the version that the caller knows, or to 0 to wait for any value."""
+    wait_ms: Annotated[int, msgspec.Meta(ge=1, le=limits.WAIT_MS_MAX)] = 10_000
+    """How long to wait, in ms."""
+
+
 class ClaimBackArgs(msgspec.Struct, forbid_unknown_fields=True):
     """Release the caller's exclusive right to load the value at `key`, without storing a value."""
 
@@ -276,6 +285,13 @@ class Claimed(msgspec.Struct):
     """The value as text. Null on a miss, or if the value is not valid UTF-8."""
     value_base64: str | None = None
     """The value in base64 if it is not valid UTF-8, or else null."""
+
+
+class ReadyKeys(msgspec.Struct):
+    """The result of a wait."""
+
+    ready: list[str]
+    """The keys that had a new value during the wait. Empty if the wait ended without one."""
 
 
 class Counted(msgspec.Struct):

@@ -6,6 +6,7 @@
 | set | `key`, `value`, `content_type`, `ttl_ms`, `tags`, `claim`, conditions | `{version}` |
 | claim | `key`, `load_ms`, `wait_ms`, `stale_ms`, `tags` | 200 as get, and `claim` |
 | claim_back | `key`, `claim`, `failed` | 204 |
+| wait | `keys`: a map from key to known version, `wait_ms` | 200 `{ready}` |
 | touch | `key`, `ttl_ms` | 200 `{version}` |
 | delete | `key`, conditions | 204 |
 | incr | `key`, `delta`, `ttl_ms`, `ttl_from`, `create` | 200 `{value, version}` |
@@ -51,6 +52,7 @@ from dss.api.cache_schemas import (
     GetMany,
     ListKeys,
     Version,
+    WaitForKeys,
 )
 from dss.api.permissions import ANY_TOKEN
 from dss.api.routes import Route
@@ -70,7 +72,7 @@ PATH: Final = "/v1/cache:stream"
 class CacheStream(StreamDispatcher):
     """Handles the cache requests of one WebSocket connection."""
 
-    waiting_op = "claim"
+    waiting_ops = ("claim", "wait")
     permissions = permissions.CACHE
 
     def __init__(self, service: CacheService, connection: StreamConnection) -> None:
@@ -87,7 +89,8 @@ class CacheStream(StreamDispatcher):
             **{name: (op.schema, partial(self._start, op)) for name, op in OPERATIONS.items()},
             "get": (GetArgs, self._get),
             "get_many": (GetMany, self._get_many),
-            "claim": (ClaimValue, self._claim),
+            "claim": (ClaimValue, partial(self._start_waiting, OPERATIONS["claim"])),
+            "wait": (WaitForKeys, partial(self._start_waiting, OPERATIONS["wait"])),
             "keys": (ListKeys, self._keys),
             **self._near.ops(),
         }
@@ -157,13 +160,12 @@ class CacheStream(StreamDispatcher):
         future = asyncio.ensure_future(operations.finish_reads(self._service, reads))
         return self.finish_when_done(request_id, future, partial(render_values, args))
 
-    def _claim(self, request_id: int, args: ClaimValue, size: int) -> bool:
-        """Handle `claim`: read a key or, on a miss, request the exclusive right to load its value.
+    def _start_waiting(self, operation: Operation, request_id: int, args: Any, size: int) -> bool:
+        """Start an operation that can wait for other clients: `claim` or `wait`.
 
-        The request runs in a task that is cancelled if the client disconnects, so that the right to
-        load can pass to another client.
+        The request runs in a task that is cancelled if the client disconnects. A load lease can
+        then pass to another client.
         """
-        operation = OPERATIONS["claim"]
         pending = operation.start(self._service, args)
 
         async def respond() -> None:

@@ -151,7 +151,7 @@ def _store(*items: Any) -> list[Requirement]:
 
 CACHE: Final[Mapping[str, Permission]] = {
     **dict.fromkeys(("get", "near_get"), _on_name(CACHE_READ, "key")),
-    "get_many": _on_names(CACHE_READ, "keys"),
+    **dict.fromkeys(("get_many", "wait"), _on_names(CACHE_READ, "keys")),
     "keys": _listing(CACHE_READ),
     # A node invalidates only the keys that the same connection has read with `near_get`.
     **dict.fromkeys(("near_renew", "near_gone"), _on_any_name(CACHE_READ)),

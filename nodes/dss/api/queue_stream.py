@@ -103,7 +103,7 @@ _BatchKey = tuple[str, str, tuple[Any, ...]]
 class QueueStream(StreamDispatcher):
     """Handles the queue requests of one WebSocket connection."""
 
-    waiting_op = "receive"
+    waiting_ops = ("receive",)
     permissions = permissions.QUEUES
 
     def __init__(

@@ -52,8 +52,8 @@ class StreamDispatcher:
     It implements StreamSession. Subclasses list their operations in `ops`.
     """
 
-    waiting_op = ""
-    """The operation whose requests can wait for other clients, and are therefore not timed."""
+    waiting_ops: tuple[str, ...] = ()
+    """The operations whose requests can wait for other clients, and are therefore not timed."""
     permissions: ClassVar[Mapping[str, Permission]] = {}
     """What each operation requires of a scoped token. The other operations are denied to it."""
 
@@ -88,7 +88,7 @@ class StreamDispatcher:
             raise Invalid(f"a message must be [[request_id, op, args], …]: {error}") from error
         connection = self.connection
         admitted = connection.take([request[0] for request in requests])
-        if requests and requests[0][1] == self.waiting_op:
+        if requests and requests[0][1] in self.waiting_ops:
             connection.skip_timing()
         for request_id, op, raw in requests[:admitted]:
             try:

@@ -540,6 +540,18 @@ CACHE_LOAD_KEY_WAITERS_MAX: Final = 16_384
 """This many reads can wait for one value that is being loaded. Further readers load the value
 themselves.
 """
+CACHE_WATCHES_MAX: Final = 16_384
+"""The number of distinct keys that the clients of one cache node may wait for. Each needs a task on
+the node. Further requests get 429, and the SDK polls instead.
+"""
+CACHE_WAITED_KEYS_MAX: Final = 65_536
+"""The total number of keys in the `wait` requests on one cache node, and the number of watches that
+a node keeps for the keys that it coordinates. Beyond it, the keys are polled.
+"""
+CACHE_WATCH_MS: Final = 10_000
+"""A node renews its watch on a key this often. That bounds how long a watch outlives its clients,
+and the delay if a notification is lost.
+"""
 CACHE_DIRECTORY_LINES_MAX: Final = 1_000_000
 """The number of keys for which a cache node, as their coordinator, tracks which nodes hold a copy.
 Further keys can still be read and written, but no node keeps a copy of them.

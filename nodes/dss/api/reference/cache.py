@@ -190,6 +190,12 @@ OPERATIONS: Final = {
         },
         request={"key": "user:42", "load_ms": 5_000},
     ),
+    "POST /v1/cache:wait": OperationDoc(
+        "The response names the keys to read. If it is empty, send the request again, or read the "
+        "keys to confirm that nothing has changed. A delete does not end the wait.",
+        {200: Reply("A key is ready, or the wait has ended.", {"ready": ["user:42"]})},
+        request={"keys": {"user:42": 0, "user:43": _VERSION}, "wait_ms": 1_000},
+    ),
     "POST /v1/cache:forget": OperationDoc(
         "Once the response arrives, no cache node returns a value that had one of the "
         "tags. The time taken does not depend on the number of values.",

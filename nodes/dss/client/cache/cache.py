@@ -11,11 +11,9 @@ from dss.base.errors import Conflict, Invalid, NotFound, TooLarge
 from dss.base.limits import (
     BATCH_ITEMS_MAX,
     NAME_BYTES_MAX,
-    STREAM_OUTBOX_BYTES_MAX,
-    VALUE_BYTES_MAX,
 )
 from dss.client.cache.cached import Cached, CacheSpec
-from dss.client.cache.multi_key import Request, checked, many, one_by_one
+from dss.client.cache.multi_key import SINGLE_READS_MAX, Request, checked, many, one_by_one
 from dss.client.cache.near_cache import NearCache
 from dss.client.cache.near_copies import MUTABLE
 from dss.client.cache.requests import NO_LIMITS, OUTAGE_ERRORS, CacheLimits, CacheRequests
@@ -29,16 +27,13 @@ from dss.client.cache.values import (
     value_of,
     version_number,
 )
+from dss.client.cache.waits import Waits
 from dss.client.checks import Duration, check_wait
 from dss.client.clock import now_s
 from dss.client.transport.channel import Channel
 
 P = ParamSpec("P")
 T = TypeVar("T")
-SINGLE_READS_MAX: Final = STREAM_OUTBOX_BYTES_MAX // VALUE_BYTES_MAX // 2
-"""The most single-key reads that `get_many` has in flight when it reads keys individually. It is
-small because a node disconnects a client whose unread responses exceed a size limit.
-"""
 _NOTHING: Final = object()
 _TTL_FROM: Final = ("now", "created")
 _log = logging.getLogger("dss.client")
@@ -63,6 +58,7 @@ class Cache:
         self.near = near
         """The near cache (an in-process cache of values that were read), or None if it is off."""
         self._copies = None if near is None else near.copies
+        self._waits = Waits(self._requests)
         self.loads = Loads(self._requests)
         """Coordinates this client's single-flight loads for `get_or_load`. It is exposed so that
         the blocking client can call the load function in the caller's thread.
@@ -309,6 +305,41 @@ class Cache:
             return
         await self._requests.call("claim_back", {"key": key, "claim": claim}, (404, 412))
 
+    # --- waiting for values ---------------------------------------------------------------
+
+    async def wait_for(
+        self, key: str, *, wait: Duration | None = None, after: str = "", type: Any = None
+    ) -> Entry | None:
+        """Wait until `key` has a value, and return its entry. Return None if `wait` runs out.
+
+        A write wakes the caller, so there is no polling. The wait continues through node failures.
+
+        Args:
+            wait: seconds to wait. 0 reads once, and None waits without limit.
+            after: the version of an earlier entry, to wait for a value with another version. The
+                result is the latest value, so values in between may be skipped.
+            type: the type to decode the value to. A value that does not match it is ignored.
+        """
+        return (await self.wait_for_any({key: after}, wait=wait, type=type)).get(key)
+
+    async def wait_for_any(
+        self,
+        keys: Iterable[str] | Mapping[str, str],
+        *,
+        wait: Duration | None = None,
+        type: Any = None,
+    ) -> dict[str, Entry]:
+        """Wait until at least one key has a value, and return the entries of the keys found so far.
+
+        The result is empty if `wait` runs out. `keys` can map each key to its `after` version, as
+        for `wait_for`.
+        """
+        versions = {
+            key: 0 if after == "" else version_number(after, "after")
+            for key, after in versions_by_key(keys).items()
+        }
+        return await self._waits.wait_for_any(versions, check_wait(wait), type)
+
     # --- several keys ---------------------------------------------------------------------
 
     async def get_many(self, keys: Iterable[str]) -> dict[str, Any]:
@@ -423,6 +454,15 @@ def key_list(keys: Iterable[str]) -> list[str]:
             f"keys takes a list of strings, not one {type(keys).__name__}: [{keys!r:.60}]"
         )
     return list(keys)
+
+
+def versions_by_key(keys: Iterable[str] | Mapping[str, str]) -> dict[str, str]:
+    """Return the `keys` argument of `wait_for_any` as a dict, with "" for no version."""
+    versions = dict(keys) if isinstance(keys, Mapping) else dict.fromkeys(key_list(keys), "")
+    for key in versions:
+        if not isinstance(key, str):
+            raise Invalid(f"a cache key is a str, not {type(key).__name__}: {key!r:.60}")
+    return versions
 
 
 def _item(value: Any, ttl_ms: int | None, tags: Iterable[str]) -> dict[str, Any]:

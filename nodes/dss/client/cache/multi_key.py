@@ -13,7 +13,12 @@ from itertools import islice
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from dss.base.errors import Conflict, DssError, Indeterminate, Invalid, TooLarge
-from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX
+from dss.base.limits import (
+    BATCH_ITEMS_MAX,
+    BODY_BYTES_MAX,
+    STREAM_OUTBOX_BYTES_MAX,
+    VALUE_BYTES_MAX,
+)
 from dss.client.affinity import to_io_thread
 from dss.client.cache.requests import CacheRequests
 from dss.client.errors import RETRYABLE, error_of
@@ -21,6 +26,10 @@ from dss.client.errors import RETRYABLE, error_of
 T = TypeVar("T")
 SINGLE_REQUESTS_MAX: Final = 256
 """The most single-key requests in flight. Over HTTP, each needs a connection."""
+SINGLE_READS_MAX: Final = STREAM_OUTBOX_BYTES_MAX // VALUE_BYTES_MAX // 2
+"""The most single-key reads that `get_many` has in flight when it reads keys individually. It is
+small because a node disconnects a client whose unread responses exceed a size limit.
+"""
 BATCHES_MAX: Final = 4
 """The most batches in flight. A node limits the pending requests of all its clients together."""
 BATCH_BYTES: Final = BODY_BYTES_MAX // 2

@@ -111,14 +111,16 @@ def fitting_key(key: str) -> str:
     return f"{data[: NAME_BYTES_MAX - 1 - len(digest)].decode(errors='ignore')}#{digest}"
 
 
-def version_number(version: str | int) -> int:
+def version_number(version: str | int, option: str = "if_version") -> int:
     """Convert a cache entry's version, as `Cache.set` returns it, to an int, or raise Invalid."""
     if isinstance(version, int) and not isinstance(version, bool):
         return version
     found = _VERSION.fullmatch(version) if isinstance(version, str) else None
     if found is None:
+        advice = (
+            ". To store only if the key is missing, use add()" if option == "if_version" else ""
+        )
         raise Invalid(
-            f"if_version is what set() returned, or an entry's version; not {version!r:.60}. "
-            "To store only if the key is missing, use add()"
+            f"{option} is what set() returned, or an entry's version; not {version!r:.60}{advice}"
         )
     return int(found[1])

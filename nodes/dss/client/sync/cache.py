@@ -150,6 +150,23 @@ class Cache(Wrapper[caches.Cache]):
         """
         self._loop.run(self._inner.give_back(key, claim))
 
+    def wait_for(
+        self, key: str, *, wait: Duration | None = None, after: str = "", type: Any = None
+    ) -> Entry | None:
+        """Wait until `key` has a value, and return its entry. Return None if `wait` runs out."""
+        return self._loop.run(self._inner.wait_for(key, wait=wait, after=after, type=type))
+
+    def wait_for_any(
+        self,
+        keys: Iterable[str] | Mapping[str, str],
+        *,
+        wait: Duration | None = None,
+        type: Any = None,
+    ) -> dict[str, Entry]:
+        """Wait until at least one key has a value, and return the entries of the keys found."""
+        versions = caches.versions_by_key(keys)
+        return self._loop.run(self._inner.wait_for_any(versions, wait=wait, type=type))
+
     def get_many(self, keys: Iterable[str]) -> dict[str, Any]:
         """Return the values of these keys as a dict. Missing keys are left out."""
         return self._loop.run_direct(self._inner.get_many(caches.key_list(keys)))

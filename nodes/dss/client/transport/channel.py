@@ -203,6 +203,10 @@ class Channel:
             args = retries.arguments()
             transport = self._http if self._uses_http() else self.stream
 
+    def check_caller(self) -> None:
+        """Raise Closed unless the caller runs on the client's event loop."""
+        self._affinity.check()
+
     def submit_to_stream(self, op: str, args: dict[str, Any]) -> asyncio.Future[Response] | None:
         """Send a WebSocket-only request without retries. Return None if HTTP is in use instead."""
         self._affinity.check()

@@ -154,6 +154,7 @@ CACHE: Final[Mapping[str, Operation]] = {
     # Not idempotent: a retry would wait for the load lease that the lost response granted.
     "claim": Operation("POST", "/v1/cache:claim", codec=http_codecs.FOUND),
     "claim_back": _cache("DELETE", idempotent=True),
+    "wait": Operation("POST", "/v1/cache:wait", idempotent=True),
     "touch": Operation("POST", "/v1/cache:touch", idempotent=True),
     "incr": Operation("POST", "/v1/cache:incr"),
     "keys": Operation("GET", "/v1/cache:keys", idempotent=True, codec=http_codecs.QUERY),

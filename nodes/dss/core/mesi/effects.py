@@ -39,6 +39,8 @@ class LinkUp(msgspec.Struct, frozen=True, gc=False):
     """True if both nodes are at feature level 3 or above. That level adds failover of a node's
     keys, single-flight loading (load leases) and TTL updates (TOUCH).
     """
+    has_level_4: bool = False
+    """True if both nodes are at feature level 4 or above, which adds watches."""
 
 
 class LinkDown(msgspec.Struct, frozen=True, gc=False):
@@ -88,6 +90,19 @@ class ReadOrLoad(msgspec.Struct, frozen=True, gc=False):
     load_ms: int
     wait_ms: int
     stale_ms: int = 0
+
+
+class Watch(msgspec.Struct, frozen=True, gc=False):
+    """Wait up to `wait_ms` until `key` may no longer have `version`, which is 0 for a missing key.
+
+    The result is always 204, and means that the key should be read again. It comes at once if the
+    key's home is unreachable or does not support watches.
+    """
+
+    ref: int
+    key: str
+    version: int
+    wait_ms: int
 
 
 class ReleaseLoadLease(msgspec.Struct, frozen=True, gc=False):
@@ -205,6 +220,7 @@ Event = (
     | Read
     | Write
     | ReadOrLoad
+    | Watch
     | ReleaseLoadLease
     | SlotsAcquired
     | Leave

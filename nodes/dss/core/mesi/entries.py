@@ -72,7 +72,7 @@ class Txn:
 
 
 class Waiter:
-    """A request that waits while another client loads the key's value, under a load lease."""
+    """A request that waits for a write to the key, or for another client's load of its value."""
 
     __slots__ = ("boot", "end_ms", "entry", "message", "peer")
 

@@ -16,7 +16,7 @@ still store its value if it finishes first. In every case, a loaded value is sto
 has not been written since the lease was granted. A value loaded before a delete can therefore never
 reappear after it.
 
-The requester's side is in load_requests.py.
+The requester's side is in load_requests.py. A request can also just wait for a write (watches.py).
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from dss.core.mesi.agent import RETRY_AFTER_MS
 from dss.core.mesi.deadlines import Deadlines
 from dss.core.mesi.entries import DedupWindow, Entry, LoadLease, Waiter
 from dss.core.mesi.messages import GetLoadLease, LoadLeaseReply
+from dss.core.mesi.watches import WatchTable
 
 OVERDUE_MS = 600_000
 """How long a client may still store its loaded value after its load lease has timed out. It equals
@@ -66,6 +67,9 @@ class LoadLeaseTable:
         """True if this table no longer grants load leases."""
         self.waiting = 0
         """The number of requests that wait for a lease, across all keys."""
+        self.watches = WatchTable(
+            lambda watch: self.reply(watch.peer, watch.boot, watch.message, reread=True)
+        )
         self._epoch = epoch
         self._boot = boot
         self._next_number = next_number
@@ -100,6 +104,8 @@ class LoadLeaseTable:
         lease = entry.load_lease
         if self.closed:
             self.reply(peer, boot, message, reread=True, backoff_ms=RETRY_AFTER_MS)
+        elif not message.load_ms:
+            self.watches.add(Waiter(entry, peer, boot, message, now_ms + message.park_ms))
         elif lease is None or lease.overdue:
             if lease is not None:
                 self._end(lease)
@@ -124,8 +130,10 @@ class LoadLeaseTable:
     def on_write(self, entry: Entry) -> None:
         """Revoke any client's right to load the key's value, because a write or delete has begun.
 
-        The clients that were waiting for that load are told to read the key again.
+        The clients that were waiting for that load, or for a write, are told to read the key again.
         """
+        if self.watches.count:
+            self.watches.on_write(entry.key)
         lease = entry.load_lease
         if lease is not None:
             self._end(lease)
@@ -169,11 +177,13 @@ class LoadLeaseTable:
 
     def revoke_all(self) -> None:
         """Revoke all clients' rights to load values, as another node may have written the keys."""
+        self.watches.fire_all()
         for lease in list(self._open):
             self.on_write(lease.entry)
             self._forget(lease.entry)
 
     def on_tick(self, now_ms: int) -> None:
+        self.watches.on_tick(now_ms)
         for item in self._deadlines.due(now_ms):
             lease = item.entry.load_lease
             if type(item) is Waiter:
@@ -188,7 +198,7 @@ class LoadLeaseTable:
                 self._deadlines.add(lease, lease.end_ms)
 
     def next_deadline_ms(self) -> int:
-        return self._deadlines.next_ms()
+        return min(self._deadlines.next_ms(), self.watches.next_deadline_ms())
 
     def reply(
         self,

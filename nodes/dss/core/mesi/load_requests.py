@@ -9,11 +9,14 @@ loaded value.
 
 If the home cannot grant a lease, the client still gets the result of the read. The client can then
 load the value from its source, but does not store it in the cache.
+
+A watch (watches.py) is the same request without the read and without a lease.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -27,6 +30,7 @@ from dss.core.mesi.effects import (
     Receive,
     ReleaseLoadLease,
     Send,
+    Watch,
 )
 from dss.core.mesi.messages import EndLoadLease, GetLoadLease, LoadLeaseReply, describe_key
 
@@ -64,6 +68,14 @@ class LeaseRequest:
         self.end_ms = end_ms
 
 
+class PendingWatch(NamedTuple):
+    """A watch that was sent to `node`, and that ends at `end_ms` if no reply arrives."""
+
+    op: Watch
+    node: str
+    end_ms: int
+
+
 class LoadRequester:
     """Executes clients' requests to read a key, or else get the exclusive right to load its value.
 
@@ -78,6 +90,9 @@ class LoadRequester:
         self._agent = agent
         self._home_of = home_of
         self._pending: dict[int, LeaseRequest] = {}
+        self._watches: dict[int, PendingWatch] = {}
+        self.moves_seen = 0
+        """The value of `Routes.moves` at the last call of `on_keys_moved`."""
         self._next_request = 1
         self._deadlines: Deadlines[int] = Deadlines()
         self._backoffs: Deadlines[LoadOperation] = Deadlines()
@@ -100,6 +115,16 @@ class LoadRequester:
             return
         self._request_lease(load, result, now_ms)
 
+    def on_watch(self, op: Watch, now_ms: int) -> None:
+        node = self._node_of(op.key)
+        if not self._agent.routes.has_level_4(node):
+            self._agent.emit(CacheResult(op.ref, 204))
+            return
+        request = self._send_request(node, op.key, op.version, 0, op.wait_ms)
+        end_ms = now_ms + op.wait_ms + limits.CACHE_REQUEST_MS
+        self._watches[request] = PendingWatch(op, node, end_ms)
+        self._deadlines.add(request, end_ms)
+
     def on_release(self, event: ReleaseLoadLease) -> None:
         self._agent.on_loading(event.key, 0)
         node = self._node_of(event.key)
@@ -118,6 +143,9 @@ class LoadRequester:
         if message.epoch != agent.epoch or message.boot != agent.boot:
             return
         if message.home_boot != agent.routes.boots.get(event.peer):
+            return
+        if message.request in self._watches:
+            self._end_watch(message.request)
             return
         pending = self._pending.pop(message.request, None)
         if pending is None:
@@ -141,11 +169,24 @@ class LoadRequester:
             if pending.node == node and pending.load is not None:
                 load, pending.load = pending.load, None
                 self._reread(load, 0, now_ms)
+        for request, watch in list(self._watches.items()):
+            if watch.node == node:
+                self._end_watch(request)
+
+    def on_keys_moved(self) -> None:
+        """End the watches at nodes that no longer serve their keys. Such a node may be frozen."""
+        self.moves_seen = self._agent.routes.moves
+        for request, watch in list(self._watches.items()):
+            if watch.node != self._node_of(watch.op.key):
+                self._end_watch(request)
 
     def on_tick(self, now_ms: int) -> None:
         for load in self._backoffs.due(now_ms):
             self._read(load, now_ms)
         for request in self._deadlines.due(now_ms):
+            if request in self._watches:
+                self._end_watch(request)
+                continue
             pending = self._pending[request]
             timed_out, pending.load = pending.load, None
             if timed_out is None:
@@ -191,24 +232,35 @@ class LoadRequester:
         if len(self._pending) >= limits.CACHE_PENDING_MAX:
             self._respond(load, 0, "this node has too many pending cache requests", now_ms)
             return
-        request = self._next_request
-        self._next_request += 1
         park_ms = max(0, min(load.until_ms - now_ms, limits.CACHE_REQUEST_MS))
+        version = read_result.version if read_result.status == 200 else 0
+        request = self._send_request(node, key, version, load.op.load_ms, park_ms)
         pending = LeaseRequest(load, node, now_ms + park_ms + limits.CACHE_REQUEST_MS)
         self._pending[request] = pending
         self._deadlines.add(request, pending.end_ms)
+
+    def _send_request(self, node: str, key: str, version: int, load_ms: int, park_ms: int) -> int:
+        """Send a GetLoadLease, and return its request id."""
+        request = self._next_request
+        self._next_request += 1
         message = GetLoadLease(
             key,
             self._agent.epoch,
             self._agent.routes.boots[node],
             request,
-            next(iter(self._pending)),
+            min(next(iter(self._pending), request), next(iter(self._watches), request)),
             limits.CACHE_REQUEST_MS,
-            read_result.version if read_result.status == 200 else 0,
-            load.op.load_ms,
+            version,
+            load_ms,
             park_ms,
         )
         self._agent.emit(Send(node, message))
+        return request
+
+    def _end_watch(self, request: int) -> None:
+        watch = self._watches.pop(request)
+        self._deadlines.remove(request, watch.end_ms)
+        self._agent.emit(CacheResult(watch.op.ref, 204))
 
     def _respond(self, load: LoadOperation, claim: int, reason: str, now_ms: int) -> None:
         """Send the client the result of its read, and tell it whether it may load the value.

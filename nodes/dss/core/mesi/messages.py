@@ -397,7 +397,8 @@ class GetLoadLease(msgspec.Struct, frozen=True, array_like=True, tag=30, gc=Fals
 
     Attributes:
         version: the version that the requester read, or 0 if the key was missing.
-        load_ms: the duration of the lease.
+        load_ms: the duration of the lease. 0 makes the request a watch (watches.py), which needs
+            feature level 4.
         park_ms: how long the request may wait at the key's home node while another client loads a
             missing value.
     """

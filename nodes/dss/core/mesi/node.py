@@ -37,6 +37,7 @@ from dss.core.mesi.effects import (
     SlotsTakenOver,
     SlotTakeoverFailed,
     Tick,
+    Watch,
     Write,
 )
 from dss.core.mesi.handover import Handover
@@ -175,6 +176,9 @@ class CacheNode:
                 self.handover.advance(now_ms)
                 self._collect(effects, now_ms)
                 self._handover_idle = self.handover.is_idle
+        if self.loads.moves_seen != self.agent.routes.moves:
+            self.loads.on_keys_moved()
+            self._collect(effects, now_ms)
         if self.near.busy:
             effects += self.near.take_effects()
         return effects
@@ -241,6 +245,8 @@ class CacheNode:
                 self.agent.expire_own_copies()
         elif kind is ReadOrLoad:
             self.loads.on_read_or_load(event, now_ms)
+        elif kind is Watch:
+            self.loads.on_watch(event, now_ms)
         elif kind is ReleaseLoadLease:
             self.loads.on_release(event)
         elif kind is Tick:

@@ -24,6 +24,9 @@ class Routes:
         self._discovery_until_ms = discovery_until_ms
         self._level_3_nodes: dict[str, None] = {me: None}
         """The nodes whose release supports failover and load leases (feature level 3 or above)."""
+        self._level_4_nodes: dict[str, None] = {me: None}
+        self.moves = 0
+        """A counter that rises whenever a node's keys may have moved to another node."""
         self._successors: dict[str, str] = {}
         """Maps each node that is down to the node that has taken over its keys."""
         self._serving: dict[str, str] = {}
@@ -60,6 +63,9 @@ class Routes:
         """
         return node not in self._level_3_nodes
 
+    def has_level_4(self, node: str) -> bool:
+        return node in self._level_4_nodes
+
     def has_left(self, home: str) -> bool:
         return self._left.get(home) == self.boots.get(home, "")
 
@@ -70,6 +76,10 @@ class Routes:
             self._level_3_nodes[event.peer] = None
         else:
             self._level_3_nodes.pop(event.peer, None)
+        if event.has_level_4:
+            self._level_4_nodes[event.peer] = None
+        else:
+            self._level_4_nodes.pop(event.peer, None)
 
     def on_lost(self, node: str) -> None:
         """Mark `node` unreachable. If it was serving keys for other nodes, forget those routes."""
@@ -96,6 +106,7 @@ class Routes:
         if not self.may_fail_over(home, home_boot):
             return False
         self._successors[home] = node
+        self.moves += 1
         return True
 
     def on_serving(self, home: str) -> None:
@@ -103,6 +114,7 @@ class Routes:
             return  # stale: this process sent Serving before it left
         self._serving[home] = self.boots[home]
         self._successors.pop(home, None)
+        self.moves += 1
 
     def on_refused(self, home: str, node: str) -> bool:
         """Handle a refusal by `node` to serve a key of `home`.
@@ -112,4 +124,5 @@ class Routes:
         back = self.reachable.get(home) and not self.has_left(home)
         if back and node != home and self._successors.get(home) == node:
             del self._successors[home]
+            self.moves += 1
         return self.node_of(home) != node

@@ -14,7 +14,7 @@ A failed read or write of the key itself is reported in the result's status, not
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Final, Protocol
 
@@ -63,6 +63,22 @@ async def finish_reads(service: CacheService, reads: Sequence[PendingRead]) -> l
     """Wait for several reads. A value with an invalidated tag is reported as missing."""
     results = [read if isinstance(read, CacheResult) else await read for read in reads]
     return await tags.verify_many(service, results)
+
+
+async def wait(service: CacheService, versions: Mapping[str, int], wait_ms: int) -> list[str]:
+    """Wait until a key has a value whose version is not the given one, and return such keys."""
+    return await service.waits.wait(versions, wait_ms, partial(_check_or_watch, service))
+
+
+async def _check_or_watch(service: CacheService, key: str, version: int) -> bool:
+    """Return True if the key has a value with another version. Otherwise wait for a write."""
+    stored = service.read_local(key) or await service.read(key)
+    visible = await tags.verify(service, stored)
+    if visible.status == 200 and visible.version != version:
+        return True
+    if visible.status in (200, 404):
+        await service.watch(key, stored.version if stored.status == 200 else 0)
+    return False
 
 
 def put(

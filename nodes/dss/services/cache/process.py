@@ -21,7 +21,7 @@ import msgspec
 
 from dss.base import limits
 from dss.base.clock import boottime_ms
-from dss.base.levels import CACHE_HAND_OVER_LEVEL
+from dss.base.levels import CACHE_HAND_OVER_LEVEL, CACHE_WATCH_LEVEL
 from dss.core.mesi.effects import (
     FOREVER_MS,
     CacheResult,
@@ -44,6 +44,7 @@ from dss.memory.ports import Memory
 from dss.services.cache.agreement import POLL_INTERVAL_S, PeerListAgreement, make_peer_list
 from dss.services.cache.backing_store import SLOT_REFRESH_INTERVAL_S, BackingStoreDriver
 from dss.services.cache.near import NearStreams
+from dss.services.cache.waits import KeyWaits
 from dss.topology.nodes import NodeConfig
 from dss.transport.ports import CacheList, Peer, Transport
 
@@ -123,6 +124,7 @@ class CacheProcess:
             self._schedule,
             clock_ms,
         )
+        self.waits = KeyWaits()
         self._inbox: list[Event] = []
         self._scheduled = False
         self._pending: dict[int, asyncio.Future[CacheResult]] = {}
@@ -222,6 +224,7 @@ class CacheProcess:
         """
         await self._cancel_background_tasks()
         await self._hand_over_keys()
+        await self.waits.close()
 
     async def _hand_over_keys(self) -> None:
         if self._stopped or self._failure or not self._agreement.started:
@@ -262,6 +265,7 @@ class CacheProcess:
     async def stop(self) -> None:
         """Stop serving, fail all open requests with 504, and close the backing store."""
         self._stopped = True
+        await self.waits.close()
         await self._cancel_background_tasks()
         await self._store_driver.stop()
         if self._timer is not None:
@@ -427,7 +431,11 @@ class CacheProcess:
         else:
             self._older_nodes.pop(node_id, None)
         level = min(peer.feature_level, self._level)
-        self._enqueue(LinkUp(node_id, peer.boot_id, level >= CACHE_HAND_OVER_LEVEL))
+        self._enqueue(
+            LinkUp(
+                node_id, peer.boot_id, level >= CACHE_HAND_OVER_LEVEL, level >= CACHE_WATCH_LEVEL
+            )
+        )
 
     # --- the cycle --------------------------------------------------------------------------
 

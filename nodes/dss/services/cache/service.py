@@ -23,6 +23,7 @@ from dss.core.mesi.effects import (
     Read,
     ReadOrLoad,
     ReleaseLoadLease,
+    Watch,
     Write,
 )
 from dss.core.mesi.lines import Line
@@ -141,6 +142,16 @@ class CacheService(CacheProcess):
         ref, future = self._new_request()
         if ref:
             self._enqueue(ReadOrLoad(ref, key, load_ms, wait_ms, stale_ms))
+        return future
+
+    def watch(self, key: str, version: int) -> asyncio.Future[CacheResult]:
+        """Wait until `key` may no longer have `version`, which is 0 for a missing key.
+
+        The wait can also end without a change, so the caller must read the key again.
+        """
+        ref, future = self._new_request()
+        if ref:
+            self._enqueue(Watch(ref, key, version, limits.CACHE_WATCH_MS))
         return future
 
     def write(

@@ -38,6 +38,7 @@ COLON_ROUTES: Final = {
     "/v1/cache:stats": "cache",
     "/v1/cache:touch": "cache",
     "/v1/cache:value": "cache",
+    "/v1/cache:wait": "cache",
 }
 """Maps each API route that contains a colon to the node role that serves it.
 

@@ -251,8 +251,8 @@ class SimNode:
 
     def connect(self, other: SimNode) -> None:
         both = self.supports_failover and other.supports_failover
-        other.feed(fx.LinkUp(self.name, self.boot, both))
-        self.feed(fx.LinkUp(other.name, other.boot, both))
+        other.feed(fx.LinkUp(self.name, self.boot, both, both))
+        self.feed(fx.LinkUp(other.name, other.boot, both, both))
 
     def leave(self, away: int) -> None:
         """Shut down gracefully, and restart `away` ms after exiting.

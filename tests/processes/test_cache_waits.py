@@ -1,0 +1,60 @@
+"""Waiting for cache keys while nodes fail, and on nodes of the released version."""
+
+from __future__ import annotations
+
+import signal
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from cache_nodes import CacheNodes
+from cluster_process import request
+
+from dss.client import sync
+from dss.core.ring.ring import Ring
+
+pytestmark = pytest.mark.slow
+
+
+def key_per_node(caches, prefix):
+    ring = Ring(caches.names("cache"))
+    return list({ring.home(f"{prefix}/{n}"): f"{prefix}/{n}" for n in range(100)}.values())
+
+
+def misses(caches):
+    urls = (f"{caches.url(name)}/v1/cache:stats" for name in caches.running())
+    return sum(request("GET", url).body["misses"] for url in urls)
+
+
+def wait_across(caches, prefix, event):
+    """Start to wait for a key on each node, call `event`, write the keys, and check the results."""
+    keys, before = key_per_node(caches, prefix), misses(caches)
+    with ThreadPoolExecutor() as pool, sync.connect(caches.urls("cache")) as client:
+        waiting = [pool.submit(client.cache.wait_for, key, wait=120) for key in keys]
+        caches.until(lambda: misses(caches) >= before + len(keys), "the keys have been read")
+        event()
+        with sync.connect(caches.url("cache-3")) as writer:
+            writer.cache.set_many({key: key for key in keys})
+        assert [each.result(timeout=60).value for each in waiting] == keys
+
+
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
+@pytest.mark.parametrize("name", ["cache-1", "cache-2"])
+def test_node_stops__the_wait_continues(caches, name, number):
+    def stop():
+        caches.send([name], number)
+        caches.wait_for_exit(name)
+        caches.until(lambda: caches.failed_over_nodes(*caches.running()), "its keys fail over")
+
+    wait_across(caches, "stop", stop)
+
+
+@pytest.mark.parametrize("old", [["cache-2"], ["cache-1", "cache-2", "cache-3"]])
+def test_released_nodes__are_polled(released, tmp_path, old):
+    caches = CacheNodes(tmp_path / "data", 3)
+    for name in old:
+        caches.env_of(name)["PYTHONPATH"] = str(released)
+    try:
+        caches.start()
+        wait_across(caches, "old", lambda: None)
+    finally:
+        caches.stop()
