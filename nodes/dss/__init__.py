@@ -22,8 +22,12 @@ transport | storage | memory > topology > observe > core > base. import-linter e
 * `django.py`: a Django cache backend
 * `dramatiq.py`: a Dramatiq broker
 * `otel.py`: OpenTelemetry tracing for the SDK
+* `testing/`: a test cluster and a pytest plugin for applications
 * `guards/`: fencing token checks for the resources that locks protect
 * `remediation/`: diagnosis and repair of split votes
+
+PYTEST_DONT_REWRITE: without this marker, pytest warns if a program imports DSS before it starts
+pytest, because DSS contains a plugin.
 """
 
 __version__ = "0.1.0"

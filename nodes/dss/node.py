@@ -118,6 +118,7 @@ class Node:
     def __init__(self, config: NodeConfig) -> None:
         self.config = config
         self.registry = Registry()
+        self._started = False
         self._stop = asyncio.Event()
         self._failure = ""
         self._ending = web_app.ShutdownFlag()
@@ -150,6 +151,7 @@ class Node:
         try:
             async with contextlib.AsyncExitStack() as stack:
                 await self._start(stack, data_dir)
+                self._started = True
                 log.info(
                     "%s node %s listens on %s:%d (peers on %d), data in %s",
                     config.role,
@@ -387,6 +389,13 @@ class Node:
             if reason is not None:
                 return reason
         return None
+
+    def has_all_features(self) -> bool:
+        """Return True if the node is ready, and its Raft groups have its newest feature level."""
+        if not self._started or self.readiness() is not None:
+            return False
+        groups = () if self._host is None else self._host.engine.groups.values()
+        return all(group.level >= self.config.feature_level_max for group in groups)
 
     # --- roles --------------------------------------------------------------------------
 

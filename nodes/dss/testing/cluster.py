@@ -1,0 +1,164 @@
+"""`Cluster`: a real cluster for tests, in a child process on free ports."""
+
+from __future__ import annotations
+
+import json
+import os
+import selectors
+import shutil
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, closing
+from http.client import HTTPConnection, HTTPException
+from pathlib import Path
+from typing import Any, Final
+from urllib.parse import quote, urlsplit
+
+from dss.base.errors import Invalid, Unavailable
+
+TIMEOUT_S: Final = 120.0
+"""The timeout for the start and for each request. It is long because CI machines can stall."""
+_START_ATTEMPTS: Final = 3
+"""Another process can take a free port before a node has bound it, so a failed start is retried."""
+_LOG_TAIL_CHARS: Final = 2_000
+_LOCK, _QUEUE, _CACHE = range(3)
+
+
+class Cluster:
+    """One lock node, one queue node and one cache node on 127.0.0.1, with temporary data.
+
+    While the cluster runs, DSS_ENDPOINTS names it, so `connect()` needs no arguments. DSS_TOKEN and
+    DSS_CA_FILE are unset meanwhile. The nodes exit when this process ends, even if it is killed.
+
+    Attributes:
+        endpoints: the nodes' URLs as a comma-separated string, as `connect` takes them.
+
+    Example:
+        with Cluster() as cluster, connect() as client:
+            client.cache.set("price/42", 7)
+            cluster.reset()
+            assert client.cache.get("price/42") is None
+    """
+
+    def __init__(self) -> None:
+        self.endpoints = ""
+        self._cleanup = ExitStack()
+        self._log = Path()
+        self._initial_queues: dict[str, dict[str, Any]] | None = None
+
+    def __enter__(self) -> Cluster:
+        self.start()
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.stop()
+
+    def start(self) -> None:
+        """Start the nodes, and wait until they are ready. Raise Unavailable if they fail."""
+        if self.endpoints:
+            raise Invalid("this cluster is already running: call stop() first")
+        if sys.platform == "win32":
+            raise Unavailable("DSS nodes do not run on Windows: run the tests in WSL or in Docker")
+        for _ in range(_START_ATTEMPTS):
+            with ExitStack() as cleanup:
+                if endpoints := self._start_process(cleanup):
+                    self.endpoints = endpoints
+                    variables = {"DSS_ENDPOINTS": endpoints, "DSS_TOKEN": None, "DSS_CA_FILE": None}
+                    cleanup.callback(_set_variables, _set_variables(variables))
+                    self._cleanup = cleanup.pop_all()
+                    return
+                failure = self._failure("did not start")
+        raise failure
+
+    def stop(self) -> None:
+        """End the nodes, delete their data, and restore the environment variables."""
+        self.endpoints, self._initial_queues = "", None
+        self._cleanup.close()
+
+    def reset(self) -> None:
+        """Delete all queues and cached values, and release all locks. Clients stay connected.
+
+        The queues that exist at the first call are created again, empty and with the settings that
+        they had then, because applications often create their queues once at startup.
+        """
+        if not self.endpoints:
+            raise Invalid("this cluster is not running: call start() first")
+        for lock in list(self._items(_LOCK, "/v1/locks")):
+            self._request(_LOCK, "DELETE", f"/v1/locks/{quote(lock['name'], safe='')}")
+        self._reset_queues()
+        page = {"next": ""}
+        while page["next"] is not None:
+            body = {"prefix": "", "after": page["next"]}
+            page = self._request(_CACHE, "POST", "/v1/cache:delete-prefix", body)
+
+    def _reset_queues(self) -> None:
+        names = [queue["name"] for queue in self._items(_QUEUE, "/v1/queues")]
+        paths = [f"/v1/queues/{quote(name, safe='')}" for name in names]
+        if self._initial_queues is None:
+            self._initial_queues = {path: self._request(_QUEUE, "GET", path) for path in paths}
+        for path in paths:
+            self._request(_QUEUE, "DELETE", path)
+        for path in self._initial_queues:  # first create all, as one may name another
+            self._request(_QUEUE, "PUT", path, {})
+        for path, queue in self._initial_queues.items():
+            settings = {name: queue[name] for name in queue.keys() - {"name", "version"}}
+            self._request(_QUEUE, "PUT", path, settings)
+
+    def _start_process(self, cleanup: ExitStack) -> str:
+        """Start the nodes' process, and return their URLs, or "" if the process has exited."""
+        directory = Path(tempfile.mkdtemp(prefix="dss-test-"))
+        cleanup.callback(shutil.rmtree, directory, ignore_errors=True)
+        self._log = directory / "nodes.log"
+        command = [sys.executable, "-P", "-m", "dss.testing.nodes", str(directory)]
+        with self._log.open("wb") as log:
+            process = subprocess.Popen(  # noqa: S603
+                [*command, str(os.getpid())],
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.PIPE,
+                stderr=log,
+                start_new_session=True,  # Ctrl-C must leave the nodes running for the teardown
+            )
+        cleanup.enter_context(process)
+        cleanup.callback(process.kill)
+        assert process.stdout is not None
+        with selectors.DefaultSelector() as selector:
+            selector.register(process.stdout, selectors.EVENT_READ)
+            if not selector.select(TIMEOUT_S):
+                raise self._failure(f"was not ready within {TIMEOUT_S:g} s")
+        return process.stdout.readline().decode().strip()
+
+    def _failure(self, problem: str) -> Unavailable:
+        log = self._log.read_text(errors="replace")[-_LOG_TAIL_CHARS:]
+        return Unavailable(f"the test cluster {problem}. Its log ends with:\n{log}")
+
+    def _items(self, node: int, path: str) -> Iterator[dict[str, Any]]:
+        """Yield the items of all pages of a listing."""
+        page = self._request(node, "GET", path)
+        yield from page["items"]
+        while page["next"] is not None:
+            page = self._request(node, "GET", f"{path}?cursor={quote(page['next'], safe='')}")
+            yield from page["items"]
+
+    def _request(self, node: int, method: str, path: str, body: object = None) -> Any:
+        """Send a request to a node, and return its JSON response. A 404 is not an error."""
+        address = urlsplit(self.endpoints.split(",")[node]).netloc
+        data = None if body is None else json.dumps(body)
+        try:
+            with closing(HTTPConnection(address, timeout=TIMEOUT_S)) as connection:
+                connection.request(method, path, data, {"Content-Type": "application/json"})
+                response = connection.getresponse()
+                text = response.read().decode()
+        except (OSError, HTTPException) as error:
+            raise self._failure(f"did not respond to {method} {path}: {error}") from None
+        if response.status >= 400 and response.status != 404:
+            raise self._failure(f"refused {method} {path}: {text}")
+        return json.loads(text) if text else None
+
+
+def _set_variables(values: Mapping[str, str | None]) -> dict[str, str | None]:
+    """Set environment variables, or unset those that are None. Return their previous values."""
+    previous = {name: os.environ.pop(name, None) for name in values}
+    os.environ.update({name: value for name, value in values.items() if value is not None})
+    return previous
