@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from dss.base.errors import Invalid
 from dss.base.limits import BATCH_ITEMS_MAX
-from dss.client.checks import check_seconds
+from dss.client.checks import Duration, check_seconds
 from dss.client.clock import now_s
 from dss.client.queues.leases import Leases, retry_during_outage
 from dss.client.queues.messages import Message
@@ -65,7 +65,7 @@ class Consumer:
     """
 
     def __init__(
-        self, queue: Queue, prefetch: int, idle: float | None, run_in_background: RunInBackground
+        self, queue: Queue, prefetch: int, idle: Duration | None, run_in_background: RunInBackground
     ) -> None:
         self._state = _ConsumerState(queue, prefetch, idle, run_in_background)
         self._loop: Callable[[], _Iterator | None] = lambda: None
@@ -133,7 +133,7 @@ class _ConsumerState:
     """A Consumer's state, kept separate so that the Consumer itself can be garbage-collected."""
 
     def __init__(
-        self, queue: Queue, prefetch: int, idle: float | None, run_in_background: RunInBackground
+        self, queue: Queue, prefetch: int, idle: Duration | None, run_in_background: RunInBackground
     ) -> None:
         self._queue = queue
         self._run_in_background = run_in_background

@@ -16,7 +16,7 @@ import msgspec
 
 from dss.base.errors import DssError, Indeterminate, Invalid
 from dss.base.limits import VISIBILITY_MS_MAX
-from dss.client.checks import check_seconds
+from dss.client.checks import Duration, check_seconds, seconds_of
 from dss.client.clock import clock_s
 from dss.client.errors import RETRYABLE, Closed
 from dss.client.queues.batches import Result
@@ -52,10 +52,11 @@ T = TypeVar("T")
 _log = logging.getLogger("dss.client")
 
 
-def lease_seconds(lease: float | None) -> float:
+def lease_seconds(lease: Duration | None) -> float:
     """Validate the `lease` option and return it in seconds. None selects the default, LEASE_S."""
     if lease is None:
         return LEASE_S
+    lease = seconds_of("lease", lease)
     if not 1_000 * LEASE_S_MIN <= check_seconds("lease", lease) <= VISIBILITY_MS_MAX:
         raise Invalid(f"lease is {LEASE_S_MIN:g} to {VISIBILITY_MS_MAX // 1_000} s, not {lease:g}")
     return lease
@@ -149,7 +150,7 @@ class Leases:
             self.release(*rest), *[self._settled(*each) for each in late], *self._releasing
         )
 
-    async def receive(self, max: int, wait: float | None) -> list[Message]:
+    async def receive(self, max: int, wait: Duration | None) -> list[Message]:
         """Receive messages and keep them leased. If `wait` is None, retry while nodes are down."""
         call = partial(self.queue.receive, max, wait=wait, visibility=self.seconds)
         stalls = self._stalls

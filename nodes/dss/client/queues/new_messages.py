@@ -10,7 +10,7 @@ import msgspec
 
 from dss.base.errors import Invalid
 from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX
-from dss.client.checks import check_seconds
+from dss.client.checks import Duration, check_seconds
 from dss.client.json_text import json_text
 
 _BYTES: Final = (bytes, bytearray, memoryview)
@@ -34,11 +34,11 @@ class NewMessage(_Body, frozen=True, kw_only=True):
 
     key: str | None = None
     """The ordering key. Messages with the same key go to the same partition, in FIFO order."""
-    delay: float = 0.0
+    delay: Duration = 0.0
     """Seconds before the message can be received."""
     at: datetime | float | None = None
     """The earliest delivery time, as a datetime or Unix seconds, instead of `delay`."""
-    ttl: float | None = None
+    ttl: Duration | None = None
     """Seconds after which the message expires if it has not been delivered."""
     priority: int = 0
     """From 0 to 9. Messages with a higher priority are delivered first."""
@@ -61,9 +61,9 @@ _NOT_JSON: Final = (*_BYTES, NewMessage)
 def message_arguments(
     body: Any,
     key: str | None = None,
-    delay: float = 0.0,
+    delay: Duration = 0.0,
     at: datetime | float | None = None,
-    ttl: float | None = None,
+    ttl: Duration | None = None,
     priority: int = 0,
     dedup_id: str | None = None,
     headers: dict[str, str] | None = None,

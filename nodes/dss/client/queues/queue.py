@@ -1,6 +1,6 @@
 """`client.queue(name)`: sends, receives and acknowledges messages, and administers the queue.
 
-Durations are seconds in this API, and milliseconds on the wire.
+Durations are seconds or timedeltas in this API, and milliseconds on the wire.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from dss.base.errors import DssError, NotFound
 from dss.base.limits import REASON_CHARS_MAX, VISIBILITY_MS_DEFAULT, WAIT_MS_MAX
-from dss.client.checks import check_seconds, check_wait
+from dss.client.checks import Duration, check_seconds, check_wait
 from dss.client.clock import clock_s
 from dss.client.queues.batches import Result, checked, in_order, one_batch, slices
 from dss.client.queues.consumer import Consumer
@@ -70,9 +70,9 @@ class Queue:
         body: Any,
         *,
         key: str | None = None,
-        delay: float = 0.0,
+        delay: Duration = 0.0,
         at: datetime | float | None = None,
-        ttl: float | None = None,
+        ttl: Duration | None = None,
         priority: int = 0,
         dedup_id: str | None = None,
         headers: dict[str, str] | None = None,
@@ -126,7 +126,7 @@ class Queue:
     # --- receiving and settling -----------------------------------------------------------
 
     async def receive(
-        self, max: int = 1, *, wait: float | None = 0.0, visibility: float | None = None
+        self, max: int = 1, *, wait: Duration | None = 0.0, visibility: Duration | None = None
     ) -> list[Message]:
         """Receive up to `max` messages. Wait up to `wait` seconds for the first; None is no limit.
 
@@ -167,7 +167,7 @@ class Queue:
         return await self._settle("ack", messages, check)
 
     async def nack(
-        self, *messages: Message | str, delay: float = 0.0, reason: str = "", check: bool = True
+        self, *messages: Message | str, delay: Duration = 0.0, reason: str = "", check: bool = True
     ) -> list[Result]:
         """Report a failed attempt, so that the messages are redelivered after `delay` seconds.
 
@@ -204,7 +204,7 @@ class Queue:
             return await self._settle("nack", messages, check)
 
     async def extend(
-        self, *messages: Message | str, visibility: float = LEASE_S, check: bool = True
+        self, *messages: Message | str, visibility: Duration = LEASE_S, check: bool = True
     ) -> list[Result]:
         """Make the messages' leases end `visibility` seconds from now, which may shorten them."""
         visibility_ms = check_seconds("visibility", visibility)
@@ -231,7 +231,7 @@ class Queue:
             results = await in_order(self._call, op, field, items, slices(args), **more)
         return checked(results, check)
 
-    def consume(self, prefetch: int = 32, *, idle: float | None = None) -> Consumer:
+    def consume(self, prefetch: int = 32, *, idle: Duration | None = None) -> Consumer:
         """Return a consumer for `async for`, which acks each message after the loop body has run.
 
         The consumer extends each message's lease until then.

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator
 from datetime import datetime
 from typing import Any
 
+from dss.client.checks import Duration
 from dss.client.queues import queue as queues
 from dss.client.queues.batches import Result
 from dss.client.queues.messages import DeadLetter, Message, PeekedMessage
@@ -33,16 +34,16 @@ class Queue(Wrapper[queues.Queue]):
         body: Any,
         *,
         key: str | None = None,
-        delay: float = 0.0,
+        delay: Duration = 0.0,
         at: datetime | float | None = None,
-        ttl: float | None = None,
+        ttl: Duration | None = None,
         priority: int = 0,
         dedup_id: str | None = None,
         headers: dict[str, str] | None = None,
         **more: Any,
     ) -> str:
         """Send one message, and return its id once a quorum of replicas has it on disk."""
-        return self._loop.run(
+        return self._loop.run_direct(
             self._inner.send(
                 body, key=key, delay=delay, at=at, ttl=ttl, priority=priority, dedup_id=dedup_id,
                 headers=headers, **more,
@@ -60,14 +61,14 @@ class Queue(Wrapper[queues.Queue]):
         return self._loop.run(self._inner.withdraw(*ids, check=check))
 
     def receive(
-        self, max: int = 1, *, wait: float | None = 0.0, visibility: float | None = None
+        self, max: int = 1, *, wait: Duration | None = 0.0, visibility: Duration | None = None
     ) -> list[Message]:
         """Receive up to `max` messages, waiting up to `wait` seconds. Ctrl-C loses no message."""
         queue = self._inner
         receive = queue.receive(max, wait=wait, visibility=visibility)
         return self._loop.run(receive, undo=lambda messages: queue.release(*messages))
 
-    def consume(self, prefetch: int = 32, *, idle: float | None = None) -> Consumer:
+    def consume(self, prefetch: int = 32, *, idle: Duration | None = None) -> Consumer:
         """Return a consumer for a `for` loop, which acks each message after the loop body has run.
 
         The consumer extends each message's lease until then.
@@ -79,7 +80,7 @@ class Queue(Wrapper[queues.Queue]):
         return self._loop.run(self._inner.ack(*messages, check=check))
 
     def nack(
-        self, *messages: Message | str, delay: float = 0.0, reason: str = "", check: bool = True
+        self, *messages: Message | str, delay: Duration = 0.0, reason: str = "", check: bool = True
     ) -> list[Result]:
         """Report a failed attempt. Messages with attempts left are redelivered after `delay`."""
         reason = str(reason or "")  # an exception's `__str__` is the caller's code
@@ -96,7 +97,7 @@ class Queue(Wrapper[queues.Queue]):
         return self._loop.run(self._inner.release(*messages, check=check))
 
     def extend(
-        self, *messages: Message | str, visibility: float = LEASE_S, check: bool = True
+        self, *messages: Message | str, visibility: Duration = LEASE_S, check: bool = True
     ) -> list[Result]:
         """Make the messages' leases end `visibility` seconds from now, which may shorten them."""
         return self._loop.run(self._inner.extend(*messages, visibility=visibility, check=check))

@@ -118,6 +118,21 @@ def test_dedup_id__duplicate_is_not_enqueued() -> None:
     with_queue(scenario, dedup_window=60)
 
 
+def test_durations__may_be_timedeltas() -> None:
+    async def scenario(queue: Queue) -> None:
+        hour, none = timedelta(hours=1), timedelta(0)
+        assert (await queue.settings())["visibility_ms"] == 7_200_000
+        await queue.send_many([NewMessage("later", delay=hour, ttl=2 * hour)])
+        await queue.send("now", delay=none, ttl=hour)
+        (message,) = await queue.receive(10, wait=hour, visibility=hour)
+        await queue.extend(message, visibility=hour)
+        await queue.nack(message, delay=hour)
+        assert [one async for one in queue.consume(idle=none)] == []
+        assert [round(one.due / 3_600) for one in await queue.peek()] == [1, 1]
+
+    with_queue(scenario, visibility=timedelta(hours=2))
+
+
 def test_priority_ttl_and_withdraw() -> None:
     async def scenario(queue: Queue) -> None:
         plain = await queue.send("plain", key="k")
