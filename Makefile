@@ -13,10 +13,10 @@ OPERATOR_IMAGE ?= dss-operator:0.1.0
 # The tests start hundreds of Python processes. Without cached bytecode, each compiles DSS again.
 PYTEST := env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -m pytest
 PARALLEL := -n $(JOBS) --dist loadgroup
-OWN_TARGET := sim or fuzz or faults or compose or kube or ui or lowest
+OWN_TARGET := sim or fuzz or faults or compose or kube or ui or lowest or celery_suites
 
 .DEFAULT_GOAL := help
-.PHONY: help up install test test-slow test-lowest test-all lint generate docs lock-files images sbom sim sim-long zoo fuzz faults bench bench-locks bench-queues bench-cache e2e-ui e2e-compose e2e-kube e2e-kube-full clean
+.PHONY: help up install test test-slow test-lowest test-celery test-all lint generate docs lock-files images sbom sim sim-long zoo fuzz faults bench bench-locks bench-queues bench-cache e2e-ui e2e-compose e2e-kube e2e-kube-full clean
 
 help:
 	@echo "make up            start a cluster on this machine: 3 lock, 3 queue, 2 cache nodes"
@@ -26,6 +26,7 @@ help:
 	@echo "                   (a subset, in one process: make test ARGS=tests/unit/core JOBS=0)"
 	@echo "make test-slow     the tests marked slow: more seeds, restarts, backups, split votes"
 	@echo "make test-lowest   a cluster, the SDK and the CLI with the oldest dependencies allowed"
+	@echo "make test-celery   the integration tests of Celery and kombu, on DSS; needs redis-server"
 	@echo "make test-all      test, test-slow, test-lowest, sim, faults and fuzz"
 	@echo "make lint          ruff, mypy, import contracts, and a check for stale generated files"
 	@echo "make generate      regenerate the Compose files, manifests, Helm chart and reference pages"
@@ -66,6 +67,10 @@ test-slow: $(VENV)/.installed-dev
 # Installs into a temporary environment, so it needs the package index.
 test-lowest: $(VENV)/.installed-dev
 	$(PYTEST) -m lowest -s tests/processes/test_lowest_versions.py $(ARGS)
+
+# Downloads the source packages of Celery and kombu, so it needs the package index.
+test-celery: $(VENV)/.installed-dev
+	$(PYTEST) -m celery_suites -s tests/processes/test_celery_suites.py $(ARGS)
 
 # The suites run one after another, because the fault tests measure time. All of them run,
 # even if one fails.

@@ -19,6 +19,7 @@ transport | storage | memory > topology > observe > core > base. import-linter e
 * `core/`: the pure state machines
 * `base/`: limits, errors, ids and other shared definitions
 * `client/`: the Python SDK
+* `celery.py`: Celery's broker, result backend and beat scheduler
 * `django.py`: a Django cache backend
 * `dramatiq.py`: a Dramatiq broker
 * `otel.py`: OpenTelemetry tracing for the SDK

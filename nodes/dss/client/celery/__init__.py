@@ -1,0 +1,13 @@
+"""Celery's broker transport, result backend and beat scheduler, which `dss.celery` exports.
+
+* `settings.py`: URLs, tokens and TLS, and the client that all three share.
+* `transport.py`, `channel.py`: the interfaces that kombu calls.
+* `envelope.py`: a kombu message as a DSS message.
+* `outbox.py`, `bindings.py`: publishing, and exchanges on top of queues and the cache.
+* `inbox.py`: receiving within the prefetch limit, leases and acknowledgements.
+* `revocations.py`: revoked task ids in the cache.
+* `backend.py`, `chords.py`: results and chords in the cache.
+* `beat.py`: the scheduler, with a leader election.
+
+Importing these modules needs Celery.
+"""

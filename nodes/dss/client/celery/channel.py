@@ -1,0 +1,261 @@
+"""A kombu channel: the AMQP operations that kombu's producers, consumers and queues call."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from functools import partial
+from itertools import count
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+from uuid import uuid4
+
+import kombu
+from amqp.protocol import queue_declare_ok_t
+from celery.worker import state as worker_state
+from kombu.exceptions import ChannelError
+from kombu.transport import base
+
+from dss.base.errors import DssError, NotFound
+from dss.base.limits import QUEUE_EXPIRES_MS_MIN
+from dss.client.celery.bindings import Binding
+from dss.client.celery.envelope import Envelope, encode, message_ttl
+from dss.client.celery.inbox import Delivery, Outcome, Subscription, Window
+from dss.client.celery.outbox import Declaration
+from dss.client.celery.revocations import revoked_by
+
+if TYPE_CHECKING:
+    from dss.client.celery.transport import Connection
+
+EXCHANGE_TYPES: Final = frozenset(("direct", "topic", "fanout"))
+SETTLE_S: Final = 2.0
+"""How long an operation waits for earlier acknowledgements, which are sent in the background."""
+
+T = TypeVar("T")
+
+
+class Channel(base.StdChannel):  # type: ignore[misc]
+    """A channel of a connection. The method and argument names are those of py-amqp."""
+
+    def __init__(self, connection: Connection) -> None:
+        self.connection: Connection | None = connection
+        """None once the channel is closed, as kombu expects."""
+        self._connection = connection
+        self._inbox = connection.inbox
+        self._window = Window()
+        self._subscriptions: dict[str, Subscription] = {}
+        self._unacknowledged: dict[int, Delivery] = {}
+        self._tags = count(1)
+        connection.channels.add(self)
+
+    def _run(self, work: Callable[..., Coroutine[Any, Any, T]], *args: Any, **options: Any) -> T:
+        return self._connection.dss.run(lambda _: work(*args, **options))
+
+    def close(self) -> None:
+        """Cancel the consumers, and release the unacknowledged messages."""
+        self.connection = None
+        self._connection.channels.discard(self)
+        if self._connection.is_open:
+            with suppress(DssError):
+                for consumer_tag in list(self._subscriptions):
+                    self.basic_cancel(consumer_tag)
+            self.basic_recover()
+
+    # --- exchanges and queues ---------------------------------------------------------------
+
+    def exchange_declare(self, exchange: str, type: str | None = "direct", **_: Any) -> None:
+        """Record the exchange's type for `queue_bind`. An exchange consists of its bindings."""
+        if (type or "direct") not in EXCHANGE_TYPES:
+            raise ChannelError(f"DSS has direct, topic and fanout exchanges, not {type!r}")
+        self._connection.exchange_types[exchange] = type or "direct"
+
+    def exchange_delete(self, exchange: str, **_: Any) -> None:
+        """Remove all bindings of the exchange."""
+        self._run(self._connection.bindings.remove, exchange, lambda _: True)
+
+    def prepare_queue_arguments(self, arguments: dict[str, Any], **options: Any) -> Any:
+        """Merge a `kombu.Queue`'s options into its arguments."""
+        return base.to_rabbitmq_queue_arguments(arguments, **options)
+
+    def queue_declare(
+        self,
+        queue: str = "",
+        passive: bool = False,
+        exclusive: bool = False,
+        auto_delete: bool = False,
+        arguments: dict[str, Any] | None = None,
+        **_: Any,
+    ) -> Any:
+        """Create a queue, or with `passive` check that it exists. Return its name and length."""
+        queues = self._connection.queues
+        if passive:
+            try:
+                return queue_declare_ok_t(queue, self._run(queues[queue].stats)["ready"], 0)
+            except NotFound as error:
+                raise ChannelError(f"NOT_FOUND - {error}", reply_code=404) from None
+        queue = queue or f"amq.gen-{uuid4()}"
+        expires_ms, ttl_ms = map((arguments or {}).get, ("x-expires", "x-message-ttl"))
+        temporary = exclusive or auto_delete or expires_ms
+        declaration = Declaration(
+            max(expires_ms or 0, QUEUE_EXPIRES_MS_MIN) / 1_000 if temporary else None,
+            None if ttl_ms is None else message_ttl(ttl_ms / 1_000),
+            exclusive,
+        )
+        return queue_declare_ok_t(queue, self._run(queues.declare, queue, declaration), 0)
+
+    def queue_bind(self, queue: str, exchange: str, routing_key: str = "", **_: Any) -> None:
+        """Route the exchange's messages with a matching routing key to the queue."""
+        connection = self._connection
+        declared = connection.queues.declared.get(queue, Declaration())
+        binding = Binding(
+            exchange, connection.exchange_types.get(exchange, "direct"), routing_key or "", queue,
+            declared.expires_s is not None, declared.message_ttl_s,
+        )  # fmt: skip
+        self._run(connection.bindings.add, binding)
+
+    def queue_unbind(self, queue: str, exchange: str, routing_key: str = "", **_: Any) -> None:
+        """Remove a binding."""
+        self._run(
+            self._connection.bindings.remove,
+            exchange,
+            lambda one: (one.queue, one.routing_key) == (queue, routing_key or ""),
+        )
+
+    def queue_purge(self, queue: str, **_: Any) -> int:
+        """Delete the waiting messages, including delayed ones, and return their number."""
+        self._run(self._inbox.settled, SETTLE_S)
+        try:
+            return self._run(self._connection.queues[queue].purge)
+        except NotFound:
+            return 0
+
+    def queue_delete(self, queue: str, if_empty: bool = False, **_: Any) -> None:
+        """Delete a queue with its messages."""
+        with suppress(NotFound):
+            stats = self._run(self._connection.queues[queue].stats) if if_empty else {}
+            if not any(stats.get(state) for state in ("ready", "leased", "delayed")):
+                self._run(self._connection.delete_queue, queue)
+
+    def after_reply_message_received(self, queue: str) -> None:
+        """Delete the queue for the replies to a control command, or else leave it to expire."""
+        with suppress(DssError):
+            self.queue_delete(queue)
+
+    # --- publishing -------------------------------------------------------------------------
+
+    def prepare_message(
+        self,
+        body: str | bytes,
+        priority: int | None = None,
+        content_type: str | None = None,
+        content_encoding: str | None = None,
+        headers: dict[str, Any] | None = None,
+        properties: dict[str, Any] | None = None,
+    ) -> Envelope:
+        """Return a message for `basic_publish`."""
+        properties = {} if properties is None else properties
+        properties.setdefault("priority", priority or 0)
+        data = body.encode() if isinstance(body, str) else body
+        return Envelope(content_type, content_encoding, headers or {}, properties, {}, data)
+
+    def basic_publish(
+        self, message: Envelope, exchange: str = "", routing_key: str = "", **_: Any
+    ) -> None:
+        """Publish a message. Unless it is an event, return once its queues have it on disk."""
+        connection, outbox = self._connection, self._connection.outbox
+        exchange, routing_key = exchange or "", routing_key or ""
+        route = {"exchange": exchange, "routing_key": routing_key}
+        outgoing = encode(message._replace(delivery_info=route))
+        # A reply to a caller that has gone must not create a queue that nobody deletes.
+        expendable = message.is_transient and message.task_id is None
+        if not exchange:
+            create = not expendable or routing_key in connection.queues.declared
+            connection.dss._run_direct(lambda _: outbox.send(routing_key, outgoing, create=create))
+        elif expendable and connection.exchange_types.get(exchange) == "topic":
+            with suppress(RuntimeError):  # The process is exiting, and has closed its client.
+                publish = partial(outbox.publish_event, exchange, routing_key, outgoing)
+                connection.loop.call_soon_threadsafe(publish)
+        else:
+            is_command = exchange.endswith(".pidbox") and "ticket" not in message.headers
+            if is_command and (task_ids := revoked_by(message)):
+                self._run(connection.revocations.add, task_ids)
+            self._run(outbox.publish, exchange, routing_key, outgoing)
+
+    # --- consuming --------------------------------------------------------------------------
+
+    def basic_qos(
+        self, prefetch_size: int = 0, prefetch_count: int = 0, *_: Any, **__: Any
+    ) -> None:
+        """Limit the unacknowledged messages of this channel. 0 removes the limit."""
+        self._window.limit = prefetch_count or 0
+        self._inbox.schedule_flush()
+
+    def basic_consume(
+        self,
+        queue: str,
+        no_ack: bool,
+        callback: Callable[[Any], object],
+        consumer_tag: str,
+        **_: Any,
+    ) -> str:
+        """Have `drain_events` pass the queue's messages to `callback`."""
+
+        def deliver(delivery: Delivery) -> None:
+            callback(self._message(delivery))
+
+        consumer_tag = consumer_tag or uuid4().hex
+        self.basic_cancel(consumer_tag)
+        subscription = Subscription(queue, self._window, bool(no_ack), deliver)
+        self._run(self._subscribe, subscription)
+        self._subscriptions[consumer_tag] = subscription
+        return consumer_tag
+
+    async def _subscribe(self, subscription: Subscription) -> None:
+        self._inbox.subscribe(subscription)
+        self._connection.bindings.start_renewing(self._inbox.is_consumed)
+
+    def basic_cancel(self, consumer_tag: str, **_: Any) -> None:
+        """Stop a consumer. The messages that it was given stay leased until they are settled."""
+        subscription = self._subscriptions.pop(consumer_tag, None)
+        if subscription is not None and self._connection.is_open:
+            self._run(self._inbox.unsubscribe, subscription)
+
+    def basic_get(self, queue: str, no_ack: bool = False, **_: Any) -> Any:
+        """Return the queue's next message, or None."""
+        self._run(self._inbox.settled, SETTLE_S)
+        subscription = Subscription(queue, self._window, bool(no_ack), lambda _: None)
+        delivery = self._run(self._inbox.get, subscription)
+        return None if delivery is None else self._message(delivery)
+
+    def _message(self, delivery: Delivery) -> Any:
+        """Return the `kombu.Message` for a consumer, and start tracking its delivery tag."""
+        tag, envelope = next(self._tags), delivery.envelope
+        if delivery.subscription.no_ack:
+            self._inbox.settle(delivery, "ack")
+        else:
+            self._unacknowledged[tag] = delivery
+        if delivery.revoked:  # The worker then discards the task, as after the broadcast.
+            worker_state.revoked.add(envelope.task_id)
+        envelope.delivery_info["redelivered"] = delivery.message.tries > 1
+        return kombu.Message(channel=self, delivery_tag=tag, **envelope._asdict())
+
+    def basic_ack(self, delivery_tag: int, multiple: bool = False) -> None:
+        """Acknowledge a message, or with `multiple` all messages up to it."""
+        earlier = (
+            [tag for tag in list(self._unacknowledged) if tag < delivery_tag] if multiple else []
+        )
+        for tag in (*earlier, delivery_tag):
+            self._settle(tag, "ack")
+
+    def basic_reject(self, delivery_tag: int, requeue: bool = False) -> None:
+        """Make a message a dead letter, or `requeue` it, which uses up a delivery attempt."""
+        self._settle(delivery_tag, "nack" if requeue else "reject")
+
+    def basic_recover(self, requeue: bool = True) -> None:
+        """Requeue all unacknowledged messages, without using up a delivery attempt."""
+        for tag in list(self._unacknowledged):
+            self._settle(tag, "release")
+
+    def _settle(self, delivery_tag: int, outcome: Outcome) -> None:
+        delivery = self._unacknowledged.pop(delivery_tag, None)
+        if delivery is not None and self._connection.is_open:
+            self._inbox.settle(delivery, outcome)

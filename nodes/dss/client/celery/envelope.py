@@ -1,0 +1,106 @@
+"""Converts between kombu's messages and DSS messages.
+
+The DSS message's body is one line of JSON with kombu's headers and properties, followed by the
+unchanged kombu body. Unlike kombu's usual envelope, this needs no Base64, so a task's arguments can
+use almost all of the size limit.
+"""
+
+from __future__ import annotations
+
+import time
+from datetime import UTC, datetime
+from typing import Any, NamedTuple
+from uuid import uuid4
+
+from kombu.utils import json
+
+from dss.base.limits import DELAY_MS_MAX, HEADER_CHARS_MAX, MESSAGE_PRIORITY_MAX
+
+
+class Envelope(NamedTuple):
+    """A kombu message. The fields are named like the arguments of `kombu.Message`."""
+
+    content_type: str | None
+    content_encoding: str | None
+    headers: dict[str, Any]
+    properties: dict[str, Any]
+    delivery_info: dict[str, Any]
+    body: bytes
+
+    @property
+    def task_id(self) -> str | None:
+        """The id of the Celery task, or None if the message is not a task."""
+        task_id = self.headers.get("id") if "task" in self.headers else None
+        return task_id if isinstance(task_id, str) else None
+
+    @property
+    def is_transient(self) -> bool:
+        """True if the producer accepts that the message is lost."""
+        return self.properties.get("delivery_mode") == 1
+
+
+class Outgoing(NamedTuple):
+    """An encoded message with the options of `Queue.send`."""
+
+    body: bytes
+    at: float | None
+    ttl: float | None
+    priority: int
+    dedup_id: str
+    headers: dict[str, str] | None
+
+
+def encode(envelope: Envelope) -> Outgoing:
+    """Encode a message, and derive its delay, TTL, priority and deduplication id."""
+    # kombu passes the same properties when it retries a publish, so the retry keeps its id. The id
+    # is not sent along, or a consumer that republishes the message would have it dropped.
+    dedup_id = envelope.properties.setdefault("dedup_id", uuid4().hex)
+    properties = {name: value for name, value in envelope.properties.items() if name != "dedup_id"}
+    head = json.dumps(envelope._replace(properties=properties)[:-1])
+    priority = min(max(int(properties.get("priority") or 0), 0), MESSAGE_PRIORITY_MAX)
+    at = ttl = headers = None
+    if "task" in envelope.headers:
+        # An expired task is still delivered, so that a worker marks it as revoked.
+        at = _delivery_time(envelope.headers.get("eta"))
+        headers = {"task": str(envelope.headers["task"])[:HEADER_CHARS_MAX]}
+    elif properties.get("expiration") is not None:
+        ttl = message_ttl(int(properties["expiration"]) / 1_000)
+    return Outgoing(
+        b"%b\n%b" % (head.encode(), envelope.body), at, ttl, priority, dedup_id, headers
+    )
+
+
+def message_ttl(seconds: float) -> float:
+    """Return the nearest TTL that a queue accepts."""
+    return min(max(seconds, 0.001), DELAY_MS_MAX / 1_000)
+
+
+def _delivery_time(eta: object) -> float | None:
+    """Return a task's ETA in Unix seconds, or None if the task should be delivered now.
+
+    The worker checks the ETA again. It reports an invalid one, and waits for the part of a delay
+    that exceeds the queue's limit.
+    """
+    if not isinstance(eta, str):
+        return None
+    try:
+        moment = datetime.fromisoformat(eta)
+    except ValueError:
+        return None
+    at = (moment if moment.tzinfo else moment.replace(tzinfo=UTC)).timestamp()
+    now = time.time()
+    # The hour allows for a node whose clock is behind.
+    return min(at, now + DELAY_MS_MAX / 1_000 - 3_600) if at > now else None
+
+
+def decode(data: bytes) -> Envelope:
+    """Decode the body of a DSS message, or raise ValueError."""
+    head, _, body = data.partition(b"\n")
+    try:
+        fields = json.loads(head)
+    except Exception as error:  # kombu's decoders for dates and other types raise anything
+        raise ValueError(f"its first line is not JSON: {error}") from None
+    match fields:
+        case [str() | None, str() | None, dict(), dict(), dict()]:
+            return Envelope._make([*fields, body])
+    raise ValueError("its first line does not have kombu's headers and properties")

@@ -1,0 +1,157 @@
+"""Declares queues, and sends the published messages of one broker connection to them."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import defaultdict, deque
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+from functools import partial
+from typing import Final, NamedTuple, TypeVar
+
+from dss.base.errors import DssError, NotFound
+from dss.base.limits import BATCH_ITEMS_MAX
+from dss.client.celery.bindings import Binding, Bindings
+from dss.client.celery.envelope import Outgoing
+from dss.client.client import Client
+from dss.client.queues.new_messages import NewMessage
+from dss.client.queues.queue import Queue
+
+EVENTS_MAX: Final = BATCH_ITEMS_MAX
+"""The most events that wait to be sent. Beyond that, the oldest are dropped."""
+EVENTS_LINGER_S: Final = 0.02
+"""How long events are collected, so that a busy worker sends them in batches."""
+
+T = TypeVar("T")
+
+_log = logging.getLogger("dss.client")
+
+
+class Declaration(NamedTuple):
+    """The properties with which a queue was declared."""
+
+    expires_s: float | None = None
+    """How long a temporary queue exists without use, or None for a durable queue."""
+    message_ttl_s: float | None = None
+    exclusive: bool = False
+
+
+class Queues:
+    """Maps kombu's queue names to DSS queues, and creates them as they were declared."""
+
+    def __init__(self, client: Client, prefix: str) -> None:
+        self._client = client
+        self._prefix = prefix
+        self.declared: dict[str, Declaration] = {}
+
+    def __getitem__(self, name: str) -> Queue:
+        return self._client.queue(self._prefix + name)
+
+    async def declare(self, name: str, declaration: Declaration) -> int:
+        """Create the queue unless it exists, and return the number of messages that are ready."""
+        is_new = name not in self.declared
+        self.declared[name] = declaration
+        try:
+            ready: int = (await self[name].stats())["ready"]
+        except NotFound:
+            await self.create(name)
+            return 0
+        if ready and is_new and declaration.exclusive:
+            # A crashed worker left this queue behind. Its successor must not obey old commands.
+            await self[name].purge()
+            return 0
+        return ready
+
+    async def create(self, name: str) -> None:
+        """Create the queue. Default settings need no right to manage it."""
+        expires_s = self.declared.get(name, Declaration()).expires_s
+        await self[name].create(**({} if expires_s is None else {"expires": expires_s}))
+
+    async def creating(self, name: str, request: Callable[[], Awaitable[T]]) -> T:
+        """Return the result of `request`. If its queue is missing, create the queue and retry."""
+        try:
+            return await request()
+        except NotFound:
+            await self.create(name)
+            return await request()
+
+
+class Outbox:
+    """Routes and sends messages in the I/O thread. `send` also works as a direct call."""
+
+    def __init__(self, queues: Queues, bindings: Bindings) -> None:
+        self._queues = queues
+        self._bindings = bindings
+        self._events: deque[tuple[str, str, Outgoing]] = deque(maxlen=EVENTS_MAX)
+        self._flusher: asyncio.Task[None] | None = None
+
+    async def send(self, name: str, message: Outgoing, *, create: bool) -> None:
+        """Send a message to one queue. If that is missing, `create` it or else drop the message."""
+        ttl = _shortest(message.ttl, self._queues.declared.get(name, Declaration()).message_ttl_s)
+        send = partial(self._queues[name].send, **message._replace(ttl=ttl)._asdict())
+        if create:
+            await self._queues.creating(name, send)
+        else:
+            with suppress(NotFound):
+                await send()
+
+    async def publish(self, exchange: str, routing_key: str, message: Outgoing) -> None:
+        """Send a message to each queue that is bound to the exchange with a matching key."""
+        sends = [
+            self.send(one.queue, _bounded(message, one), create=not one.temporary)
+            for one in _matching(await self._bindings.of(exchange), routing_key)
+        ]
+        for outcome in await asyncio.gather(*sends, return_exceptions=True):
+            if outcome is not None:
+                raise outcome
+
+    def publish_event(self, exchange: str, routing_key: str, message: Outgoing) -> None:
+        """Publish a message in the background, and drop it if that fails.
+
+        A worker emits several events per task from its main loop, which must not wait for them.
+        """
+        self._events.append((exchange, routing_key, message))
+        if self._flusher is None or self._flusher.done():
+            self._flusher = asyncio.create_task(self._flush_events(), name="dss-celery-events")
+
+    async def _flush_events(self) -> None:
+        while self._events:
+            await asyncio.sleep(EVENTS_LINGER_S)
+            events = list(self._events)
+            self._events.clear()
+            try:
+                await self._send_events(events)
+            except DssError as error:
+                _log.warning("up to %d Celery events were dropped: %s", len(events), error)
+
+    async def _send_events(self, events: list[tuple[str, str, Outgoing]]) -> None:
+        bindings = {name: await self._bindings.of(name) for name in {event[0] for event in events}}
+        batches = defaultdict(list)
+        for exchange, routing_key, message in events:
+            for binding in _matching(bindings[exchange], routing_key):
+                batches[binding.queue].append(NewMessage(**_bounded(message, binding)._asdict()))
+        sends = [self._queues[name].send_many(one, check=False) for name, one in batches.items()]
+        for results in await asyncio.gather(*sends):
+            for result in results:
+                if result.error is not None and not isinstance(result.error, NotFound):
+                    raise result.error
+
+    async def close(self) -> None:
+        """Wait until the remaining events are sent."""
+        if self._flusher is not None:
+            await self._flusher
+
+
+def _matching(bindings: Iterable[Binding], routing_key: str) -> Iterable[Binding]:
+    """Return one matching binding for each queue."""
+    return {one.queue: one for one in bindings if one.matches(routing_key)}.values()
+
+
+def _bounded(message: Outgoing, binding: Binding) -> Outgoing:
+    """Apply the message TTL of the binding's queue."""
+    return message._replace(ttl=_shortest(message.ttl, binding.message_ttl_s))
+
+
+def _shortest(*ttls: float | None) -> float | None:
+    return min((ttl for ttl in ttls if ttl is not None), default=None)

@@ -1,0 +1,65 @@
+"""A Celery application for tests. Its tasks append a line to the file RUNS for each run."""
+
+import json
+import os
+import time
+
+from celery import Celery
+from celery.exceptions import Reject
+
+import dss.celery  # noqa: F401 - registers dss://
+
+
+def record(name):
+    with open(os.environ["RUNS"], "a") as runs:
+        runs.write(f"{name}\n")
+
+
+def create_app(settings):
+    app = Celery("site", set_as_current=False)
+    app.conf.update(result_backend="dss://", beat_scheduler="dss")
+    app.conf.update(settings)
+
+    @app.task(name="add", shared=False)
+    def add(x, y):
+        return x + y
+
+    @app.task(name="total", shared=False)
+    def total(numbers):
+        record("total")
+        return sum(numbers)
+
+    @app.task(name="note", shared=False)
+    def note(name, seconds=0):
+        record(name)
+        time.sleep(seconds)
+        record(f"{name} done")
+        return name
+
+    @app.task(name="tick", bind=True, shared=False)
+    def tick(self):
+        record(f"tick {self.request.id} {self.request.origin}")
+
+    @app.task(name="fail", shared=False)
+    def fail(text):
+        raise ValueError(text)
+
+    @app.task(name="large", shared=False)
+    def large(size):
+        return "x" * size
+
+    @app.task(name="length", shared=False)
+    def length(text):
+        return len(text)
+
+    @app.task(name="requeue", acks_late=True, shared=False)
+    def requeue():
+        record("requeue")
+        raise Reject(requeue=True)
+
+    return app
+
+
+if "SETTINGS" in os.environ:
+    app = create_app(json.loads(os.environ["SETTINGS"]))
+    app.set_default()

@@ -1,0 +1,26 @@
+"""A pytest plugin for Celery's integration tests, which registers DSS and reports the outcomes."""
+
+import json
+import os
+
+from celery.app.backends import BACKEND_ALIASES
+
+import dss.celery  # noqa: F401 - registers dss://
+
+# About 80 tests are skipped unless the result backend's URL starts with "redis".
+BACKEND_ALIASES["redisdss"] = "dss.celery:Backend"
+
+outcomes = {}
+
+
+def pytest_runtest_logreport(report):
+    name = report.nodeid.rpartition("/")[2]
+    if report.outcome == "rerun":
+        outcomes.pop(name, None)
+    elif (report.when == "call" or not report.passed) and outcomes.get(name) != "failed":
+        outcomes[name] = report.outcome
+
+
+def pytest_sessionfinish():
+    with open(os.environ["OUTCOMES"], "w") as file:
+        json.dump(outcomes, file)

@@ -1,0 +1,112 @@
+"""DSS passes Celery's integration tests and kombu's transport tests (make test-celery).
+
+The tests come from the source packages of a fixed version, because the expected failures are listed
+by name. They reach only the cluster and the Redis server that this module starts. Celery's tasks
+use that Redis to record their calls. The other test files are left out: they either do not use the
+configured broker, or name fixed addresses.
+
+CELERY_TESTS selects some of Celery's tests with a pytest `-k` expression.
+"""
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+import tarfile
+from collections import Counter
+from pathlib import Path
+
+import pytest
+from celery_lab import url_of
+from cluster_process import environment
+from memory_servers import redis_server
+
+pytestmark = pytest.mark.celery_suites
+
+VERSION = "5.7.0"
+REQUIREMENTS = [
+    f"celery=={VERSION}", f"kombu=={VERSION}",
+    "pytest-order==1.5.0", "pytest-rerunfailures==16.7", "pytest-timeout==2.4.0",
+]  # fmt: skip
+PLUGINS = [
+    "dss_plugin", "celery.contrib.pytest", "pytest_order.plugin", "pytest_rerunfailures",
+    "pytest_timeout",
+]  # fmt: skip
+ADDITIONS = Path(__file__).parent / "celery_suite"
+CELERY_FILES = ("canvas", "tasks", "group_chains", "beat", "loader", "security")
+CELERY_PASSES_MIN = 353
+KOMBU_PASSES_MIN = 30
+EXPECTED_FAILURES = {}
+
+
+def pip(*arguments):
+    done = subprocess.run(
+        [sys.executable, "-m", "pip", *arguments, "--no-deps"], capture_output=True, text=True
+    )
+    assert done.returncode == 0, done.stderr
+
+
+@pytest.fixture(scope="module")
+def sources(pytestconfig):
+    """Return a folder with both source trees, and with REQUIREMENTS installed in `packages`."""
+    folder = pytestconfig.cache.mkdir(f"celery-{VERSION}")
+    if not (folder / "complete").exists():
+        pip("install", "--upgrade", "--target", folder / "packages", *REQUIREMENTS)
+        pip("download", "--no-binary", "celery,kombu", "--dest", folder, *REQUIREMENTS[:2])
+        for name in ("celery", "kombu"):
+            with tarfile.open(folder / f"{name}-{VERSION}.tar.gz") as archive:
+                archive.extractall(folder, filter="data")
+        (folder / "complete").touch()
+    return folder
+
+
+def run_suite(tree, arguments, env, tmp_path):
+    """Run pytest in a source tree, and return each test's outcome by name."""
+    env = environment() | env
+    env["OUTCOMES"] = str(tmp_path / "outcomes.json")
+    env["PYTHONPATH"] = os.pathsep.join(map(str, (ADDITIONS, tree.parent / "packages")))
+    env["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"
+    env["PYTEST_PLUGINS"] = ",".join(PLUGINS)
+    # A test that creates an application of its own must not fall back to a default broker.
+    env["CELERY_BROKER_URL"] = env["TEST_BROKER"]
+    done = subprocess.run(
+        [sys.executable, "-m", "pytest", "-v", "--tb=short", "--show-capture=no",
+         "--disable-warnings", *arguments],
+        cwd=tree, env=env,
+    )  # fmt: skip
+    assert done.returncode in (pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED)
+    outcomes = json.loads((tmp_path / "outcomes.json").read_text())
+    print(dict(Counter(outcomes.values())))
+    return outcomes
+
+
+def having(outcome, outcomes):
+    return {name for name in outcomes if outcomes[name] == outcome}
+
+
+def test_kombus_own_tests__pass(cluster, sources, tmp_path):
+    tree = sources / f"kombu-{VERSION}"
+    module = shutil.copy(ADDITIONS / "kombu_cases.py", tree / "t/integration/test_dss.py")
+    outcomes = run_suite(tree, [module], {"TEST_BROKER": url_of(cluster, "kombu")}, tmp_path)
+    assert not having("failed", outcomes)
+    assert len(having("passed", outcomes)) >= KOMBU_PASSES_MIN
+
+
+def test_celerys_own_tests__pass(cluster, sources, tmp_path):
+    selection = os.environ.get("CELERY_TESTS", "")
+    files = [f"t/integration/test_{name}.py" for name in CELERY_FILES]
+    url = url_of(cluster, "suite")
+    with redis_server(tmp_path, "--save", "") as port:
+        env = {
+            "TEST_BROKER": url,
+            "TEST_BACKEND": f"redis{url}",
+            "REDIS_HOST": "127.0.0.1",
+            "REDIS_PORT": str(port),
+            "WORKER_LOGLEVEL": "INFO",
+        }
+        outcomes = run_suite(
+            sources / f"celery-{VERSION}", [*files, "-k", selection], env, tmp_path
+        )
+    assert having("failed", outcomes) == EXPECTED_FAILURES.keys() & outcomes.keys()
+    assert selection or len(having("passed", outcomes)) >= CELERY_PASSES_MIN

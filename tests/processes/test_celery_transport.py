@@ -1,0 +1,199 @@
+"""The kombu transport and the result backend, against a real cluster and without a worker."""
+
+import time
+from datetime import UTC, datetime, timedelta
+from types import SimpleNamespace
+
+import pytest
+from celery.app.task import Context
+from celery.exceptions import ChordError
+from celery.exceptions import TimeoutError as ResultTimeout
+from celery_lab import Lab
+from kombu import Exchange, Queue
+from kombu.exceptions import ChannelError
+from waiting import wait_until
+
+from dss.client import NotFound, TooLarge
+from dss.client.celery import bindings, inbox
+
+
+@pytest.fixture
+def lab(cluster, tmp_path):
+    made = Lab(cluster, tmp_path)
+    yield made
+    made.close()
+
+
+@pytest.fixture
+def connection(lab):
+    with lab.app.connection_for_write() as made:
+        yield made
+
+
+def consume(connection, *queues, **options):
+    """Start a consumer, and return a function that returns its next message."""
+    messages = []
+    connection.Consumer(queues, on_message=messages.append, **options).consume()
+
+    def next_message():
+        while not messages:
+            connection.drain_events(timeout=30)
+        return messages.pop(0)
+
+    return next_message
+
+
+def test_message__keeps_its_body_headers_and_properties(connection):
+    sent_at = datetime(2030, 1, 2, tzinfo=UTC)
+    connection.Producer().publish(
+        b"\n\xff" * 450_000, routing_key="q", headers={"at": sent_at}, correlation_id="7",
+        content_type="application/data",
+    )  # fmt: skip
+    message = consume(connection, Queue("q"))()
+    assert message.body == b"\n\xff" * 450_000
+    assert (message.headers, message.properties["correlation_id"]) == ({"at": sent_at}, "7")
+    assert message.delivery_info == {"exchange": "", "routing_key": "q", "redelivered": False}
+
+
+def test_oversized_task__is_refused(lab):
+    with pytest.raises(TooLarge):
+        lab.task("length", "x" * 2**20).delay()
+
+
+def test_eta__waits_in_the_cluster(lab):
+    lab.task("add", 1, 2).apply_async(countdown=3_600)
+    lab.task("add", 1, 2).apply_async(eta=datetime.now(UTC) + timedelta(days=4_000))
+    lab.task("add", 1, 2).apply_async(eta=datetime.now(UTC) - timedelta(days=1))
+    stats = lab.queue().stats()
+    assert (stats["delayed"], stats["ready"]) == (2, 1)
+    assert lab.app.control.purge() == 3
+
+
+def test_dedup_id__drops_a_second_send(lab):
+    for dedup_id in ("a", "a", "b"):
+        lab.task("add", 1, 2).apply_async(dedup_id=dedup_id)
+    assert lab.queue().stats()["ready"] == 2
+
+
+def test_closing_a_connection__releases_its_messages_without_using_an_attempt(lab, connection):
+    for number in range(3):
+        connection.Producer().publish(number, routing_key="q")
+    next_message = consume(connection, Queue("q"))
+    next_message().ack()
+    next_message()
+    connection.close()
+    assert [one.tries for one in lab.queue("q").receive(10)] == [1, 1]
+
+
+def test_rejected_and_foreign_messages__become_dead_letters(lab, connection):
+    next_message = consume(connection, Queue("q"))
+    lab.queue("q").send("not from kombu")
+    connection.Producer().publish("unwanted", routing_key="q")
+    next_message().reject()
+    wait_until("both are dead", lambda: lab.queue("q").stats()["dead"] == 2, 30)
+    reasons = sorted(letter.reason for letter in lab.queue("q").dead_letters())
+    assert reasons[0].startswith("not a Celery message")
+    assert reasons[1].startswith("the Celery worker rejected it")
+
+
+def test_prefetch_limit__covers_all_queues_and_starves_none(lab, connection, monkeypatch):
+    monkeypatch.setattr(inbox, "EXCESS_S", 0.01)
+    for name in "aaaabbbb":
+        connection.Producer().publish(name, routing_key=name)
+    next_message = consume(connection, Queue("a"), Queue("b"), prefetch_count=1)
+    (window,) = {channel._window for channel in connection.connection.channels}
+    seen = []
+    for _ in range(4):
+        message = next_message()
+        seen.append(message.payload)
+        if len(seen) == 1:
+            wait_until("the other queue's message is released", lambda: window.passed_over, 30)
+        assert len(window.unsettled) == 1
+        message.ack()
+    assert set(seen[:2]) == {"a", "b"}
+
+
+def test_deleted_queue__is_created_again(lab, connection):
+    next_message = consume(connection, Queue("q"))
+    lab.queue("q").delete()
+    connection.Producer().publish("after", routing_key="q")
+    assert next_message().payload == "after"
+
+
+def test_exchanges__route_between_connections(lab, connection):
+    topic = Exchange("news", "topic")
+    for name, key in (("all", "#"), ("sport", "sport.*"), ("weather", "weather.*")):
+        Queue(name, topic, key)(connection).declare()
+    with lab.app.connection_for_write() as other:
+        other.Producer().publish("goal", exchange="news", routing_key="sport.football")
+    lengths = [lab.queue(name).stats()["ready"] for name in ("all", "sport", "weather")]
+    assert lengths == [1, 1, 0]
+    with pytest.raises(ChannelError, match="not 'headers'"):
+        Exchange("odd", "headers")(connection).declare()
+
+
+def test_binding__expires_without_a_consumer_and_is_restored_by_one(lab, connection, monkeypatch):
+    monkeypatch.setattr(bindings, "RENEW_S", 0.05)
+    fanout, key = Exchange("all", "fanout"), f"{lab.namespace}/exchange/all"
+    Queue("gone", fanout, auto_delete=True)(connection).declare()
+    next_message = consume(connection, Queue("alive", fanout, exclusive=True))
+    monkeypatch.setattr(bindings, "time", SimpleNamespace(time=lambda: time.time() + 100))
+    wait_until("the binding is renewed", lambda: len(lab.client.cache.get(key)) == 1, 30)
+    lab.client.cache.delete(key)
+    wait_until("the binding is restored", lambda: lab.client.cache.get(key), 30)
+    connection.Producer().publish("hello", exchange="all")
+    assert next_message().payload == "hello"
+    assert lab.queue("gone").stats()["ready"] == 0
+
+    connection.close()
+    with pytest.raises(NotFound):
+        lab.queue("alive").stats()
+
+
+def test_transient_reply__does_not_create_a_queue(lab, connection):
+    connection.Producer().publish("late", routing_key="gone", delivery_mode="transient")
+    with pytest.raises(NotFound):
+        lab.queue("gone").stats()
+
+
+def test_result__reports_each_state_and_a_success_is_final(lab):
+    backend, result = lab.app.backend, lab.app.AsyncResult("task")
+    with pytest.raises(ResultTimeout):
+        result.get(timeout=0.01)
+    seen = []
+
+    def on_message(meta):
+        seen.append(meta["status"])
+        backend.mark_as_done("task", 42)
+
+    backend.mark_as_started("task")
+    assert result.get(timeout=30, on_message=on_message) == 42
+    assert seen == ["STARTED", "SUCCESS"]
+    backend.mark_as_failure("task", ValueError("a duplicate failed"))
+    assert backend.get_task_meta("task", cache=False)["result"] == 42
+    assert 0 < lab.client.cache.entry(f"{lab.namespace}/task/task").ttl <= 86_400
+
+
+def finish_part(lab, index, state="SUCCESS", result=None):
+    body = lab.task("total").set(task_id="body")
+    request = Context(id=f"part{index}", group="chord", group_index=index, chord=body)
+    lab.app.backend.on_chord_part_return(request, state, index if result is None else result)
+
+
+def test_chord__sends_its_body_once_despite_duplicates_and_a_crash(lab, connection):
+    next_message = consume(connection, Queue("celery"), accept=["json"])
+    lab.app.backend.set_chord_size("chord", 3)
+    lab.client.cache.incr(f"{lab.namespace}/chord/chord/counter")  # A worker died after this step.
+    for index in (2, 2, 0, 2, 1, 1, 0):
+        finish_part(lab, index)
+    assert next_message().payload[0] == [[0, 1, 2]]
+    stats = lab.queue().stats()
+    assert stats["ready"] + stats["leased"] == 1
+
+
+def test_chord__fails_its_body_if_a_part_failed(lab):
+    lab.app.backend.set_chord_size("chord", 2)
+    finish_part(lab, 0, "FAILURE", ValueError("broken"))
+    finish_part(lab, 1)
+    with pytest.raises(ChordError, match=r"part0 raised ValueError\('broken'\)"):
+        lab.app.AsyncResult("body").get(timeout=30)
