@@ -21,6 +21,7 @@ transport | storage | memory > topology > observe > core > base. import-linter e
 * `client/`: the Python SDK
 * `celery.py`: Celery's broker, result backend and beat scheduler
 * `django.py`: a Django cache backend
+* `django_tasks/`: a backend for Django's tasks framework
 * `dramatiq.py`: a Dramatiq broker
 * `otel.py`: OpenTelemetry tracing for the SDK
 * `testing/`: a test cluster and a pytest plugin for applications

@@ -37,7 +37,7 @@ CLIENT_SECTIONS: Final = {
     "Queues": (
         "Queue", "Consumer", "Message", "NewMessage", "PeekedMessage", "DeadLetter", "Result",
     ),
-    "Workers": ("Worker", "Task"),
+    "Workers": ("Worker", "Task", "TaskCall", "Retry", "Reject", "TaskFailed"),
     "Caching": ("Cache", "Entry"),
 }  # fmt: skip
 """The exports of `dss.client` by topic. All other exports must be exceptions."""
@@ -45,6 +45,7 @@ _OTHER_MODULES: Final = {
     "guards": "[fencing tokens](../guides/locks.md#fencing-tokens)",
     "dramatiq": "[workers](../guides/workers.md)",
     "django": "[Django](../guides/client.md#django)",
+    "django_tasks": "[Django tasks](../guides/workers.md#django-tasks)",
     "otel": "[tracing](../guides/tracing.md)",
     "testing": "[testing your application](../guides/testing.md)",
 }
@@ -52,11 +53,13 @@ _LIKE_MESSAGE: Final = ("PeekedMessage", "DeadLetter")
 """The classes that share fields with Message. The reference lists those fields only under
 Message.
 """
-_CONSTRUCTED: Final = ("Worker", "DssBroker", "MemoryFences", "AsgiGuard", "RedisGuard", "SqlGuard")
+_CONSTRUCTED: Final = (
+    "Worker", "Retry", "DssBroker", "MemoryFences", "AsgiGuard", "RedisGuard", "SqlGuard",
+)  # fmt: skip
 """The classes that users instantiate themselves, so the reference shows their `__init__`. Instances
 of the other classes come from the client.
 """
-_SUBCLASSED: Final = ("DssBroker", "DssCache", "SessionStore")
+_SUBCLASSED: Final = ("DssBackend", "DssBroker", "DssCache", "SessionStore")
 """The classes whose methods implement a framework's interface, which the framework documents."""
 _WIDTH: Final = 88
 
@@ -65,7 +68,7 @@ _HEAD: Final = """\
 # Python API
 
 This page lists what `dss.client`, `dss.client.sync`, `dss.guards`, `dss.dramatiq`, `dss.django`,
-`dss.otel` and `dss.testing` export. Durations are seconds or a `timedelta`.
+`dss.django_tasks`, `dss.otel` and `dss.testing` export. Durations are seconds or a `timedelta`.
 The guides have examples; start with the [Python client](../guides/client.md).
 """
 _ERRORS: Final = """

@@ -615,6 +615,8 @@ WORKER_PROCESSES_MAX: Final = 256
 """The number of processes of one `Worker`. Each uses three of the parent's file descriptors, of
 which there are usually 1,024.
 """
+WORKER_QUEUES_MAX: Final = 64
+"""The number of queues of one `Worker`. Each process keeps a receive open for each of them."""
 QUEUE_LENGTH_MAX: Final = 10_000_000
 """The largest `max_length` or `max_dead_letters` of a queue, and their default. With this value,
 only the queue nodes' memory and disk space limit the queue.

@@ -50,6 +50,7 @@ from dss.cli.options import (
 )
 from dss.cli.queue_options import add_queue
 from dss.cli.tokens import add_tokens
+from dss.cli.worker_options import add_worker
 
 if TYPE_CHECKING:
     from dss.cli.options import Commands
@@ -229,6 +230,7 @@ def build_parser() -> argparse.ArgumentParser:
     _add_lock(commands)
     add_queue(commands)
     add_cache(commands)
+    add_worker(commands)
     _add_node(commands)
     _add_config(commands)
     _add_certs(commands)

@@ -1,6 +1,6 @@
 """The asyncio SDK: `from dss.client import connect`. `dss.client.sync` is the blocking one.
 
-The SDK imports only `dss.base`, aiohttp and msgspec. Its packages, from the top down:
+The SDK imports only `dss.base`, aiohttp, msgspec and cronsim. Its packages, from the top down:
 
 * `otel`: the OpenTelemetry instrumentation, which wraps methods of the packages below.
 * `dramatiq`: the Dramatiq broker.
@@ -42,13 +42,15 @@ from dss.client.queues.consumer import Consumer
 from dss.client.queues.messages import DeadLetter, Message, PeekedMessage
 from dss.client.queues.new_messages import NewMessage
 from dss.client.queues.queue import Queue
+from dss.client.worker.errors import Reject, Retry, TaskFailed
+from dss.client.worker.hooks import TaskCall
 from dss.client.worker.worker import Task, Worker
 
 __all__ = [
     "Cache", "Client", "Closed", "Conflict", "Consumer", "CorruptData", "DeadLetter",
     "DeadlockError", "DssError", "Election", "Entry", "Forbidden", "Guard", "Held", "Indeterminate",
     "Invalid", "Leader", "LockHandle", "LockLost", "LockTimeout", "Message", "NewMessage",
-    "NoQuorum", "NotFound", "Overloaded", "PeekedMessage", "Queue", "Result", "RwLock", "Session",
-    "Task", "TooLarge", "Unauthenticated", "Unavailable", "Worker", "WrongRole", "clock_s",
-    "connect",
+    "NoQuorum", "NotFound", "Overloaded", "PeekedMessage", "Queue", "Reject", "Result", "Retry",
+    "RwLock", "Session", "Task", "TaskCall", "TaskFailed", "TooLarge", "Unauthenticated",
+    "Unavailable", "Worker", "WrongRole", "clock_s", "connect",
 ]  # fmt: skip

@@ -50,7 +50,7 @@ def run_until_empty(
         resize.send("a.png")
         run_until_empty(worker)
     """
-    monitor = _Monitor((worker.queue,), check_seconds("timeout", timeout) / 1_000, delayed, check)
+    monitor = _Monitor(worker.queues, check_seconds("timeout", timeout) / 1_000, delayed, check)
     if isinstance(worker, Worker):
         return _run(worker, monitor)
     _run_blocking(worker, monitor)

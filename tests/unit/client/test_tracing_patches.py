@@ -18,6 +18,7 @@ TRACED_ELSEWHERE = {
     "LockHandle.release": "LockHandle._release",
     "LockHandle.release_as": "LockHandle._release",
     "Session.end": "SessionPool.end_session",
+    "Task.result": "Cache.wait_for",
     "Task.send": "send_task",
     "Worker.run": "Run._process_message",
 }

@@ -14,9 +14,9 @@ from dss.client.otel.messaging import MESSAGE_ID, OUTCOME, TASK_NAME, start_proc
 from dss.client.otel.queues import start_send
 from dss.client.otel.spans import Function, Patch, Scope, is_enabled, untraced
 from dss.client.queues.messages import Message
-from dss.client.sync import worker as blocking_worker
-from dss.client.worker import worker
-from dss.client.worker.runner import AnyTask, Run, _call_of
+from dss.client.worker import sending
+from dss.client.worker.base import WorkerBase
+from dss.client.worker.runner import AnyTask, Run
 from dss.client.worker.shared_leases import LeaseKeeper
 
 FLUSH_MS: Final = 2_000
@@ -31,8 +31,7 @@ _attempt_span: Final[ContextVar[Span]] = ContextVar("dss-task-span", default=INV
 
 def patches() -> Iterator[Patch]:
     """Yield the wrappers for both workers, which share one main loop."""
-    yield worker, "send_task", _send_task
-    yield blocking_worker, "send_task", _send_task
+    yield sending, "send_task", _send_task
     yield Run, "_process_message", _process_message
     yield Run, "_fail", _fail
     yield Run, "_fail_after_threads", _fail_after_threads
@@ -40,8 +39,9 @@ def patches() -> Iterator[Patch]:
     yield Run, "_settle", _settle
     yield Run, "_prepare", untraced
     yield LeaseKeeper, "_keep", untraced
+    yield LeaseKeeper, "settle_killed", untraced
     yield LeaseKeeper, "end", untraced
-    yield blocking_worker.Worker, "_work_as_child", _work_as_child
+    yield WorkerBase, "_work_as_child", _work_as_child
 
 
 def _send_task(send: Function) -> Function:
@@ -65,8 +65,8 @@ def _process_message(process: Function) -> Function:
             await process(self, message)
             return
         # Only a registered name is recorded, because a message can contain any text.
-        task = _call_of(message)
-        name = task.name if task is not None and task.name in self._tasks else ""
+        task = self._task_of(message)
+        name = "" if task is None else task.name
         span, current = start_processing(self._queue.name, message, name)
         span.set_attribute(OUTCOME, "requeued")  # unless the worker settles the message
         _attempt_span.set(span)

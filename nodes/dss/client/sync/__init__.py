@@ -50,13 +50,16 @@ from dss.client.sync.locks import Election, Held, LockHandle, RwLock, Session
 from dss.client.sync.loop_thread import LoopThread
 from dss.client.sync.queues import Queue
 from dss.client.sync.worker import Consumer, Task, Worker
+from dss.client.worker.errors import Reject, Retry, TaskFailed
+from dss.client.worker.hooks import TaskCall
 
 __all__ = [
     "Cache", "Client", "Closed", "Conflict", "Consumer", "CorruptData", "DeadLetter",
     "DeadlockError", "DssError", "Election", "Entry", "Forbidden", "Held", "Indeterminate",
     "Invalid", "Leader", "LockHandle", "LockLost", "LockTimeout", "Message", "NewMessage",
-    "NoQuorum", "NotFound", "Overloaded", "PeekedMessage", "Queue", "Result", "RwLock", "Session",
-    "Task", "TooLarge", "Unauthenticated", "Unavailable", "Worker", "WrongRole", "connect",
+    "NoQuorum", "NotFound", "Overloaded", "PeekedMessage", "Queue", "Reject", "Result", "Retry",
+    "RwLock", "Session", "Task", "TaskCall", "TaskFailed", "TooLarge", "Unauthenticated",
+    "Unavailable", "Worker", "WrongRole", "connect",
 ]  # fmt: skip
 
 T = TypeVar("T")

@@ -2,34 +2,22 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Coroutine, Iterator
-from contextlib import closing, nullcontext, suppress
+from contextlib import closing, nullcontext
 from functools import partial
 from types import TracebackType
 from typing import Any, Protocol, TypeVar
 
-from dss.base.errors import Invalid
-from dss.base.limits import WORKER_PROCESSES_MAX
+from dss.client.checks import Duration
 from dss.client.client import Client
-from dss.client.errors import Closed
 from dss.client.queues import consumer
 from dss.client.queues.messages import Message
 from dss.client.sync.loop_thread import LoopThread
-from dss.client.worker.base import (
-    CONCURRENCY,
-    GRACE_S,
-    QUEUE,
-    WorkerBase,
-    log_to_terminal,
-    send_task,
-)
-from dss.client.worker.deferrals import UNKNOWN_RETRIES
-from dss.client.worker.processes import Parent, Processes
-from dss.client.worker.runner import cut_off_reason
-from dss.client.worker.shared_leases import LeaseKeeper, SharedLeases
+from dss.client.worker.base import WorkerBase, log_to_terminal
+from dss.client.worker.processes import Parent
+from dss.client.worker.sending import RESULT_WAIT_S, SendableTask
 from dss.client.worker.stop_signals import stopped_by_signals
-from dss.client.worker.tasks import BACKOFF_S, BACKOFF_S_MAX, RETRIES, P, R, RetryPolicy, TaskBase
+from dss.client.worker.tasks import BACKOFF_S, BACKOFF_S_MAX, RETRIES, P, R, RetryPolicy
 
 T = TypeVar("T")
 
@@ -84,7 +72,7 @@ class Consumer:
         self._loop.run(self._inner.__aexit__(kind, error, trace))
 
 
-class Task(TaskBase[P, R]):
+class Task(SendableTask[P, R]):
     """A function that is registered with a worker: the blocking form of `dss.client.Task`.
 
     Example:
@@ -105,15 +93,18 @@ class Task(TaskBase[P, R]):
         worker: Worker,
         **options: Any,
     ) -> None:
-        super().__init__(name, function, rules, may_await=False)
+        super().__init__(name, function, rules, worker, options, may_await=False)
         self._worker = worker
-        self._options = options
 
     def send(self, *args: P.args, **kwargs: P.kwargs) -> str:
         """Enqueue a call of the task, and return the message's id. Arguments must be JSON."""
         body = self.body(args, kwargs)
-        call = partial(send_task, self._worker.queue, body, self._options)
-        return self._worker.connected().run(call)
+        return self._worker.connected().run(partial(self._send, body))
+
+    def result(self, message_id: str, *, wait: Duration | None = RESULT_WAIT_S) -> R:
+        """Wait for a call of the task to end, and return its value. The task needs `result_ttl`."""
+        value: R = self._worker.connected().run(partial(self._result, message_id, wait))
+        return value
 
     def with_options(self, **options: Any) -> Task[P, R]:
         """Return a copy of the task whose `send` uses these options of `Queue.send`."""
@@ -124,12 +115,6 @@ class Task(TaskBase[P, R]):
 class Worker(WorkerBase[BlockingClient]):
     """The blocking form of `dss.client.Worker`. Each task runs in a thread.
 
-    Args:
-        processes: how many processes `run` forks to run the tasks, for CPU-bound work. With None,
-            the tasks run in this process.
-        concurrency: the most tasks at once in each process. The default is 16, or 1 with
-            `processes`.
-
     Example:
         worker = Worker(client, concurrency=16)
 
@@ -138,59 +123,24 @@ class Worker(WorkerBase[BlockingClient]):
             print("resizing", path)
     """
 
-    def __init__(
-        self,
-        client: BlockingClient | None = None,
-        *,
-        queue: str = QUEUE,
-        concurrency: int | None = None,
-        grace: float = GRACE_S,
-        processes: int | None = None,
-        lease: float | None = None,
-        unknown_retries: int = UNKNOWN_RETRIES,
-    ) -> None:
-        if processes is not None and not (
-            type(processes) is int and 1 <= processes <= WORKER_PROCESSES_MAX
-        ):
-            raise Invalid(
-                f"processes is 1 to {WORKER_PROCESSES_MAX}, not {processes!r:.60}: take "
-                "os.cpu_count(), or leave it out for threads in this process"
-            )
-        if processes is not None and not hasattr(os, "fork"):
-            raise Invalid(
-                "processes needs os.fork, which this platform (Windows) does not have: leave it "
-                "out, and start the worker's program once for each core"
-            )
-        if concurrency is None:
-            # With more, one process would take all tasks while the other cores have none.
-            concurrency = 1 if processes else CONCURRENCY
-        super().__init__(
-            client, queue=queue, concurrency=concurrency, grace=grace, lease=lease,
-            unknown_retries=unknown_retries,
-        )  # fmt: skip
-        self._processes = processes
-
     def task(
         self,
         name: str,
         *,
         retries: int = RETRIES,
-        pause: float = BACKOFF_S,
-        pause_max: float = BACKOFF_S_MAX,
-        timeout: float | None = None,
+        pause: Duration = BACKOFF_S,
+        pause_max: Duration = BACKOFF_S_MAX,
+        timeout: Duration | None = None,
         convert: bool = False,
+        queue: str | None = None,
+        result_ttl: Duration | None = None,
     ) -> Callable[[Callable[P, R]], Task[P, R]]:
         """Return a decorator that registers a function as the task `name`."""
+        rules = RetryPolicy.of(name, retries, pause, pause_max, timeout, convert, result_ttl)
+        options = {} if queue is None else {"queue": queue}
 
         def add(function: Callable[P, R]) -> Task[P, R]:
-            task = Task(
-                name, function, RetryPolicy(retries, pause, pause_max, timeout, convert), self
-            )
-            if task.is_async:
-                raise Invalid(
-                    f"task {name!r} is `async def`, and this is the client for code that blocks: "
-                    "use `def`, or dss.client.Worker"
-                )
+            task = Task(name, function, rules, self, **options)
             self.add(task)
             return task
 
@@ -199,37 +149,17 @@ class Worker(WorkerBase[BlockingClient]):
     def run(self, *, signals: bool = True) -> None:
         """Process tasks until SIGTERM, Ctrl-C or `stop`. Log to stderr unless logging is set up."""
         log_to_terminal()
-        with stopped_by_signals(self.stop) if signals else nullcontext():
-            if self._processes is None:
-                self.connected().run(self._work)
-            else:
-                self._work_as_parent(self._processes)
-
-    def _work_as_parent(self, count: int) -> None:
-        async def begin(client: Client) -> LeaseKeeper:
-            # A closed client raises here, instead of ending one child after another.
-            queue = client.queue(self.queue)
-            self._check_idle()
-            self._stop = processes.stop
-            return LeaseKeeper(queue, self._lease, processes.receipts)
-
-        processes = Processes(self._work_as_child, count, self._concurrency, self._grace)
         blocking = self.connected()
-        keeper = blocking.run(begin)
-        try:
-            processes.run()
-        finally:
-            self._stop = None
-            with suppress(Closed):
-                blocking.run(
-                    lambda _: keeper.end(processes.unfinished, cut_off_reason(self._grace))
-                )
+        stoppable = stopped_by_signals(self.stop) if signals else nullcontext()
 
-    def _work_as_child(self, parent: Parent) -> None:
-        async def work(client: Client) -> None:
-            leases = SharedLeases(client.queue(self.queue), self._lease, parent.table)
-            await parent.run_child(self._new_run(leases))
+        def work_as_child(parent: Parent) -> None:
+            with closing(blocking), self._hooks.process():  # a forked child runs no `atexit`
+                blocking.run(partial(self._work_for, parent))
 
-        self._stop = parent.stop_all
-        with closing(self.connected()) as blocking:  # a forked child runs no `atexit`
-            blocking.run(work)
+        with self._exclusive_run():
+            if self._options.processes is None:
+                with self._hooks.process(), stoppable:
+                    blocking.run(self._work)
+            else:
+                with stoppable:
+                    self._work_as_parent(blocking.run, work_as_child)

@@ -34,8 +34,9 @@ it only while something, such as its running thread, refers to it.
 class Attempt:
     """One call of a task's function. Create it on the worker's event loop."""
 
-    def __init__(self, name: str, message: Message) -> None:
+    def __init__(self, name: str, queue: str, message: Message) -> None:
         self.name = name
+        self.queue = queue
         self.message = message
         self.began_s = clock_s()
         self.loop = asyncio.get_running_loop()
@@ -88,7 +89,7 @@ class Attempt:
         for thread in threads:
             if thread != os.getpid():  # under gevent, all tasks share the main thread
                 for pid in _children(f"self/task/{thread}"):
-                    _kill_tree(pid, self.began_s)
+                    kill_tree(pid, self.began_s)
 
 
 def track_executor_calls(loop: asyncio.AbstractEventLoop) -> None:
@@ -136,10 +137,11 @@ def _children(threads: str) -> list[int]:
     return pids
 
 
-def _kill_tree(pid: int, since_s: float) -> None:
+def kill_tree(pid: int, since_s: float = 0.0) -> None:
     """Kill a process and its descendants, but spare any that started before `since_s`.
 
-    An older process belongs to an earlier task that ran in the same thread.
+    An older process belongs to an earlier task that ran in the same thread. Without `/proc`, this
+    does nothing.
     """
     with suppress(OSError):  # the process has exited
         # Field 22 is the start time, in ticks of the clock that `clock_s` reads.
@@ -147,5 +149,5 @@ def _kill_tree(pid: int, since_s: float) -> None:
         if (ticks + 1) / os.sysconf("SC_CLK_TCK") >= since_s:
             os.kill(pid, signal.SIGSTOP)  # it must not start another process meanwhile
             for child in _children(f"{pid}/task/*"):
-                _kill_tree(child, since_s)
+                kill_tree(child, since_s)
             os.kill(pid, signal.SIGKILL)

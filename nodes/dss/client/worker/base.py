@@ -1,33 +1,48 @@
-"""What the asyncio and the blocking worker share: options, the task registry, and stopping."""
+"""What the asyncio and the blocking worker share: tasks, schedules, hooks and running."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Mapping
-from datetime import timedelta
+import math
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from datetime import tzinfo
 from functools import partial
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, ClassVar, Final, Generic, TypeVar
 
-from dss.base.errors import Invalid, NotFound
-from dss.base.limits import BATCH_ITEMS_MAX
-from dss.client.checks import check_seconds
+import msgspec
+
+from dss.base.errors import Invalid
+from dss.client.checks import Duration, check_seconds
 from dss.client.client import Client
-from dss.client.queues.leases import Leases, lease_seconds
+from dss.client.errors import Closed
+from dss.client.json_text import json_text
+from dss.client.queues.leases import Leases
 from dss.client.queues.messages import Message
 from dss.client.worker.attempts import current_attempt
-from dss.client.worker.deferrals import UNKNOWN_RETRIES, check_unknown_retries
-from dss.client.worker.runner import Run
-from dss.client.worker.tasks import TaskBase
+from dss.client.worker.capacity import Capacity
+from dss.client.worker.cron import Cron
+from dss.client.worker.deferrals import UNKNOWN_RETRIES
+from dss.client.worker.django_connections import close_before_fork
+from dss.client.worker.hooks import Hook, Hooks
+from dss.client.worker.options import WorkerOptions, check_queues
+from dss.client.worker.processes import Parent, Processes
+from dss.client.worker.runner import Shared, cut_off_reason, run_queues
+from dss.client.worker.schedules import Schedule, Schedulers
+from dss.client.worker.sending import SendableTask
+from dss.client.worker.shared_leases import LeaseKeeper, Receipt, SharedLeases, TimeLimit
 
 QUEUE: Final = "tasks"
-CONCURRENCY: Final = 16
 GRACE_S: Final = 25.0
 """The default time that running tasks get to finish after SIGTERM. Kubernetes kills a pod after 30
 s, which leaves 5 s for requeueing unfinished tasks.
 """
 
 C = TypeVar("C")
+H = TypeVar("H", bound=Hook)
+RunOnClient = Callable[[Callable[[Client], Coroutine[Any, Any, Any]]], Any]
+"""Runs a coroutine function with a client in that client's thread, and returns its result."""
 
 
 class WorkerBase(Generic[C]):
@@ -36,33 +51,126 @@ class WorkerBase(Generic[C]):
     `dss.client.Worker` documents the options.
     """
 
+    _may_await: ClassVar[bool] = False
+
     def __init__(
         self,
         client: C | None = None,
         *,
         queue: str = QUEUE,
-        concurrency: int = CONCURRENCY,
-        grace: float = GRACE_S,
-        lease: float | None = None,
+        queues: Sequence[str] | None = None,
+        concurrency: int | None = None,
+        grace: Duration = GRACE_S,
+        lease: Duration | None = None,
         unknown_retries: int = UNKNOWN_RETRIES,
+        processes: int | None = None,
+        max_tasks: int | None = None,
+        max_memory_mib: int | None = None,
     ) -> None:
-        if not 1 <= concurrency <= BATCH_ITEMS_MAX:
-            raise Invalid(f"concurrency is 1 to {BATCH_ITEMS_MAX}, not {concurrency}")
-        check_seconds("grace", grace)
         self.client = client
         self.queue = queue
-        self._concurrency = concurrency
-        self._grace = grace
-        self._lease = lease_seconds(lease)
-        self._unknown_retries = check_unknown_retries(unknown_retries)
-        self._tasks: dict[str, TaskBase[..., Any]] = {}
+        self._options = WorkerOptions(
+            queues, concurrency, grace, lease, unknown_retries, processes, max_tasks, max_memory_mib
+        ).checked()
+        self._tasks: dict[str, SendableTask[..., Any]] = {}
+        self._schedules: dict[str, Schedule] = {}
+        self._hooks = Hooks(may_await=self._may_await)
+        self._is_running = False
+        self._stop_requested = False
+        """True if `stop` was called during this run. A start hook may delay its effect."""
         self._stop: Callable[[], object] | None = None
 
-    def add(self, task: TaskBase[..., Any]) -> None:
-        """Register a task. Raise Invalid if another task has its name."""
+    def configure(self, **options: Any) -> None:
+        """Change the constructor's options, except `client` and `queue`, before a run."""
+        self._check_idle()
+        if unknown := options.keys() - WorkerOptions._fields:
+            raise Invalid(
+                f"a worker has no option {min(unknown)!r}; it has: "
+                f"{', '.join(WorkerOptions._fields)}"
+            )
+        self._options = self._options._replace(**options).checked()
+
+    @property
+    def queues(self) -> tuple[str, ...]:
+        """The names of the queues that the worker receives from."""
+        own = [self.queue, *[task.queue for task in self._tasks.values()]]
+        return check_queues(self._options.queues or own)
+
+    def add(self, task: SendableTask[..., Any]) -> None:
+        """Register a task. Raise Invalid if this worker cannot run it, or has one of that name."""
+        if task.is_async and not self._may_await:
+            raise Invalid(
+                f"task {task.name!r} is `async def`, and this is the client for code that blocks: "
+                "use `def`, or dss.client.Worker"
+            )
+        if task.rules.timeout is not None and not task.is_async and not self._options.processes:
+            raise Invalid(
+                f"task {task.name!r} is `def`, and a thread cannot be stopped: its timeout needs a "
+                "worker with `processes`"
+            )
         if task.name in self._tasks:
             raise Invalid(f"two tasks are called {task.name!r}: give one of them another name")
         self._tasks[task.name] = task
+
+    def schedule(
+        self,
+        task: SendableTask[..., Any],
+        cron: str,
+        *,
+        timezone: str | tzinfo = "UTC",
+        args: Sequence[Any] = (),
+        kwargs: Mapping[str, Any] | None = None,
+        name: str | None = None,
+        catch_up: Duration | None = None,
+    ) -> None:
+        """Send `task` periodically while the worker runs. All workers together send each run once.
+
+        Args:
+            task: a task, or the result of its `with_options`.
+            cron: a cron expression, such as "30 8 * * mon-fri". With six fields, the first one is
+                the second.
+            timezone: the time zone of `cron`, such as "Europe/Berlin".
+            args: the task's positional arguments.
+            kwargs: the task's keyword arguments.
+            name: identifies the schedule among the workers of the task's queue. The default is the
+                task's name.
+            catch_up: how many seconds late the last missed run is still sent after downtime. The
+                default is no limit. A run that is less than a minute late is always sent.
+        """
+        if not isinstance(task, SendableTask):
+            raise Invalid(
+                f"schedule takes a function that @worker.task has decorated: {task!r:.60}"
+            )
+        name = task.name if name is None else name
+        if not isinstance(name, str) or not name:
+            raise Invalid(f"a schedule's name is a string, not {name!r:.60}")
+        if name in self._schedules:
+            raise Invalid(f"two schedules are called {name!r}: give one of them another `name`")
+        if fixed := task._options.keys() & {"at", "delay", "dedup_id"}:
+            raise Invalid(f"schedule {name!r} decides when to send: remove the option {min(fixed)}")
+        if isinstance(args, str):
+            raise Invalid(f"args is a list, not one str: [{args!r:.60}]")
+        # Encoding the arguments now reports a bad one at the start, and not at the first run.
+        body = msgspec.json.decode(json_text(task.body(tuple(args), dict(kwargs or {}))))
+        catch_up_s = math.inf if catch_up is None else check_seconds("catch_up", catch_up) / 1_000
+        self._schedules[name] = Schedule(name, task, body, Cron(cron, timezone), catch_up_s)
+
+    def around_task(self, hook: H) -> H:
+        """Register a generator function that wraps each attempt of each task. It is a decorator.
+
+        The hook gets a `TaskCall`. The task runs at its `yield`, which raises the task's exception.
+        A `def` hook runs in the task's thread, and an `async def` hook on the event loop.
+        """
+        self._hooks.add_task_hook(hook)
+        return hook
+
+    def on_process_start(self, hook: H) -> H:
+        """Register a function that each process calls before its first task. It is a decorator.
+
+        If the function has a `yield`, the code after that runs when the process stops.
+        """
+        self._hooks.add_process_hook(hook)
+        return hook
 
     def connected(self) -> C:
         """Return the worker's client, or raise Invalid if it has none yet."""
@@ -83,46 +191,86 @@ class WorkerBase(Generic[C]):
 
     def stop(self) -> None:
         """Start a graceful shutdown from any thread, as SIGTERM does. A second call forces it."""
-        if self._stop is not None:
-            self._stop()
+        self._stop_requested = True
+        if (stop := self._stop) is not None:
+            stop()
+
+    # --- running ----------------------------------------------------------------------------
 
     def _check_idle(self) -> None:
-        if self._stop is not None:
+        if self._is_running or self._stop is not None:
             raise Invalid("this worker is already running: create another one")
 
-    def _new_run(self, leases: Leases) -> Run:
-        return Run(leases, self._tasks, self._concurrency, self._grace, self._unknown_retries)
+    @contextmanager
+    def _exclusive_run(self) -> Iterator[None]:
+        self._check_idle()
+        self._is_running, self._stop_requested = True, False
+        try:
+            yield
+        finally:
+            self._is_running = False
+
+    def _shared(self, client: Client, recycle: Callable[[str], None]) -> Shared:
+        capacity = Capacity(self._options, recycle)
+        return Shared(self._tasks, self._options, self._hooks, capacity, client.cache)
 
     async def _work(self, client: Client) -> None:
-        self._check_idle()
-        run = self._new_run(Leases(client.queue(self.queue), self._lease))
+        """Run the tasks and the schedules in this process."""
+        queues = [Leases(client.queue(name), self._options.lease_s) for name in self.queues]
         stopping, force_stop = asyncio.Event(), asyncio.Event()
 
         def stop() -> None:
             (force_stop if stopping.is_set() else stopping).set()
 
         self._stop = partial(asyncio.get_running_loop().call_soon_threadsafe, stop)
+        schedulers = Schedulers(client, self._schedules.values())
         try:
-            await run.until(stopping, force_stop)
+            if not self._stop_requested:
+                await run_queues(queues, self._shared(client, lambda _: None), stopping, force_stop)
         finally:
             self._stop = None
+            await schedulers.end()
 
+    def _work_as_parent(self, run: RunOnClient, child: Callable[[Parent], None]) -> None:
+        """Supervise child processes that each call `child`. The schedules run in this process."""
 
-async def send_task(
-    queue: str, body: dict[str, Any], options: Mapping[str, Any], client: Client
-) -> str:
-    """Send a task message and return its id. Create the queue if it does not exist."""
-    options = dict(options)
-    tasks = client.queue(options.pop("queue", queue))
-    if isinstance(options.get("delay"), timedelta):
-        options["delay"] = options["delay"].total_seconds()
-    if isinstance(options.get("delay"), int | float) and options["delay"] < 0:
-        options["delay"] = 0  # a time in the past means now
-    try:
-        return await tasks.send(body, **options)
-    except NotFound:
-        await tasks.create()
-        return await tasks.send(body, **options)
+        async def begin(client: Client) -> tuple[LeaseKeeper, Schedulers]:
+            keeper = LeaseKeeper(client, queues, self._options.lease_s, processes.receipts)
+            return keeper, Schedulers(client, self._schedules.values())
+
+        def on_killed(overdue: list[TimeLimit], held: list[Receipt]) -> None:
+            run(lambda _: keeper.settle_killed(overdue, held))
+
+        async def end(_: Client) -> None:
+            await schedulers.end()
+            await keeper.end(processes.unfinished, cut_off_reason(self._options.grace_s))
+
+        queues = self.queues
+        work = partial(self._work_as_child, child)
+        processes = Processes(work, self._options, len(queues), on_killed)
+        close_before_fork()
+        # A closed client raises here, instead of ending one child after another.
+        keeper, schedulers = run(begin)
+        self._stop = processes.stop
+        try:
+            if not self._stop_requested:
+                processes.run()
+        finally:
+            self._stop = None
+            with suppress(Closed):
+                run(end)
+
+    def _work_as_child(self, child: Callable[[Parent], None], parent: Parent) -> None:
+        self._stop = parent.stop_all
+        child(parent)
+
+    async def _work_for(self, parent: Parent, client: Client) -> None:
+        """Run the tasks in this child process."""
+        queues = [
+            SharedLeases(client.queue(name), self._options.lease_s, parent.tables, index)
+            for index, name in enumerate(self.queues)
+        ]
+        await parent.run_child(partial(run_queues, queues, self._shared(client, parent.recycle)))
 
 
 def log_to_terminal() -> None:

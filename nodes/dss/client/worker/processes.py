@@ -1,14 +1,14 @@
-"""Runs the blocking worker in several processes: a supervising parent, and forked children.
+"""Runs a worker in several processes: a supervising parent, and forked children.
 
 Each child is a complete worker with its own connections and leases, so no task passes between
 processes. The pipe between the parent and a child carries only these messages:
 
 * To the child: STOP starts a graceful shutdown. The child stops at once if the pipe closes, which
   happens when the parent dies or is told to stop a second time.
-* To the parent: STOP when a task has called `worker.stop()`, or the error that ended the child's
-  run, as JSON.
+* To the parent: STOP when a task has called `worker.stop()`, RECYCLE when the child is about to
+  exit so that it is replaced, or the error that ended the child's run, as JSON.
 
-The parent also extends the children's leases: see shared_leases.py.
+The parent also extends the children's leases and enforces their time limits: see shared_leases.py.
 """
 
 from __future__ import annotations
@@ -16,9 +16,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import multiprocessing
+import os
 import signal
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from multiprocessing.connection import Connection
@@ -29,12 +30,14 @@ import msgspec
 from dss.base.errors import DssError
 from dss.client.errors import error_of
 from dss.client.forks import in_child
-from dss.client.worker.attempts import kill_abandoned_subprocesses
-from dss.client.worker.runner import Run
-from dss.client.worker.shared_leases import ReceiptTable
+from dss.client.queues.consumer import reason_of
+from dss.client.worker.attempts import kill_abandoned_subprocesses, kill_tree
+from dss.client.worker.options import WorkerOptions
+from dss.client.worker.shared_leases import ChildTables, Receipt, TimeLimit
 from dss.client.worker.stop_signals import stopped_by_signals
 
 STOP: Final = b"stop"
+RECYCLE: Final = b"recycle"
 POLL_INTERVAL_S: Final = 0.05
 """The interval for polling pipes and processes. With polling, a signal handler only sets a flag."""
 RESTART_INTERVAL_S: Final = 1.0
@@ -51,8 +54,10 @@ _log = logging.getLogger("dss.worker")
 class Parent:
     """A worker child process's link to the supervising parent process."""
 
-    def __init__(self, pipe: Connection, table: ReceiptTable) -> None:
-        self.table = table
+    def __init__(self, pipe: Connection, tables: ChildTables) -> None:
+        self.tables = tables
+        self.started = False
+        """True once the child has connected and run its start hooks."""
         self._pipe = pipe
         self._stopped = False
         self._stop_now: Callable[[], object] = lambda: None
@@ -67,21 +72,37 @@ class Parent:
         with suppress(RuntimeError):  # its loop has ended
             self._stop_now()
 
-    def stop_all(self, message: bytes = STOP) -> None:
-        """Stop this child, and send the parent a message that makes it stop all children."""
+    def stop_all(self) -> None:
+        """Stop this child, and make the parent stop all children."""
+        self._stop_and_send(STOP)
+
+    def fail(self, error: DssError) -> None:
+        """Stop this child, and make the parent stop all children and raise `error`."""
+        self._stop_and_send(msgspec.json.encode((error.status, error.body())))
+
+    def recycle(self, reason: str) -> None:
+        """Stop this child, and make the parent replace it."""
+        if not self._stopped:
+            _log.info("worker process %d is replaced, because %s", os.getpid(), reason)
+            self._stop_and_send(RECYCLE)
+
+    def _stop_and_send(self, message: bytes) -> None:
         self.stop_child()
         with suppress(OSError):  # the parent has already stopped the children, or has died
             self._pipe.send_bytes(message)
 
-    async def run_child(self, run: Run) -> None:
-        """Run the worker in this child until the parent or a signal stops it."""
+    async def run_child(
+        self, run: Callable[[asyncio.Event, asyncio.Event], Awaitable[None]]
+    ) -> None:
+        """Await `run(stopping, force_stop)`, and set its events when this child is to stop."""
+        self.started = True
         stopping, force_stop = asyncio.Event(), asyncio.Event()
         self._stop_now = partial(asyncio.get_running_loop().call_soon_threadsafe, stopping.set)
         listening = asyncio.create_task(self._listen(stopping, force_stop))
         try:
-            await run.until(stopping, force_stop)
+            await run(stopping, force_stop)
         except DssError as error:
-            self.stop_all(msgspec.json.encode((error.status, error.body())))
+            self.fail(error)
         finally:
             listening.cancel()
             _arm_kill_timer()
@@ -109,18 +130,28 @@ def _arm_kill_timer() -> None:
 class _Child:
     """The parent's handle on one child process. Creating it forks the child."""
 
-    def __init__(self, work: Callable[[Parent], None], concurrency: int) -> None:
+    def __init__(self, work: Callable[[Parent], None], tables: ChildTables) -> None:
         def main() -> None:
             signal.signal(signal.SIGALRM, signal.SIG_DFL)  # for `_arm_kill_timer`
             signal.set_wakeup_fd(-1)  # the inherited descriptor belongs to the parent's event loop
-            parent = Parent(child_end, self.table)
+            parent = Parent(child_end, tables)
             with stopped_by_signals(parent.stop_child):
                 try:
                     work(parent)
+                except Exception as error:
+                    if not parent.started:  # its replacement would fail in the same way
+                        reason = reason_of(error)
+                        parent.fail(DssError(f"a worker process did not start: {reason:.1000}"))
+                    raise
                 finally:
                     kill_abandoned_subprocesses()
 
-        self.table = ReceiptTable(concurrency)
+        self.tables = tables
+        self.recycled = False
+        """True if the child has announced its exit, so that it can be replaced without a delay."""
+        self.killed = False
+        """True if the parent has killed the child because of a time limit."""
+        self._overdue: set[TimeLimit] = set()
         self.alive = True
         """True if the child was alive at the parent's last check. Unlike `process.is_alive()`, this
         is safe to read from other threads.
@@ -139,6 +170,22 @@ class _Child:
                 messages.append(self.pipe.recv_bytes())
         return messages
 
+    def overdue(self) -> set[TimeLimit]:
+        """Return the time limits that the child's running tasks have exceeded."""
+        now_s = time.monotonic()
+        return {limit for limit in self.tables.time_limits.read() if limit.deadline_s <= now_s}
+
+    def kill_if_overdue(self) -> None:
+        """Kill the child and its subprocesses if one of its tasks has exceeded its time limit."""
+        earlier, self._overdue = self._overdue, self.overdue()
+        # Requiring two sightings filters out garbled entries.
+        if earlier & self._overdue and not self.killed and self.process.is_alive():
+            _log.warning("killing worker process %s: a task exceeded its timeout", self.process.pid)
+            self.killed = True
+            assert self.process.pid is not None
+            kill_tree(self.process.pid)
+            self.process.kill()
+
     def describe_exit(self) -> str:
         code = self.process.exitcode or 0
         status = f"by signal {-code}" if code < 0 else f"with exit code {code}"
@@ -150,20 +197,27 @@ class Processes:
 
     Args:
         work: the function that each child runs.
-        grace: seconds that running tasks get to finish after a stop.
+        queues: the number of the worker's queues.
+        on_killed: called when a child that exceeded a time limit has been killed, with the exceeded
+            limits and the receipts of all its messages.
     """
 
     def __init__(
-        self, work: Callable[[Parent], None], count: int, concurrency: int, grace: float
+        self,
+        work: Callable[[Parent], None],
+        options: WorkerOptions,
+        queues: int,
+        on_killed: Callable[[list[TimeLimit], list[Receipt]], None],
     ) -> None:
-        self.unfinished: list[str] = []
+        self.unfinished: list[Receipt] = []
         """After `run`, the receipts of the messages that the stopped children had not acked or
         nacked.
         """
-        self._concurrency = concurrency
+        self._new_tables = partial(ChildTables, options.slots, queues)
         self._work = work
-        self._count = count
-        self._grace = grace
+        self._count = options.processes or 1
+        self._grace = options.grace_s
+        self._on_killed = on_killed
         self._children: list[_Child] = []
         self._stops = 0
         self._error: DssError | None = None
@@ -172,12 +226,13 @@ class Processes:
         """Start a graceful shutdown from any thread or signal handler. A second call forces it."""
         self._stops += 1
 
-    def receipts(self) -> list[str]:
+    def receipts(self) -> list[Receipt]:
         """Return the receipts of the messages that running child processes hold. Thread-safe."""
-        return [one for child in list(self._children) if child.alive for one in child.table.read()]
+        alive = [child for child in list(self._children) if child.alive]
+        return [receipt for child in alive for receipt in child.tables.receipts.read()]
 
     def run(self) -> None:
-        """Keep `count` child processes running until `stop`, then end them all.
+        """Keep the child processes running until `stop`, then end them all.
 
         Raises:
             DssError: a child's worker failed with this error. The child is not restarted, because
@@ -186,7 +241,7 @@ class Processes:
         try:
             while not self._stops and self._error is None:
                 while len(self._children) < self._count:
-                    self._children.append(_Child(self._work, self._concurrency))
+                    self._children.append(_Child(self._work, self._new_tables()))
                 time.sleep(POLL_INTERVAL_S)
                 self._drop_ended()
             self._stop_gracefully()
@@ -195,18 +250,35 @@ class Processes:
         if self._error is not None:
             raise self._error
 
-    def _drop_ended(self) -> None:
+    def _check_children(self) -> list[_Child]:
+        """Enforce the time limits, read the children's messages, and return the ended children."""
         ended = [child for child in self._children if not child.process.is_alive()]
         for child in ended:
             child.alive = False  # its leases expire, which marks its tasks as possible poison
         self._read_pipes()  # after the liveness check, so that a dead child's last message is read
+        for child in list(self._children):
+            if child.alive:
+                child.kill_if_overdue()
+            elif child.killed:  # only now is it certain that its tasks no longer run
+                self._on_killed(list(child.overdue()), child.tables.receipts.read())
+                self._remove(child)
+                ended.remove(child)
+        return ended
+
+    def _drop_ended(self) -> None:
+        ended = self._check_children()
         if self._stops or self._error is not None:
             return
         for child in ended:
-            if time.monotonic() >= child.began_s + RESTART_INTERVAL_S:
+            if child.recycled:
+                self._remove(child)
+            elif time.monotonic() >= child.began_s + RESTART_INTERVAL_S:
                 _log.warning("%s: starting a replacement", child.describe_exit())
-                self._children.remove(child)
-                child.pipe.close()
+                self._remove(child)
+
+    def _remove(self, child: _Child) -> None:
+        self._children.remove(child)
+        child.pipe.close()
 
     def _read_pipes(self) -> None:
         for child in self._children:
@@ -214,6 +286,8 @@ class Processes:
                 if message == STOP:
                     # requests from several children count as one stop
                     self._stops = self._stops or 1
+                elif message == RECYCLE:
+                    child.recycled = True
                 elif self._error is None:
                     self._error = error_of(*msgspec.json.decode(message))
 
@@ -224,7 +298,8 @@ class Processes:
         end_s = time.monotonic() + self._grace
         while self._stops < 2 and self._some_live_before(end_s):
             time.sleep(POLL_INTERVAL_S)
-            self._read_pipes()
+            self._check_children()
+        self._check_children()
 
     def _some_live_before(self, end_s: float) -> bool:
         return time.monotonic() < end_s and any(one.process.is_alive() for one in self._children)
@@ -240,4 +315,4 @@ class Processes:
                 _log.warning("worker process %s does not end, and is killed", child.process.pid)
                 child.process.kill()
             child.process.join()
-            self.unfinished += child.table.read()
+            self.unfinished += child.tables.receipts.read()

@@ -2,6 +2,10 @@
 
 The worker receives only as many messages as it can start at once, so that no message waits behind a
 long task while other workers are idle.
+
+A worker has one `Run` for each of its queues, and they share the task slots of the process. They
+take turns to receive from queues that have a backlog. The `Run` of an empty queue waits for one
+message without reserving a slot, and requeues that message if no slot becomes free soon.
 """
 
 from __future__ import annotations
@@ -10,19 +14,28 @@ import asyncio
 import logging
 import signal
 from collections import deque
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from dss.base.errors import DssError, Invalid
+from dss.base.errors import DssError, Indeterminate, Invalid
+from dss.client.cache.cache import Cache
 from dss.client.clock import clock_s
+from dss.client.errors import RETRYABLE
 from dss.client.queues import poison
 from dss.client.queues.consumer import reason_of
-from dss.client.queues.leases import Leases, retry_during_outage
+from dss.client.queues.leases import OUTAGE_S, Leases, retry_during_outage
 from dss.client.queues.messages import Message
 from dss.client.worker.attempts import Attempt, current_attempt, track_executor_calls
+from dss.client.worker.capacity import Capacity
 from dss.client.worker.deferrals import defer
-from dss.client.worker.tasks import TaskBase
+from dss.client.worker.errors import Reject, Retry
+from dss.client.worker.hooks import Hooks, TaskCall
+from dss.client.worker.options import WorkerOptions
+from dss.client.worker.results import store_error, store_value
+from dss.client.worker.shared_leases import SharedLeases
+from dss.client.worker.tasks import TaskBase, timeout_reason
 from dss.client.worker.threads import Threads
 
 PROGRESS_S: Final = 10.0
@@ -31,6 +44,8 @@ CLEANUP_S: Final = 5.0
 """How long tasks that the shutdown cancelled get to clean up and to have their messages nacked."""
 THREAD_POLL_S: Final = 0.05
 """How often the worker checks whether the threads of a cancelled task have ended."""
+SLOT_WAIT_S: Final = 0.25
+"""How long a message from a previously empty queue waits for a free slot before it is requeued."""
 
 AnyTask = TaskBase[..., Any]
 
@@ -57,28 +72,45 @@ def cut_off_reason(grace: float) -> str:
     return f"its worker was stopped, and it did not end in {grace:g} s"
 
 
+class Shared(NamedTuple):
+    """What the `Run`s of one process share."""
+
+    tasks: Mapping[str, AnyTask]
+    options: WorkerOptions
+    hooks: Hooks
+    capacity: Capacity
+    cache: Cache
+
+
+async def run_queues(
+    queues: Sequence[Leases], shared: Shared, stopping: asyncio.Event, force_stop: asyncio.Event
+) -> None:
+    """Process the messages of all queues, as `Run.until` does. An error in one stops them all."""
+
+    async def run(leases: Leases) -> None:
+        try:
+            await Run(leases, shared, only_queue=len(queues) == 1).until(stopping, force_stop)
+        finally:
+            stopping.set()
+
+    if len(queues) == 1:
+        await run(queues[0])
+        return
+    for error in await asyncio.gather(*map(run, queues), return_exceptions=True):
+        if error is not None:
+            raise error
+
+
 class Run:
-    """One run of a worker, from its start to the end of its graceful shutdown.
+    """One run of a worker on one queue, from its start to the end of its graceful shutdown."""
 
-    Args:
-        grace: seconds that running tasks get to finish after a stop.
-        unknown_retries: how many times to requeue a message that this worker cannot run, so that
-            other workers can try it.
-    """
-
-    def __init__(
-        self,
-        leases: Leases,
-        tasks: Mapping[str, AnyTask],
-        concurrency: int,
-        grace: float,
-        unknown_retries: int,
-    ) -> None:
+    def __init__(self, leases: Leases, shared: Shared, *, only_queue: bool) -> None:
         self._queue = leases.queue
-        self._tasks = tasks
-        self._concurrency = concurrency
-        self._grace = grace
-        self._unknown_retries = unknown_retries
+        self._tasks, options, self._hooks, self._capacity, self._cache = shared
+        self._concurrency = options.slots
+        self._grace = options.grace_s
+        self._unknown_retries = options.unknown_retries
+        self._only_queue = only_queue
         self._leases = leases
         self._poison = poison.PoisonDetector(leases.queue)
         self._threads = Threads()
@@ -138,10 +170,30 @@ class Run:
         )  # fmt: skip
         self._leases.start()
         while True:
-            while len(self._jobs) >= self._concurrency:
-                await asyncio.wait(self._jobs, return_when=asyncio.FIRST_COMPLETED)
-            free = self._concurrency - len(self._jobs)
-            await self._start_jobs(deque(await self._leases.receive(free, None)))
+            async with self._capacity.reserve() as free:
+                if messages := await self._receive(free):
+                    await self._start_jobs(messages)
+                    continue
+            await self._wait_for_message()
+
+    async def _receive(self, free: int) -> deque[Message]:
+        """Receive up to `free` messages. Wait for them only if no other queue needs the slots."""
+        with suppress(Indeterminate, *RETRYABLE):  # `_wait_for_message` waits for the nodes
+            return deque(await self._leases.receive(free, None if self._only_queue else 0.0))
+        return deque()
+
+    async def _wait_for_message(self) -> None:
+        """Wait for one message without reserving a slot. Requeue it if all slots stay busy."""
+        messages = deque(await self._leases.receive(1, None))
+        # Without a token, the nodes are too old for releases: each would count as an attempt.
+        wait_s = None if messages[0].token is None else SLOT_WAIT_S
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(wait_s) as limit, self._capacity.reserve():
+                    limit.reschedule(None)
+                    await self._start_jobs(messages)
+        finally:
+            await self._leases.release(*messages)
 
     async def _start_jobs(self, messages: deque[Message]) -> None:
         """Start each message's task, yielding to the event loop after each one.
@@ -159,17 +211,23 @@ class Run:
                 self._start(message, self._process_message(message))
                 await asyncio.sleep(0)
         finally:
-            await self._leases.release(*messages)  # the worker stopped before it could start these
+            unstarted = list(messages)  # there are some only if the worker has stopped
+            messages.clear()
+            await self._leases.release(*unstarted)
 
     def _start(self, message: Message, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         job = asyncio.create_task(work)
         self._jobs[job] = message
         job.add_done_callback(self._jobs.pop)
+        self._capacity.occupy(job)
         return job
 
-    def _attempts_of(self, message: Message) -> int:
+    def _task_of(self, message: Message) -> AnyTask | None:
         call = _call_of(message)
-        task = self._tasks.get(call.name) if call else None
+        return self._tasks.get(call.name) if call else None
+
+    def _attempts_of(self, message: Message) -> int:
+        task = self._task_of(message)
         return 0 if task is None else 1 + task.rules.retries
 
     async def _run_alone(self, suspect: Message, messages: deque[Message]) -> None:
@@ -181,8 +239,8 @@ class Run:
         await self._leases.release(*[one for one in messages if one is not suspect])
         messages.clear()
         messages.append(suspect)  # the caller releases it if the worker stops now
-        if self._jobs:
-            await asyncio.wait(self._jobs, timeout=poison.DRAIN_S)
+        if self._capacity.jobs:
+            await asyncio.wait(self._capacity.jobs, timeout=poison.DRAIN_S)
         messages.clear()
         await asyncio.wait(
             [self._start(suspect, self._process_message(suspect))], timeout=poison.ALONE_S
@@ -278,7 +336,7 @@ class Run:
                 f"{message.tries - 1} attempts",
             )
             return
-        await self._attempt(message, task, partial(task.function, *args, **kwargs))
+        await self._attempt(task, TaskCall(task.name, args, kwargs, self._queue.name, message))
 
     def _task_named(self, name: str) -> AnyTask:
         if name not in self._tasks:
@@ -286,15 +344,13 @@ class Run:
             raise Invalid(f"no task {name!r:.100} in this worker, which has {known:.380}")
         return self._tasks[name]
 
-    async def _attempt(self, message: Message, task: AnyTask, function: Callable[[], Any]) -> None:
-        attempt = self._running[message.receipt] = Attempt(task.name, message)
+    async def _attempt(self, task: AnyTask, call: TaskCall) -> None:
+        message = call.message
+        attempt = self._running[message.receipt] = Attempt(task.name, call.queue, message)
         current_attempt.set(attempt)
         try:
-            async with asyncio.timeout(task.rules.timeout):
-                if task.is_async:
-                    await task.finish(function())
-                else:
-                    await task.finish(await self._threads.run(attempt.tracked(function)))
+            with self._time_limit(task, message):
+                value = await self._hooks.run_task(task, call, attempt, self._threads)
         except BaseException as error:  # PyO3's panics and gevent's Timeout are no Exception
             if asyncio._get_running_loop() is not attempt.loop:
                 raise  # the loop has closed, and this coroutine is being garbage-collected
@@ -303,14 +359,54 @@ class Run:
                 if attempt.has_threads:
                     self._fail_after_threads(attempt, task)
                     return
-            del self._running[message.receipt]
+            self._end_attempt(message)
             await self._fail(message, task, error)
             if task.is_async and _may_be_ctrl_c(error):
                 raise
         else:
-            del self._running[message.receipt]
-            self._done += 1
-            await self._settle(self._queue.ack, message)
+            self._end_attempt(message)
+            await self._succeed(message, task, value)
+
+    def _time_limit(self, task: AnyTask, message: Message) -> AbstractContextManager[None]:
+        """Return a context in which the parent process enforces the timeout of a `def` task."""
+        if task.rules.timeout is None or task.is_async:
+            return nullcontext()
+        if isinstance(self._leases, SharedLeases):
+            return self._leases.time_limit(message, task.rules)
+        _log.warning("%s runs without its timeout, which needs `processes`", task.name)
+        return nullcontext()
+
+    def _end_attempt(self, message: Message) -> None:
+        del self._running[message.receipt]
+        self._capacity.count_attempt()
+
+    async def _succeed(self, message: Message, task: AnyTask, value: Any) -> None:
+        """Store the result before the ack, so that a crash in between cannot lose it."""
+        if (ttl_s := task.rules.result_ttl) is not None:
+            try:
+                await self._store(
+                    partial(store_value, self._cache, self._queue.name, message.id, value, ttl_s)
+                )
+            except Exception as error:  # a retry would repeat the task's effects, and fail again
+                failure = Reject(f"the task ran, but its result was not stored: {reason_of(error)}")
+                await self._fail(message, task, failure.with_traceback(error.__traceback__))
+                return
+        self._done += 1
+        await self._settle(self._queue.ack, message)
+
+    async def _store(self, store: Callable[[], Awaitable[None]]) -> None:
+        """Store an outcome. While the cache is unavailable, keep the message leased and retry."""
+        delay_s = 0.0
+        while True:
+            try:
+                await asyncio.sleep(delay_s)
+                return await store()
+            except (Indeterminate, *RETRYABLE) as outage:
+                _log.warning("waiting for the cache, to store a result: %s", outage)
+                delay_s = OUTAGE_S
+            except asyncio.CancelledError:  # see `_settle`
+                if self._grace_over:
+                    raise
 
     def _fail_after_threads(self, attempt: Attempt, task: AnyTask) -> None:
         """Nack or dead-letter a cancelled task's message, once no thread runs the task's code.
@@ -322,7 +418,7 @@ class Run:
             return
 
         async def fail() -> None:
-            del self._running[attempt.message.receipt]
+            self._end_attempt(attempt.message)
             await self._fail(attempt.message, task, asyncio.CancelledError())
 
         self._start(attempt.message, fail())
@@ -331,21 +427,28 @@ class Run:
         self._failed += 1
         tries, attempts = message.tries, 1 + task.rules.retries
         reason = self._reason(task, error)
-        if tries >= attempts:
+        if tries >= attempts or isinstance(error, Reject):
             await self._dead_letter(message, reason, error)
             return
-        backoff_s = 0.0 if self._grace_over else task.rules.backoff_s(tries)
-        _log.warning(
+        requested = isinstance(error, Retry)
+        if isinstance(error, Retry):
+            backoff_s = error.delay
+        else:
+            backoff_s = 0.0 if self._grace_over else task.rules.backoff_s(tries)
+        _log.log(
+            logging.INFO if requested else logging.WARNING,
             "%s %s failed, attempt %d of %d, retry in %.1f s: %s",
-            task.name, message.id, tries, attempts, backoff_s, reason, exc_info=error,
+            task.name, message.id, tries, attempts, backoff_s, reason,
+            exc_info=None if requested else error,
         )  # fmt: skip
         await self._settle(self._queue.nack, message, delay=backoff_s, reason=reason)
 
     def _reason(self, task: AnyTask, error: BaseException) -> str:
         if self._grace_over:
             return cut_off_reason(self._grace)
-        if isinstance(error, TimeoutError) and task.rules.timeout and not str(error):
-            return f"it took longer than its timeout of {task.rules.timeout:g} s"
+        timed_out = task.is_async and isinstance(error, TimeoutError) and not str(error)
+        if timed_out and task.rules.timeout:
+            return timeout_reason(task.rules.timeout)
         return reason_of(error)
 
     async def _dead_letter(
@@ -355,6 +458,14 @@ class Run:
             "message %s is a dead letter of queue %r now: %s",
             message.id, self._queue.name, reason, exc_info=error,
         )  # fmt: skip
+        task = self._task_of(message)
+        if task is not None and (ttl_s := task.rules.result_ttl) is not None:
+            try:
+                await self._store(
+                    partial(store_error, self._cache, self._queue.name, message.id, reason, ttl_s)
+                )
+            except DssError as refusal:
+                _log.error("the failure of message %s was not stored: %s", message.id, refusal)
         await self._settle(self._queue.reject, message, reason=reason)
 
     async def _settle(self, settle: Callable[..., Any], message: Message, **more: Any) -> None:

@@ -1,9 +1,12 @@
-"""Lets the parent process extend the message leases of its worker child processes.
+"""Lets the parent process extend and settle the message leases of its worker child processes.
 
 A task that holds the GIL stops every thread of its child process, including the thread that extends
 leases. Each child therefore publishes its messages' receipts in shared memory, which needs no
 system call per task. The parent polls that memory, and extends a message's lease if its receipt is
 present in two consecutive polls.
+
+A child publishes the time limits of its `def` tasks in the same way. A thread cannot be stopped, so
+the parent kills the child when a limit is exceeded, and then settles the child's messages.
 """
 
 from __future__ import annotations
@@ -11,74 +14,141 @@ from __future__ import annotations
 import asyncio
 import logging
 import mmap
-from collections.abc import Callable, Iterable
-from contextlib import suppress
-from typing import Final
+import time
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from typing import Any, Final, NamedTuple
 
+import msgspec
+
+from dss.base.errors import DssError
+from dss.client.checks import Duration
+from dss.client.client import Client
 from dss.client.queues.leases import POSTPONED_MAX, ROUNDS, Leases
 from dss.client.queues.messages import Message
 from dss.client.queues.queue import Queue
+from dss.client.worker.results import store_error
+from dss.client.worker.tasks import RetryPolicy, timeout_reason
 
-SLOT_BYTES: Final = 64
-"""The size of one entry in the shared-memory table of message receipts. A receipt is three decimal
-numbers of at most 20 digits, with two separators.
+RECEIPT_BYTES: Final = 72
+"""The size of a `Receipt` in shared memory. Its text is three decimal numbers of at most 20 digits,
+with two separators.
 """
+TIME_LIMIT_BYTES: Final = 256
+"""The size of a `TimeLimit` in shared memory: a receipt, a message id and four floats."""
 REQUEUE_S: Final = 3.0
 """How long the parent tries to requeue the tasks of stopped children before it exits."""
 
 _log = logging.getLogger("dss.worker")
 
 
-class ReceiptTable:
-    """A shared-memory table of the receipts of the messages that one child process holds.
+class Receipt(NamedTuple):
+    """A message that a child process holds."""
 
-    Create it before the fork. Only the child writes to it, and the parent reads it. An entry that
-    was freed is filled with spaces, and one that was never used with zero bytes.
+    queue: int
+    """The index of the message's queue among the worker's queues."""
+    text: str
+
+
+class TimeLimit(NamedTuple):
+    """The deadline of a running task, and what the parent needs to fail the task."""
+
+    receipt: Receipt
+    message_id: str
+    deadline_s: float
+    """The deadline, on the clock of `time.monotonic`, which all processes share."""
+    timeout_s: float
+    backoff_s: float | None
+    """The delay before the retry, or None if this is the task's last attempt."""
+    result_ttl_s: float | None
+
+
+class SharedTable:
+    """A set of small values in shared memory. Create it before the fork.
+
+    Only the child writes to it, and the parent reads it. Each slot holds a value as JSON without
+    spaces. A freed slot is filled with spaces, and one that was never used with zero bytes.
     """
 
-    def __init__(self, concurrency: int) -> None:
-        self._memory = mmap.mmap(-1, (concurrency + POSTPONED_MAX + 1) * SLOT_BYTES)
-        self._offsets: dict[str, int] = {}
+    def __init__(self, kind: type, slots: int, slot_bytes: int) -> None:
+        self._decode: Callable[[bytes], Any] = msgspec.json.Decoder(kind).decode
+        self._slot_bytes = slot_bytes
+        self._memory = mmap.mmap(-1, (slots + 1) * slot_bytes)
+        self._offsets: dict[Hashable, int] = {}
         self._free: list[int] = []
 
-    def add(self, receipt: str) -> None:
-        offset = self._free.pop() if self._free else len(self._offsets) * SLOT_BYTES
-        self._offsets[receipt] = offset
-        self._write(offset, receipt)
+    def add(self, value: Hashable) -> None:
+        offset = self._free.pop() if self._free else len(self._offsets) * self._slot_bytes
+        self._offsets[value] = offset
+        self._write(offset, msgspec.json.encode(value))
 
-    def discard(self, receipt: str) -> None:
-        if receipt in self._offsets:
-            self._free.append(self._offsets.pop(receipt))
-            self._write(self._free[-1], "")
+    def discard(self, value: Hashable) -> None:
+        if value in self._offsets:
+            self._free.append(self._offsets.pop(value))
+            self._write(self._free[-1], b"")
 
-    def _write(self, offset: int, receipt: str) -> None:
-        self._memory[offset : offset + SLOT_BYTES] = receipt.encode().ljust(SLOT_BYTES)
+    def _write(self, offset: int, text: bytes) -> None:
+        self._memory[offset : offset + self._slot_bytes] = text.ljust(self._slot_bytes)
 
-    def read(self) -> list[str]:
-        """Return the receipts. A receipt may be garbled if the child process is writing it now."""
-        return self._memory[: self._memory.find(b"\0", 0)].decode().split()
+    def read(self) -> list[Any]:
+        """Return the values. A value may be garbled if the child process is writing it now."""
+        values = []
+        for text in self._memory[: self._memory.find(b"\0", 0)].split():
+            with suppress(msgspec.DecodeError):
+                values.append(self._decode(text))
+        return values
+
+
+class ChildTables:
+    """What one child process publishes: its `Receipt`s and its `TimeLimit`s."""
+
+    def __init__(self, concurrency: int, queues: int) -> None:
+        # Each queue can hold postponed messages, and one message that waits for a free slot.
+        held = concurrency + queues * (POSTPONED_MAX + 1)
+        self.receipts = SharedTable(Receipt, held, RECEIPT_BYTES)
+        self.time_limits = SharedTable(TimeLimit, concurrency, TIME_LIMIT_BYTES)
 
 
 class SharedLeases(Leases):
-    """A child process's message leases, which the parent process can also extend.
+    """A child process's message leases in one queue, which the parent process can also extend.
 
-    The child publishes the messages' receipts in shared memory.
+    Args:
+        index: the index of the queue among the worker's queues.
     """
 
-    def __init__(self, queue: Queue, seconds: float, table: ReceiptTable) -> None:
+    def __init__(self, queue: Queue, seconds: float, tables: ChildTables, index: int) -> None:
         super().__init__(queue, seconds)
-        self._table = table
+        self._tables = tables
+        self._index = index
 
-    async def receive(self, max: int, wait: float | None) -> list[Message]:
+    async def receive(self, max: int, wait: Duration | None) -> list[Message]:
         messages = await super().receive(max, wait)
         for message in messages:
-            self._table.add(message.receipt)
+            self._tables.receipts.add(Receipt(self._index, message.receipt))
         return messages
 
     def drop(self, *messages: Message) -> None:
         super().drop(*messages)
         for message in messages:
-            self._table.discard(message.receipt)
+            self._tables.receipts.discard(Receipt(self._index, message.receipt))
+
+    @contextmanager
+    def time_limit(self, message: Message, rules: RetryPolicy) -> Iterator[None]:
+        """Let the parent kill this process if the block takes longer than the task's timeout."""
+        assert rules.timeout is not None
+        limit = TimeLimit(
+            Receipt(self._index, message.receipt),
+            message.id,
+            time.monotonic() + rules.timeout,
+            rules.timeout,
+            rules.backoff_s(message.tries) if message.tries <= rules.retries else None,
+            rules.result_ttl,
+        )
+        self._tables.time_limits.add(limit)
+        try:
+            yield
+        finally:
+            self._tables.time_limits.discard(limit)
 
 
 class LeaseKeeper:
@@ -90,23 +160,76 @@ class LeaseKeeper:
         receipts: returns the message receipts of the children that are alive.
     """
 
-    def __init__(self, queue: Queue, seconds: float, receipts: Callable[[], Iterable[str]]) -> None:
-        self._queue = queue
+    def __init__(
+        self,
+        client: Client,
+        queues: Sequence[str],
+        seconds: float,
+        receipts: Callable[[], Iterable[Receipt]],
+    ) -> None:
+        self._cache = client.cache
+        self._queues = [client.queue(name) for name in queues]
         self._seconds = seconds
         self._receipts = receipts
         self._keeping = asyncio.create_task(self._keep(), name="dss-child-leases")
+        self._settling: set[asyncio.Future[Any]] = set()
+
+    def _by_queue(self, receipts: Iterable[Receipt]) -> list[tuple[Queue, list[str]]]:
+        texts: dict[int, list[str]] = {}
+        for receipt in receipts:
+            texts.setdefault(receipt.queue, []).append(receipt.text)
+        return [(queue, texts[at]) for at, queue in enumerate(self._queues) if at in texts]
 
     async def _keep(self) -> None:
-        earlier: set[str] = set()
+        earlier: set[Receipt] = set()
         while True:
             await asyncio.sleep(self._seconds / (2 * ROUNDS))
             receipts = set(self._receipts())
             # Requiring two sightings filters out garbled receipts and short tasks.
             lasting, earlier = receipts & earlier, receipts
-            if lasting:  # the child logs failures when its own extension fails
-                await self._queue.extend(*lasting, visibility=self._seconds, check=False)
+            await asyncio.gather(  # the child logs failures when its own extension fails
+                *[
+                    queue.extend(*texts, visibility=self._seconds, check=False)
+                    for queue, texts in self._by_queue(lasting)
+                ]
+            )
 
-    async def end(self, unfinished: list[str], reason: str) -> None:
+    async def settle_killed(self, overdue: list[TimeLimit], held: list[Receipt]) -> None:
+        """Start to settle the messages of a child that was killed because of a time limit.
+
+        The `overdue` tasks fail. The other messages in `held` are requeued without using up an
+        attempt. If a request fails, the message is redelivered when its lease expires.
+        """
+        others = set(held) - {limit.receipt for limit in overdue}
+        releases = [queue.release(*texts, check=False) for queue, texts in self._by_queue(others)]
+        for work in (*map(self._fail, overdue), *releases):
+            settling = asyncio.create_task(work)
+            self._settling.add(settling)
+            settling.add_done_callback(self._settling.discard)
+
+    async def _fail(self, limit: TimeLimit) -> None:
+        queue, receipt = self._queues[limit.receipt.queue], limit.receipt.text
+        reason = timeout_reason(limit.timeout_s)
+        if limit.backoff_s is not None:
+            _log.warning(
+                "message %s of queue %r failed, retry in %.1f s: %s",
+                limit.message_id, queue.name, limit.backoff_s, reason,
+            )  # fmt: skip
+            await queue.nack(receipt, delay=limit.backoff_s, reason=reason, check=False)
+            return
+        _log.error(
+            "message %s is a dead letter of queue %r now: %s", limit.message_id, queue.name, reason
+        )
+        await queue.reject(receipt, reason=reason, check=False)
+        if limit.result_ttl_s is not None:
+            try:
+                await store_error(
+                    self._cache, queue.name, limit.message_id, reason, limit.result_ttl_s
+                )
+            except DssError as error:
+                _log.error("the failure of message %s was not stored: %s", limit.message_id, error)
+
+    async def end(self, unfinished: list[Receipt], reason: str) -> None:
         """Stop extending leases, and nack the messages that child processes did not finish.
 
         `unfinished` lists the receipts of those messages.
@@ -115,6 +238,10 @@ class LeaseKeeper:
         await asyncio.wait([self._keeping])
         if unfinished:
             _log.warning("requeueing %d tasks: %s", len(unfinished), reason)
-            with suppress(TimeoutError):  # their leases expire instead
-                async with asyncio.timeout(REQUEUE_S):
-                    await self._queue.nack(*unfinished, reason=reason, check=False)
+        nacks = [
+            queue.nack(*texts, reason=reason, check=False)
+            for queue, texts in self._by_queue(unfinished)
+        ]
+        with suppress(TimeoutError):  # their leases expire instead
+            async with asyncio.timeout(REQUEUE_S):
+                await asyncio.gather(*nacks, *self._settling)

@@ -1,4 +1,4 @@
-"""Converts a task's JSON arguments to the types of its annotations, for `task(convert=True)`."""
+"""Converts a task's JSON arguments and result to their annotated types, for `convert=True`."""
 
 from __future__ import annotations
 
@@ -46,7 +46,19 @@ class ArgumentConverter:
             elif kind is inspect.Parameter.VAR_KEYWORD:
                 wanted = dict[str, wanted]  # type: ignore[valid-type]
             try:
-                bound.arguments[name] = msgspec.convert(value, wanted, str_keys=True)
+                bound.arguments[name] = _convert(value, wanted)
             except Exception as error:  # a dataclass's `__post_init__` may raise anything
                 raise Invalid(f"task {self._name!r}, argument {name!r}: {error}") from None
         return bound.args, bound.kwargs
+
+    def convert_result(self, value: Any) -> Any:
+        """Return the converted result. Raise Invalid if it does not match the annotation."""
+        wanted = self._types.get("return", Any)
+        try:
+            return _convert(value, wanted)
+        except Exception as error:
+            raise Invalid(f"task {self._name!r}, result: {error}") from None
+
+
+def _convert(value: Any, wanted: Any) -> Any:
+    return msgspec.convert(value, wanted, str_keys=True)

@@ -9,9 +9,9 @@ from typing import Any, Final, Generic, NamedTuple, ParamSpec, TypeVar
 import msgspec
 
 from dss.base.errors import Invalid
-from dss.base.limits import QUEUE_DELIVERIES_MAX
+from dss.base.limits import CACHE_TTL_MS_MAX, CACHE_TTL_MS_MIN, QUEUE_DELIVERIES_MAX
 from dss.client.backoff import Backoff
-from dss.client.checks import check_seconds
+from dss.client.checks import Duration, check_seconds, seconds_of
 from dss.client.json_text import json_text
 from dss.client.signatures import signature_of
 from dss.client.worker.task_arguments import ArgumentConverter
@@ -25,43 +25,63 @@ BACKOFF_S_MAX: Final = 600.0
 
 
 class RetryPolicy(NamedTuple):
-    """A task's options: its number of retries, their backoff, and the timeout of each attempt."""
+    """A task's options, such as its number of retries and their backoff. Durations are seconds."""
 
     retries: int
     pause: float
     pause_max: float
     timeout: float | None
     convert: bool = False
+    result_ttl: float | None = None
 
-    def check(self, name: str, function: Callable[..., Any]) -> None:
-        """Raise Invalid if the task's name or one of its options is not valid."""
+    @staticmethod
+    def of(
+        name: str,
+        retries: int = RETRIES,
+        pause: Duration = BACKOFF_S,
+        pause_max: Duration = BACKOFF_S_MAX,
+        timeout: Duration | None = None,
+        convert: bool = False,
+        result_ttl: Duration | None = None,
+    ) -> RetryPolicy:
+        """Validate a task's name and the options of `Worker.task`, or raise Invalid."""
         if not isinstance(name, str) or not name:
             raise Invalid(f"a task's name is a string, not {name!r:.60}: @worker.task('resize')")
         most = QUEUE_DELIVERIES_MAX - 1
-        if not isinstance(self.retries, int) or not 0 <= self.retries <= most:
-            raise Invalid(f"task {name!r}: retries is 0 to {most}, not {self.retries!r:.60}")
-        check_seconds("pause", self.pause)
-        check_seconds("pause_max", self.pause_max)
-        if self.timeout is not None:
-            check_seconds("timeout", self.timeout)
-            if not inspect.iscoroutinefunction(function):
-                raise Invalid(
-                    f"task {name!r}: timeout is for `async def`, since a thread cannot be stopped; "
-                    "set timeouts on the task's own I/O instead"
-                )
+        if not isinstance(retries, int) or not 0 <= retries <= most:
+            raise Invalid(f"task {name!r}: retries is 0 to {most}, not {retries!r:.60}")
+        ttl_s = None if result_ttl is None else _seconds("result_ttl", result_ttl)
+        low_s, high_s = CACHE_TTL_MS_MIN / 1_000, CACHE_TTL_MS_MAX / 1_000
+        if ttl_s is not None and not low_s <= ttl_s <= high_s:
+            raise Invalid(
+                f"task {name!r}: result_ttl is {low_s:g} to {high_s:,.0f} seconds, or None to "
+                f"store no result; not {ttl_s:g}"
+            )
+        timeout_s = None if timeout is None else _seconds("timeout", timeout)
+        pauses_s = _seconds("pause", pause), _seconds("pause_max", pause_max)
+        return RetryPolicy(retries, *pauses_s, timeout_s, convert, ttl_s)
 
     def backoff_s(self, tries: int) -> float:
         """Return the seconds to wait after `tries` failed attempts: exponential, with jitter."""
         return Backoff(self.pause, self.pause_max, jitter=True).delay_s(tries - 1)
 
 
+def _seconds(option: str, duration: Duration) -> float:
+    check_seconds(option, duration)
+    return seconds_of(option, duration)
+
+
+def timeout_reason(timeout_s: float) -> str:
+    """Return the failure reason to record for a task that exceeded its timeout."""
+    return f"it took longer than its timeout of {timeout_s:g} s"
+
+
 class TaskBase(Generic[P, R]):
-    """The base class of the asyncio and the blocking `Task`."""
+    """A task's function and options, and the format of its messages."""
 
     def __init__(
         self, name: str, function: Callable[P, R], rules: RetryPolicy, *, may_await: bool
     ) -> None:
-        rules.check(name, function)
         self.name = name
         self.function = function
         self.rules = rules
@@ -96,8 +116,8 @@ class TaskBase(Generic[P, R]):
         self.check(*args, **kwargs)
         return self._converter.convert(args, kwargs) if self.rules.convert else (args, kwargs)
 
-    async def finish(self, result: Any) -> None:
-        """Await the task function's result if it is awaitable.
+    async def finish(self, result: Any) -> Any:
+        """Return the task function's result, after awaiting it if it is awaitable.
 
         Even a plain `def` function can return an awaitable, as when a decorator wraps an `async
         def` function.
@@ -118,6 +138,7 @@ class TaskBase(Generic[P, R]):
             raise TypeError(
                 f"task {self.name!r} returned a generator, which is never run: remove `yield`"
             )
+        return result
 
     def body(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         """Return the message body for a call of this task, or raise Invalid for bad arguments."""

@@ -1,4 +1,4 @@
-"""Makes the asyncio `Task.send` work in `def` tasks, which run in threads and cannot await it."""
+"""Makes the asyncio `Task.send` and `Task.result` work in `def` tasks, which cannot await them."""
 
 from __future__ import annotations
 
@@ -19,42 +19,44 @@ class WorkerLoop(NamedTuple):
     pid: int
 
 
-class BlockingInThreads(partial[Coroutine[Any, Any, str]]):
-    """Wraps the async `Task.send`, so that it blocks when called from a worker's task thread.
+class BlockingInThreads(partial[Coroutine[Any, Any, Any]]):
+    """Wraps an async method of `Task`, so that it blocks when called from a worker's task thread.
 
     Elsewhere a call returns the coroutine. This is a `partial` so that frameworks which check
     `inspect.iscoroutinefunction`, such as Starlette's background tasks, still await it.
     """
 
     _worker_loop: Callable[[], WorkerLoop | None]
+    _returns_id: bool
 
     @classmethod
     def of(
         cls,
-        send: Callable[..., Coroutine[Any, Any, str]],
+        method: Callable[..., Coroutine[Any, Any, Any]],
         worker_loop: Callable[[], WorkerLoop | None],
+        *,
+        returns_id: bool = False,
     ) -> BlockingInThreads:
-        """Wrap the async `Task.send`, so that it blocks when called from a worker's task thread.
-
-        `worker_loop` returns the running worker's event loop, or None.
-        """
-        wrapper = cls(send)
-        update_wrapper(wrapper, send)
+        """Wrap `method`. `worker_loop` returns the running worker's event loop, or None."""
+        wrapper = cls(method)
+        update_wrapper(wrapper, method)
         wrapper._worker_loop = worker_loop
+        wrapper._returns_id = returns_id
         return wrapper
 
-    def __call__(self, /, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, str]:
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         loop = self._loop_for_thread()
         if loop is None:
             return self.func(*args, **kwargs)
-        sending = self.func(*map(_plain, args), **{name: _plain(kwargs[name]) for name in kwargs})
-        return _SentId(asyncio.run_coroutine_threadsafe(sending, loop).result())
+        call = self.func(*map(_plain, args), **{name: _plain(kwargs[name]) for name in kwargs})
+        result = asyncio.run_coroutine_threadsafe(call, loop).result()
+        return _SentId(result) if self._returns_id else result
 
     def _loop_for_thread(self) -> asyncio.AbstractEventLoop | None:
-        """Return the worker's event loop if `Task.send` was called from a thread that cannot await.
+        """Return the worker's event loop if the method was called from a thread that cannot await.
 
-        `Task.send` then runs on that loop while the thread blocks. Returns None if the thread has
-        its own event loop, or no worker is running. `Task.send` then returns a coroutine as usual.
+        The method then runs on that loop while the thread blocks. Returns None if the thread has
+        its own event loop, or no worker is running. The method then returns a coroutine as usual.
         """
         if asyncio._get_running_loop() is not None:
             return None

@@ -6,19 +6,34 @@ import asyncio
 import logging
 import os
 import sys
-from collections.abc import Callable, Sequence
-from contextlib import nullcontext, suppress
-from typing import Any
+import threading
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
+from contextlib import (
+    ExitStack,
+    asynccontextmanager,
+    closing,
+    contextmanager,
+    nullcontext,
+    suppress,
+)
+from functools import partial
+from typing import Any, TypeVar, overload
 
-from dss.client.client import Client, connect
+from dss.base.errors import Invalid
+from dss.client.checks import Duration
+from dss.client.client import Client, Connection, connect
 from dss.client.worker.attempts import abandoned_threads_block_exit, kill_abandoned_subprocesses
-from dss.client.worker.base import WorkerBase, log_to_terminal, send_task
+from dss.client.worker.base import RunOnClient, WorkerBase, log_to_terminal
+from dss.client.worker.processes import Parent
+from dss.client.worker.sending import RESULT_WAIT_S, SendableTask
 from dss.client.worker.stop_signals import stopped_by_signals
-from dss.client.worker.tasks import BACKOFF_S, BACKOFF_S_MAX, RETRIES, P, R, RetryPolicy, TaskBase
+from dss.client.worker.tasks import BACKOFF_S, BACKOFF_S_MAX, RETRIES, P, R, RetryPolicy
 from dss.client.worker.thread_sends import BlockingInThreads, WorkerLoop
 
+T = TypeVar("T")
 
-class Task(TaskBase[P, R]):
+
+class Task(SendableTask[P, R]):
     """A function registered with a worker. Call it to run it locally, or use `send` to enqueue it.
 
     Example:
@@ -39,10 +54,10 @@ class Task(TaskBase[P, R]):
         worker: Worker,
         **options: Any,
     ) -> None:
-        super().__init__(name, function, rules, may_await=True)
+        super().__init__(name, function, rules, worker, options, may_await=True)
         self._worker = worker
-        self._options = options
-        vars(self)["send"] = BlockingInThreads.of(self.send, lambda: worker._loop)
+        vars(self)["send"] = BlockingInThreads.of(self.send, lambda: worker._loop, returns_id=True)
+        vars(self)["result"] = BlockingInThreads.of(self.result, lambda: worker._loop)
 
     async def send(self, *args: P.args, **kwargs: P.kwargs) -> str:
         """Enqueue a call of the task, and return the message's id. Arguments are encoded as JSON.
@@ -53,31 +68,60 @@ class Task(TaskBase[P, R]):
             Invalid: the arguments do not match the function's signature.
         """
         body = self.body(args, kwargs)
-        return await send_task(self._worker.queue, body, self._options, self._worker.connected())
+        return await self._send(body, self._worker.connected())
+
+    @overload
+    async def result(
+        self: Task[..., Coroutine[Any, Any, T]], message_id: str, *, wait: Duration | None = ...
+    ) -> T: ...
+
+    @overload
+    async def result(self, message_id: str, *, wait: Duration | None = ...) -> R: ...
+
+    async def result(self, message_id: str, *, wait: Duration | None = RESULT_WAIT_S) -> Any:
+        """Wait for a call of the task to end, and return its value. The task needs `result_ttl`.
+
+        Args:
+            message_id: the id that `send` returned.
+            wait: seconds to wait. 0 checks once, and None waits without limit.
+
+        Raises:
+            TaskFailed: the task became a dead letter.
+            TimeoutError: the task has not ended within `wait`, or its result has expired.
+        """
+        return await self._result(message_id, wait, self._worker.connected())
 
     def with_options(self, **options: Any) -> Task[P, R]:
         """Return a copy of the task whose `send` uses these options of `Queue.send`.
 
-        The options are `delay`, `at`, `ttl`, `priority`, `key`, `dedup_id` and `headers`.
+        The options are `delay`, `at`, `ttl`, `priority`, `key`, `dedup_id` and `headers`. With
+        `queue`, the copy uses another queue.
         """
         merged = {**self._options, **options}
         return Task(self.name, self.function, self.rules, self._worker, **merged)
 
 
 class Worker(WorkerBase[Client]):
-    """Receives task messages from a queue, and calls the functions registered with `task`.
+    """Receives task messages from queues, and calls the functions registered with `task`.
 
     An `async def` task runs on the event loop, and a `def` task in a thread.
 
     Args:
         client: the connected client. It can be set later: `async with connect() as worker.client`.
-        queue: the name of the task queue, which is created if it does not exist.
-        concurrency: the most tasks that run at once.
+        queue: the queue of the tasks that do not name another. It is created if it does not exist.
+        queues: the queues to receive from, in turn. The default is `queue` and those of all tasks.
+        concurrency: the most tasks that run at once in each process. The default is 16, or 1 with
+            `processes`.
         grace: seconds that running tasks get to finish after SIGTERM.
         lease: seconds until the tasks of a crashed or stalled worker are redelivered; default: 15.
         unknown_retries: how many times a message with an unknown task or argument is requeued for
             other workers before it becomes a dead letter. The default of 100 retries takes about
             half an hour.
+        processes: how many child processes to fork for the tasks. With None, the tasks run in this
+            process.
+        max_tasks: replace a child process after it has run this many tasks.
+        max_memory_mib: replace a child process after a task if its resident memory has exceeded
+            this many MiB.
 
     Example:
         worker = Worker(client, concurrency=16)
@@ -87,6 +131,7 @@ class Worker(WorkerBase[Client]):
             print("resizing", path)
     """
 
+    _may_await = True
     _loop: WorkerLoop | None = None
 
     def task(
@@ -94,10 +139,12 @@ class Worker(WorkerBase[Client]):
         name: str,
         *,
         retries: int = RETRIES,
-        pause: float = BACKOFF_S,
-        pause_max: float = BACKOFF_S_MAX,
-        timeout: float | None = None,
+        pause: Duration = BACKOFF_S,
+        pause_max: Duration = BACKOFF_S_MAX,
+        timeout: Duration | None = None,
         convert: bool = False,
+        queue: str | None = None,
+        result_ttl: Duration | None = None,
     ) -> Callable[[Callable[P, R]], Task[P, R]]:
         """Return a decorator that registers a function as the task `name`.
 
@@ -108,15 +155,18 @@ class Worker(WorkerBase[Client]):
             pause: the backoff before the first retry, in seconds. It doubles with each retry, and
                 jitter shortens it by up to half.
             pause_max: the longest backoff, in seconds.
-            timeout: seconds that an attempt may take. Only `async def` tasks can have one.
-            convert: convert the JSON arguments to the annotated types, such as dates and
-                dataclasses. `send` refuses arguments that do not match.
+            timeout: seconds that an attempt may take. An `async def` task is then cancelled. A
+                `def` task can have a timeout only with `processes`, and its process is killed.
+            convert: convert the JSON arguments and the result to the annotated types, such as
+                dates, dataclasses and pydantic models. `send` refuses arguments that do not match.
+            queue: the task's queue, instead of the worker's.
+            result_ttl: store the task's outcome in the cache for this many seconds, for `result`.
         """
+        rules = RetryPolicy.of(name, retries, pause, pause_max, timeout, convert, result_ttl)
+        options = {} if queue is None else {"queue": queue}
 
         def add(function: Callable[P, R]) -> Task[P, R]:
-            task = Task(
-                name, function, RetryPolicy(retries, pause, pause_max, timeout, convert), self
-            )
+            task = Task(name, function, rules, self, **options)
             self.add(task)
             return task
 
@@ -133,28 +183,71 @@ class Worker(WorkerBase[Client]):
             signals: pass False if other code in this process, such as a web server, handles
                 signals.
         """
-        self._check_idle()
-        self._loop = WorkerLoop(asyncio.get_running_loop(), os.getpid())
-        try:
-            with stopped_by_signals(self.stop) if signals else nullcontext():
-                await self._work(self.connected())
-        finally:
-            self._loop = None
+        if self._options.processes is not None:
+            raise Invalid(
+                "a worker with `processes` cannot fork inside an event loop: start it with "
+                "worker.main() or `dss worker`"
+            )
+        with self._exclusive_run():
+            client = self.connected()
+            async with self._in_process():
+                with stopped_by_signals(self.stop) if signals else nullcontext():
+                    await self._work(client)
 
     def main(self, endpoints: str | Sequence[str] | None = None, **options: Any) -> None:
         """Connect and run the worker as the whole program. Log to stderr unless logging is set up.
 
         The arguments are those of `connect`.
         """
+        connection = partial(connect, endpoints, **options)
 
         async def work() -> None:
-            async with connect(endpoints, **options) as self.client:
+            async with connection() as self.client:
                 await self.run()
             if abandoned_threads_block_exit():  # only after a second signal
                 _exit_now()
 
+        async def work_as_child(parent: Parent) -> None:
+            async with connection() as self.client, self._in_process():
+                await self._work_for(parent, self.client)
+
         log_to_terminal()
-        asyncio.run(work())
+        if self._options.processes is None:
+            asyncio.run(work())
+            return
+        with (
+            self._exclusive_run(),
+            stopped_by_signals(self.stop),
+            _client_in_thread(connection()) as run,
+        ):
+            self._work_as_parent(run, lambda parent: asyncio.run(work_as_child(parent)))
+
+    @asynccontextmanager
+    async def _in_process(self) -> AsyncIterator[None]:
+        """Run the process hooks around the block, and let task threads find this event loop."""
+        self._loop = WorkerLoop(asyncio.get_running_loop(), os.getpid())
+        try:
+            async with self._hooks.process_async():
+                yield
+        finally:
+            self._loop = None
+
+
+@contextmanager
+def _client_in_thread(connection: Connection) -> Iterator[RunOnClient]:
+    """Connect in a background thread, because the main thread must fork outside an event loop."""
+
+    def wait_for(work: Coroutine[Any, Any, T]) -> T:
+        return asyncio.run_coroutine_threadsafe(work, loop).result()
+
+    with closing(asyncio.new_event_loop()) as loop, ExitStack() as stack:
+        thread = threading.Thread(target=loop.run_forever, name="dss", daemon=True)
+        thread.start()
+        stack.callback(thread.join)
+        stack.callback(loop.call_soon_threadsafe, loop.stop)
+        client = wait_for(connection.__aenter__())
+        stack.callback(lambda: wait_for(client.aclose()))
+        yield lambda work: wait_for(work(client))
 
 
 def _exit_now() -> None:

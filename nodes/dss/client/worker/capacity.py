@@ -1,0 +1,76 @@
+"""Shares one process's task slots among the worker's queues, and decides when to recycle it."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+
+from dss.base.limits import MIB
+from dss.client.worker.options import WorkerOptions
+
+
+class Capacity:
+    """The task slots of one process. Use it from one event loop.
+
+    Args:
+        recycle: called with the reason when the process has reached `max_tasks` or
+            `max_memory_mib`, and its last task has ended.
+    """
+
+    def __init__(self, options: WorkerOptions, recycle: Callable[[str], None]) -> None:
+        self.jobs: set[asyncio.Task[None]] = set()
+        """The asyncio tasks that process a message. Each of them occupies a slot."""
+        self._options = options
+        self._recycle = recycle
+        self._attempts = 0
+        self._recycle_reason = ""
+        self._mutex = asyncio.Lock()
+        self._freed = asyncio.Event()
+
+    @asynccontextmanager
+    async def reserve(self) -> AsyncIterator[int]:
+        """Wait for free slots, and yield their number. Only the caller starts tasks in the block.
+
+        The callers are served in FIFO order, so a busy queue cannot starve another one.
+        """
+        async with self._mutex:
+            while (free := self._free()) <= 0:
+                self._freed.clear()
+                await self._freed.wait()
+            yield free
+
+    def occupy(self, job: asyncio.Task[None]) -> None:
+        """Occupy a slot until `job` ends."""
+        self.jobs.add(job)
+        job.add_done_callback(self._on_done)
+
+    def count_attempt(self) -> None:
+        """Record that a task's function has run, and check the limits of the process."""
+        self._attempts += 1
+        limit_mib = self._options.max_memory_mib
+        if self._attempts == self._options.max_tasks:
+            self._recycle_reason = f"it has run {self._attempts:,} tasks"
+        elif limit_mib is not None and (peak_mib := _peak_memory_mib()) > limit_mib:
+            self._recycle_reason = f"it has used {peak_mib:,.0f} MiB of memory"
+
+    def _free(self) -> int:
+        slots = 0 if self._recycle_reason else self._options.slots
+        if self._options.max_tasks is not None:
+            slots = min(slots, self._options.max_tasks - self._attempts)
+        return slots - len(self.jobs)
+
+    def _on_done(self, job: asyncio.Task[None]) -> None:
+        self.jobs.remove(job)
+        self._freed.set()
+        if self._recycle_reason and not self.jobs:
+            self._recycle(self._recycle_reason)
+
+
+def _peak_memory_mib() -> float:
+    """Return the largest resident set size that this process has had."""
+    import resource  # Windows does not have this module
+
+    unit_bytes = 1 if sys.platform == "darwin" else 1_024
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * unit_bytes / MIB

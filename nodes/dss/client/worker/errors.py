@@ -1,0 +1,53 @@
+"""The exceptions with which a task controls its retries, and the one that reports its failure."""
+
+from __future__ import annotations
+
+from dss.base.errors import Invalid
+from dss.base.limits import DELAY_MS_MAX
+from dss.client.checks import Duration, check_seconds
+
+
+class Retry(Exception):
+    """Raise this in a task to retry it after `delay`, instead of after the usual backoff.
+
+    The attempt counts towards the task's `retries`.
+
+    Example:
+        @Worker(client).task("export")
+        def export() -> None:
+            raise Retry("the API's rate limit is reached", delay=30)
+    """
+
+    def __init__(self, reason: str = "", *, delay: Duration) -> None:
+        delay_ms = check_seconds("delay", delay)
+        if delay_ms > DELAY_MS_MAX:
+            raise Invalid(f"a retry's delay is at most {DELAY_MS_MAX // 1_000:,} s, not {delay}")
+        super().__init__(reason)
+        self._delay_s = delay_ms / 1_000
+
+    @property
+    def delay(self) -> float:
+        """Seconds until the retry."""
+        return self._delay_s
+
+
+class Reject(Exception):
+    """Raise this in a task to make its message a dead letter now, without further retries.
+
+    Example:
+        @Worker(client).task("charge")
+        def charge(order: int) -> None:
+            raise Reject(f"order {order} does not exist")
+    """
+
+
+class TaskFailed(Exception):
+    """`Task.result` raises this if the task became a dead letter. The text includes the reason.
+
+    Example:
+        async def total_or_none(task: Task, message_id: str) -> int | None:
+            try:
+                return await task.result(message_id)
+            except TaskFailed:
+                return None
+    """

@@ -1,0 +1,50 @@
+"""Stores the outcomes of tasks in the cache, under the queue's name and the message's id.
+
+The id identifies the outcome, so a message needs no further field, and a send that the queue has
+deduplicated leads to the outcome of the original message.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import Any, Final
+
+import msgspec
+
+from dss.base.limits import REASON_CHARS_MAX
+from dss.client.cache.cache import Cache
+from dss.client.cache.values import fitting_key
+
+PREFIX: Final = "dss/results/"
+
+
+class Outcome(msgspec.Struct, frozen=True):
+    """How a task has ended."""
+
+    finished_s: float
+    """The Unix time at which the task ended."""
+    value: Any = None
+    """The task's return value."""
+    error: str | None = None
+    """The reason of the dead letter, or None if the task has succeeded."""
+
+
+def result_key(queue: str, message_id: str) -> str:
+    """Return the cache key of a message's outcome."""
+    return fitting_key(f"{PREFIX}{queue}/{message_id}")
+
+
+async def store_value(cache: Cache, queue: str, message_id: str, value: Any, ttl_s: float) -> None:
+    """Store a task's return value. Raise TypeError or ValueError if it has no JSON form."""
+    outcome = {"finished_s": time.time(), "value": value}
+    await cache.set(result_key(queue, message_id), outcome, ttl=ttl_s)
+
+
+async def store_error(cache: Cache, queue: str, message_id: str, reason: str, ttl_s: float) -> None:
+    """Store why a task has failed, unless an earlier attempt has stored an outcome.
+
+    That attempt may have succeeded, and then lost its worker before the acknowledgement.
+    """
+    text = reason[:REASON_CHARS_MAX].encode(errors="backslashreplace").decode()
+    outcome = {"finished_s": time.time(), "error": text}
+    await cache.add(result_key(queue, message_id), outcome, ttl=ttl_s)

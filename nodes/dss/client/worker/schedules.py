@@ -1,0 +1,165 @@
+"""Sends periodic tasks, so that each run is enqueued once however many workers there are.
+
+There is no leader, so there is no gap after a failure. Every worker sends every run, with a
+`dedup_id` made of the schedule's name and the run's time, and the queue keeps only one message.
+
+The queue remembers that id for a few minutes. For longer periods, a marker in the cache records the
+schedule's last run. It tells a starting worker whether a run was missed, and keeps a worker with a
+slow clock from repeating one. A run that is on time is sent even if the cache is unavailable.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import logging
+import time
+from collections.abc import Iterable
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from dss.base.errors import Conflict, DssError, Indeterminate, Unavailable
+from dss.client.backoff import Backoff
+from dss.client.cache.values import Entry, fitting_key
+from dss.client.client import Client
+from dss.client.errors import RETRYABLE
+from dss.client.queues.consumer import reason_of
+from dss.client.worker.cron import Cron
+from dss.client.worker.sending import SendableTask
+
+PREFIX: Final = "dss/schedules/"
+ON_TIME_S: Final = 60.0
+"""A run is on time for this long. This is well within a queue's default `dedup_window`."""
+MARKER_READ_S: Final = 2.0
+"""How long an unavailable cache can delay a run."""
+SLEEP_S_MAX: Final = 30.0
+"""The longest sleep. After it, the scheduler notices a change of the system's clock."""
+BACKOFF: Final = Backoff(1.0, SLEEP_S_MAX, jitter=True)
+
+_log = logging.getLogger("dss.worker")
+
+
+class Schedule(NamedTuple):
+    """A periodic task."""
+
+    name: str
+    task: SendableTask[..., Any]
+    body: dict[str, Any]
+    cron: Cron
+    catch_up_s: float
+    """How late a missed run may still be sent."""
+
+
+class _Marker(msgspec.Struct, frozen=True):
+    run_s: float
+    """The time of the schedule's last run."""
+    handled: bool
+    """False if no worker has handled that run, because it preceded the schedule's first start."""
+
+
+class Scheduler:
+    """Sends the runs of one schedule."""
+
+    def __init__(self, client: Client, schedule: Schedule, started_s: float) -> None:
+        self._client = client
+        self._schedule = schedule
+        self._started_s = started_s
+        self._key = fitting_key(f"{PREFIX}{schedule.task.queue}/{schedule.name}")
+        self._sent_s = 0.0
+        """The last run that this scheduler has sent or skipped."""
+
+    async def run(self) -> None:
+        """Send each run when it is due, until cancelled. Several missed runs are sent as one."""
+        name, cron = self._schedule.name, self._schedule.cron
+        _log.info("schedule %r: the next run is at %s", name, _text(cron.after(time.time())))
+        done_s, failures = 0.0, 0
+        while True:
+            now_s = time.time()
+            run_s, sleep_s = cron.latest(now_s), SLEEP_S_MAX
+            if run_s > done_s:
+                try:
+                    await self.handle(run_s, now_s)
+                except (Indeterminate, *RETRYABLE) as error:
+                    _log.warning("schedule %r will retry: %s", name, error)
+                    sleep_s, failures = BACKOFF.delay_s(failures), failures + 1
+                except Exception as error:  # the next run may succeed
+                    _log.error("schedule %r, run of %s: %s", name, _text(run_s), reason_of(error))
+                    done_s = run_s
+                else:
+                    done_s, failures = run_s, 0
+            await asyncio.sleep(min(sleep_s, cron.after(now_s) - time.time()))
+
+    async def handle(self, run_s: float, now_s: float) -> None:
+        """Send the run of the time `run_s` unless that has been done, and update the marker."""
+        missed = run_s < self._started_s
+        try:
+            entry = await self._read_marker()
+        except DssError:
+            if not missed and now_s - run_s <= ON_TIME_S:
+                await self._send(run_s, now_s)
+            raise
+        if entry is None and missed:  # the schedule is new, so it has not missed anything
+            await self._write_marker(_Marker(run_s, handled=False), None)
+            return
+        last = _Marker(0.0, handled=False) if entry is None else entry.value
+        if last.run_s < run_s or (last.run_s == run_s and not last.handled and not missed):
+            await self._send(run_s, now_s)
+            await self._write_marker(_Marker(run_s, handled=True), entry)
+
+    async def _send(self, run_s: float, now_s: float) -> None:
+        schedule = self._schedule
+        if run_s <= self._sent_s:
+            return
+        if now_s - run_s > max(schedule.catch_up_s, ON_TIME_S):
+            _log.warning("schedule %r skips the missed run of %s", schedule.name, _text(run_s))
+        else:
+            digest = hashlib.sha256(schedule.name.encode()).hexdigest()
+            # With `at`, the queue node's clock decides, so a fast clock here causes no early run.
+            options = {"dedup_id": f"{digest}@{run_s:.0f}", "at": run_s}
+            await schedule.task._send(schedule.body, self._client, options)
+        self._sent_s = run_s
+
+    async def _read_marker(self) -> Entry | None:
+        try:
+            async with asyncio.timeout(MARKER_READ_S):
+                return await self._client.cache.entry(self._key, type=_Marker)
+        except TimeoutError:
+            raise Unavailable(f"the cache did not respond in {MARKER_READ_S:g} s") from None
+
+    async def _write_marker(self, marker: _Marker, previous: Entry | None) -> None:
+        """Replace the marker with compare-and-swap, so that a slow worker cannot set it back."""
+        cache = self._client.cache
+        while previous is not None or not await cache.add(self._key, marker):
+            if previous is not None:
+                with suppress(Conflict):
+                    await cache.set(self._key, marker, if_version=previous.version)
+                    return
+            previous = await self._read_marker()
+            if previous is None:  # the key was deleted, or does not hold a marker
+                await cache.set(self._key, marker)
+                return
+            if (previous.value.run_s, previous.value.handled) >= (marker.run_s, marker.handled):
+                return
+
+
+class Schedulers:
+    """Runs a worker's schedules from now until `end`. Create it on the client's event loop."""
+
+    def __init__(self, client: Client, schedules: Iterable[Schedule]) -> None:
+        self._tasks = [
+            asyncio.create_task(Scheduler(client, each, time.time()).run(), name="dss-schedule")
+            for each in schedules
+        ]
+
+    async def end(self) -> None:
+        """Stop sending."""
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+
+def _text(time_s: float) -> str:
+    return datetime.fromtimestamp(time_s, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")

@@ -1,0 +1,134 @@
+"""The backend class: its settings, enqueueing a task, and reading its result."""
+
+from __future__ import annotations
+
+import re
+import secrets
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+import msgspec
+from django.core.exceptions import ImproperlyConfigured
+
+from dss.base.errors import Invalid
+from dss.client.checks import Duration
+from dss.client.sync import Client, connect
+from dss.client.worker import sending
+from dss.client.worker.options import WorkerOptions
+from dss.client.worker.results import Outcome, result_key
+from dss.client.worker.tasks import RetryPolicy
+from dss.django_tasks.discovery import import_task_modules, imported_task
+from dss.django_tasks.framework import backends, base, exceptions, normalize_json, signals
+from dss.django_tasks.records import HEADER, Record, Submission, load_record
+
+CONNECT_OPTIONS: Final = ("endpoints", "token", "name", "headers", "ca_file")
+WORKER_OPTIONS: Final = tuple(name for name in WorkerOptions._fields if name != "queues")
+TASK_OPTIONS: Final = ("retries", "pause", "pause_max", "timeout", "result_ttl")
+_OPTIONS: Final = (*CONNECT_OPTIONS, *WORKER_OPTIONS, *TASK_OPTIONS, "imports", "schedules")
+_TASK_DEFAULTS: Final = {"retries": 0, "result_ttl": 86_400.0}
+"""Django's own backends do not retry a task, and its API expects results to be stored."""
+_RESULT_ID: Final = re.compile(r"[0-9a-f]{32}")
+
+_clients: Final[dict[str, Client]] = {}
+"""One client for each set of connection options, because Django creates a backend per thread."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DssTask(base.Task):  # type: ignore[misc] # Django has no types
+    """A task that can override two of the backend's options, as in `@task(retries=3)`."""
+
+    retries: int | None = None
+    timeout: Duration | None = None
+
+
+class DssBackend(backends.BaseTaskBackend):  # type: ignore[misc] # Django has no types
+    """A backend for Django's tasks framework. The manual describes its settings."""
+
+    task_class = DssTask
+    supports_defer = True
+    supports_async_task = True
+    supports_priority = True
+
+    def __init__(self, alias: str, params: dict[str, Any]) -> None:
+        super().__init__(alias, params)
+        if unknown := self.options.keys() - _OPTIONS:
+            raise ImproperlyConfigured(
+                f"TASKS: DssBackend has no option {min(unknown)!r}; it has: {', '.join(_OPTIONS)}"
+            )
+        if isinstance(self.options.get("imports"), str):
+            raise ImproperlyConfigured('TASKS: "imports" is a list of modules, not one string')
+        try:
+            self.result_ttl_s = RetryPolicy.of(alias, **self.task_options(None)).result_ttl
+        except Invalid as error:
+            raise ImproperlyConfigured(f"TASKS: {error.message}") from None
+        self.supports_get_result = self.result_ttl_s is not None
+
+    def options_named(self, names: Sequence[str]) -> dict[str, Any]:
+        """Return those of these OPTIONS that are set."""
+        return {name: self.options[name] for name in names if name in self.options}
+
+    def task_options(self, task: Any) -> dict[str, Any]:
+        """Return the arguments of `Worker.task` for a task."""
+        own = {name: getattr(task, name, None) for name in ("retries", "timeout")}
+        given = {name: value for name, value in own.items() if value is not None}
+        return _TASK_DEFAULTS | self.options_named(TASK_OPTIONS) | given
+
+    @property
+    def client(self) -> Client:
+        """The blocking client, which all threads share."""
+        options = self.options_named(CONNECT_OPTIONS)
+        key = repr(options)
+        if key not in _clients:
+            made = connect(**options)
+            if _clients.setdefault(key, made) is not made:  # another thread was faster
+                made.close()
+        return _clients[key]
+
+    def enqueue(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        self.validate_task(task)
+        plain_args, plain_kwargs = normalize_json(args), normalize_json(kwargs)
+        run_after_s = None if task.run_after is None else task.run_after.timestamp()
+        submission = Submission(secrets.token_hex(16), time.time(), int(task.priority), run_after_s)
+        body = {"task": task.module_path, "args": plain_args, "kwargs": plain_kwargs}
+        options = {
+            "priority": queue_priority(submission.priority),
+            "at": run_after_s,
+            "dedup_id": submission.id,  # it lets the SDK retry a send whose outcome is unknown
+            "headers": {HEADER: msgspec.json.encode(submission).decode()},
+        }
+        queue, client = task.queue_name, self.client
+        message_id = client.run(lambda aio: sending.send_task(queue, body, options, aio))
+        record = Record(submission, task.module_path, plain_args, plain_kwargs, queue, message_id)
+        if self.result_ttl_s is not None:
+            record.save(client.cache, self.result_ttl_s, new=True)
+        result = record.to_result(task, self.alias)
+        signals.task_enqueued.send(type(self), task_result=result)
+        return result
+
+    def get_result(self, result_id: str) -> Any:
+        if not self.supports_get_result:
+            raise NotImplementedError('this backend stores no results: its "result_ttl" is None')
+        cache = self.client.cache
+        is_valid = isinstance(result_id, str) and _RESULT_ID.fullmatch(result_id)
+        record = load_record(cache, result_id) if is_valid else None
+        if record is None:
+            raise exceptions.TaskResultDoesNotExist(result_id)
+        entry = cache.entry(result_key(record.queue, record.message_id), type=Outcome)
+        if entry is not None and record.status != "FAILED":  # the task may have ended meanwhile
+            record = load_record(cache, result_id) or record
+        if imported_task(record.path) is None:
+            import_task_modules(self.options.get("imports", ()))
+        if (task := imported_task(record.path)) is None:
+            raise exceptions.TaskResultDoesNotExist(
+                f"{result_id} belongs to the task {record.path!r:.200}, which this program lacks"
+            )
+        return record.to_result(task, self.alias, None if entry is None else entry.value)
+
+
+def queue_priority(priority: int) -> int:
+    """Map Django's -100 to 100 to a queue's 0 to 9. Only the default of 0 becomes 4."""
+    if priority < 0:
+        return 4 + priority // 25
+    return 4 + (priority + 19) // 20

@@ -1,0 +1,39 @@
+"""Finds a project's tasks. A name in a message or in the cache never causes an import."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable
+from importlib import import_module
+from typing import Any
+
+from django.conf import settings
+from django.utils.module_loading import autodiscover_modules
+
+from dss.django_tasks.framework import base
+
+
+def import_task_modules(modules: Iterable[str]) -> None:
+    """Import each installed app's `tasks` module, the URLconf with its views, and `modules`."""
+    autodiscover_modules("tasks")
+    for name in (getattr(settings, "ROOT_URLCONF", None), *modules):
+        if name:
+            import_module(name)
+
+
+def imported_tasks() -> dict[str, Any]:
+    """Return the tasks that the imported modules define, by their paths."""
+    found = {}
+    for name, module in list(sys.modules.items()):
+        for key, value in list(getattr(module, "__dict__", {}).items()):
+            # `isinstance` would evaluate Django's lazy objects.
+            if issubclass(type(value), base.Task) and value.module_path == f"{name}.{key}":
+                found[value.module_path] = value
+    return found
+
+
+def imported_task(path: str) -> Any:
+    """Return the task with this path, or None if no imported module defines it."""
+    name, _, key = path.rpartition(".")
+    value = getattr(sys.modules.get(name), "__dict__", {}).get(key)
+    return value if issubclass(type(value), base.Task) else None

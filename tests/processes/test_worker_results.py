@@ -1,0 +1,192 @@
+"""Task results and periodic tasks, which need both the queue nodes and the cache."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from dataclasses import dataclass
+from datetime import date, timedelta
+from uuid import uuid4
+
+import pytest
+from queue_stats import counts
+from waiting import run, until
+
+from dss.client import Invalid, TaskFailed, Unavailable, Worker, connect
+from dss.client.worker.schedules import Scheduler
+
+HOUR = 3_600
+
+
+def with_worker(cluster, scenario):
+    async def main():
+        async with connect(cluster.endpoints()) as client:
+            worker = Worker(client, queue=f"tasks-{uuid4().hex}")
+            await client.queue(worker.queue).create()
+            try:
+                await scenario(worker, client.queue(worker.queue))
+            finally:
+                await client.queue(worker.queue).delete()
+
+    run(main())
+
+
+@dataclass
+class Invoice:
+    due: date
+
+
+def test_result__is_the_value_or_the_failure_of_the_last_attempt(cluster):
+    async def scenario(worker, queue):
+        ran = []
+
+        @worker.task("invoice", result_ttl=timedelta(hours=1), convert=True, pause=0)
+        async def invoice(day: date) -> Invoice:
+            if worker.message.tries == 1:
+                raise OSError("the first attempt")
+            return Invoice(day + timedelta(days=1))
+
+        @worker.task("any", result_ttl=HOUR, retries=1, pause=0)
+        def anything(kind):
+            ran.append(kind)
+            if kind == "nested":
+                return invoice.result(invoice.send(date(2030, 1, 1)))
+            return {"none": None, "object": object(), "large": "x" * 2**21}[kind]
+
+        early = await invoice.with_options(dedup_id="one").send(date(2030, 1, 1))
+        with pytest.raises(TimeoutError, match="has not ended yet"):
+            await invoice.result(early, wait=0)
+        with pytest.raises(Invalid, match="result_ttl"):
+            await worker.task("plain")(print).result(early)
+        working = asyncio.create_task(worker.run(signals=False))
+        again = await invoice.with_options(dedup_id="one").send(date(2031, 1, 1))
+        assert await invoice.result(again) == Invoice(date(2030, 1, 2))
+        assert await anything.result(await anything.send("none")) is None
+        assert await anything.result(await anything.send("nested")) == {"due": "2030-01-02"}
+        for kind, reason in (
+            ("raises", "KeyError: 'raises'"),
+            ("object", "not stored: TypeError"),
+            ("large", "not stored: TooLarge"),
+        ):
+            with pytest.raises(TaskFailed, match=reason):
+                await anything.result(await anything.send(kind))
+        worker.stop()
+        await working
+        assert ran == ["none", "nested", "raises", "raises", "object", "large"]
+        await counts(queue, acked=4, dead=3)
+
+    with_worker(cluster, scenario)
+
+
+def failing(method, failures):
+    """Return a cache method that raises Unavailable for as long as the list has items."""
+
+    async def call(*args, **kwargs):
+        if failures:
+            raise Unavailable(failures.pop())
+        return await method(*args, **kwargs)
+
+    return call
+
+
+def test_cache_outage__the_result_is_stored_later_and_the_task_runs_once(cluster, monkeypatch):
+    monkeypatch.setattr("dss.client.worker.runner.OUTAGE_S", 0.01)
+
+    async def scenario(worker, queue):
+        cache, ran = worker.client.cache, []
+        cache.set = failing(cache.set, ["down"] * 3)
+        task = worker.task("work", result_ttl=HOUR)(lambda: ran.append(1) or len(ran))
+        working = asyncio.create_task(worker.run(signals=False))
+        assert await task.result(await task.send()) == 1
+        await counts(queue, acked=1, nacked=0)
+        worker.stop()
+        await working
+
+    with_worker(cluster, scenario)
+
+
+def test_redrive__the_result_replaces_the_failure(cluster):
+    async def scenario(worker, queue):
+        values = []
+        task = worker.task("work", retries=0, result_ttl=HOUR)(lambda: values.pop())
+        working = asyncio.create_task(worker.run(signals=False))
+        sent = await task.send()
+        with pytest.raises(TaskFailed, match="IndexError"):
+            await task.result(sent)
+        await counts(queue, dead=1)
+        values.append(7)
+        await queue.redrive()
+        await counts(queue, acked=1)
+        assert await task.result(sent) == 7
+        worker.stop()
+        await working
+
+    with_worker(cluster, scenario)
+
+
+def test_cache_outage__only_a_run_that_is_on_time_is_sent(cluster):
+    async def scenario(worker, queue):
+        cache = worker.client.cache
+        cache.entry = failing(cache.entry, ["down"] * 3)
+        worker.schedule(worker.task("report")(print), "0 * * * *")
+        [schedule] = worker._schedules.values()
+        run_s = time.time() // HOUR * HOUR
+        for started_s, expected in ((run_s + 1, 0), (run_s - 1, 1), (run_s - 2, 1)):
+            with pytest.raises(Unavailable):
+                await Scheduler(worker.client, schedule, started_s).handle(run_s, run_s + 1)
+            assert (await queue.stats())["ready"] == expected
+
+    with_worker(cluster, scenario)
+
+
+def test_schedule__downtime_clock_skew_and_restarts_send_each_run_once(cluster):
+    async def scenario(worker, queue):
+        task = worker.task("report")(print)
+        worker.schedule(task, "0 * * * *", catch_up=timedelta(minutes=30))
+        [schedule] = worker._schedules.values()
+        first = (time.time() // HOUR - 10) * HOUR
+
+        async def sent(hour, late_s, *, started):
+            """Let three workers handle one run, and return the number of new messages."""
+            run_s = first + hour * HOUR
+            workers = [Scheduler(worker.client, schedule, run_s + started) for _ in range(3)]
+            await asyncio.gather(*[each.handle(run_s, run_s + late_s) for each in workers])
+            return await queue.purge()
+
+        assert await sent(0, 600, started=600) == 0, "a new schedule has missed nothing"
+        assert await sent(0, 600, started=600) == 0
+        assert await sent(1, 600, started=600) == 1, "the workers were down at its first run"
+        assert await sent(2, 0, started=-600) == 1
+        await queue.delete()  # forgets the dedup ids, as the end of their window does
+        await queue.create()
+        assert await sent(2, 900, started=900) == 0, "a restart repeats nothing"
+        assert await sent(1, 0, started=-600) == 0, "nor does a slow clock"
+        assert await sent(5, 2_000, started=2_000) == 0, "too late for catch_up"
+        assert await sent(7, 1_000, started=1_000) == 1
+
+    with_worker(cluster, scenario)
+
+
+@pytest.mark.slow
+def test_schedule__has_no_duplicate_and_continues_when_a_worker_stops(cluster):
+    async def scenario(worker, queue):
+        senders = [Worker(worker.client, queue=worker.queue, queues=["idle"]) for _ in range(3)]
+        for each in senders:
+            each.schedule(each.task("tick")(print), "* * * * * *")
+        began_s = time.time()
+        working = [asyncio.create_task(each.run(signals=False)) for each in senders]
+
+        async def ready():
+            return (await queue.stats())["ready"]
+
+        async def more_than(count):
+            return await ready() > count
+
+        for each, task in zip(senders, working, strict=True):
+            count = await ready()
+            await until(lambda: more_than(count + 1))  # noqa: B023
+            each.stop()
+            await task
+        assert 6 <= await ready() <= time.time() - began_s + 1
+
+    with_worker(cluster, scenario)

@@ -1,0 +1,63 @@
+"""Cron expressions across daylight saving time, and the validation of schedules."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from itertools import pairwise
+
+import pytest
+
+from dss.client import Invalid, Worker
+from dss.client.worker.cron import Cron
+
+
+def at(text: str) -> float:
+    return datetime.fromisoformat(text).timestamp()
+
+
+@pytest.mark.parametrize(
+    ("expression", "runs"),
+    [
+        ("30 2 * * *", ["2027-03-27 02:30+01", "2027-03-28 03:00+02", "2027-03-29 02:30+02"]),
+        ("30 2 * * *", ["2027-10-30 02:30+02", "2027-10-31 02:30+02", "2027-11-01 02:30+01"]),
+        ("30 * * * *", ["2027-03-28 01:30+01", "2027-03-28 03:30+02"]),
+        ("30 * * * *", ["2027-10-31 02:30+02", "2027-10-31 02:30+01", "2027-10-31 03:30+01"]),
+        ("0 8 * * mon-fri", ["2027-03-26 08:00+01", "2027-03-29 08:00+02"]),
+    ],
+    ids=["skipped", "repeated", "hourly, skipped", "hourly, repeated", "weekend"],
+)
+def test_clock_change__every_worker_computes_the_same_runs_whenever_it_asks(expression, runs):
+    cron = Cron(expression, "Europe/Berlin")
+    for run_s, next_s in pairwise(map(at, runs)):
+        for now_s in (*range(int(run_s), int(next_s), 1_200), run_s + 0.5, next_s - 0.5):
+            assert (cron.latest(now_s), cron.after(now_s)) == (run_s, next_s), now_s
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"cron": "61 * * * *"}, "Bad minute.*30 8"),
+        ({"cron": "daily"}, "Wrong number of fields"),
+        ({"cron": "0 0 30 2 *"}, "not a valid cron"),
+        ({"cron": 60}, "not a string"),
+        ({"timezone": "Berlin"}, "Europe/Berlin"),
+        ({"timezone": None}, "time zone None"),
+        ({"args": []}, "missing a required argument"),
+        ({"args": "eu"}, "args is a list"),
+        ({"catch_up": -1}, "catch_up"),
+        ({"name": "taken"}, "two schedules"),
+        ({"task": print}, "@worker.task"),
+    ],
+)
+def test_invalid_schedule__is_refused_when_it_is_registered(options, message):
+    worker = Worker()
+    valid = {"task": worker.task("a")(lambda region: None), "cron": "* * * * *", "args": ["eu"]}
+    worker.schedule(**valid, name="taken")
+    with pytest.raises(Invalid, match=message):
+        worker.schedule(**valid | options)
+
+
+def test_schedule_of_a_task_with_a_dedup_id__is_refused():
+    worker = Worker()
+    with pytest.raises(Invalid, match="remove the option dedup_id"):
+        worker.schedule(worker.task("a")(print).with_options(dedup_id="x"), "* * * * *")
