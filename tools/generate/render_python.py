@@ -38,7 +38,7 @@ CLIENT_SECTIONS: Final = {
         "Queue", "Consumer", "Message", "NewMessage", "PeekedMessage", "DeadLetter", "Result",
     ),
     "Workers": ("Worker", "Task", "TaskCall", "Retry", "Reject", "TaskFailed"),
-    "Caching": ("Cache", "Entry"),
+    "Caching": ("Cache", "Entry", "cached"),
 }  # fmt: skip
 """The exports of `dss.client` by topic. All other exports must be exceptions."""
 _OTHER_MODULES: Final = {

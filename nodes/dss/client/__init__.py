@@ -29,6 +29,7 @@ from dss.base.errors import (
     WrongRole,
 )
 from dss.client.cache.cache import Cache
+from dss.client.cache.module_level import cached
 from dss.client.cache.values import Entry
 from dss.client.client import Client, connect
 from dss.client.clock import clock_s
@@ -52,5 +53,5 @@ __all__ = [
     "Invalid", "Leader", "LockHandle", "LockLost", "LockTimeout", "Message", "NewMessage",
     "NoQuorum", "NotFound", "Overloaded", "PeekedMessage", "Queue", "Reject", "Result", "Retry",
     "RwLock", "Session", "Task", "TaskCall", "TaskFailed", "TooLarge", "Unauthenticated",
-    "Unavailable", "Worker", "WrongRole", "clock_s", "connect",
+    "Unavailable", "Worker", "WrongRole", "cached", "clock_s", "connect",
 ]  # fmt: skip

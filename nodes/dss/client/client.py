@@ -24,6 +24,7 @@ from dss.base.limits import SESSION_TTL_MS_DEFAULT
 from dss.base.trust import client_context
 from dss.client.affinity import Affinity, caller
 from dss.client.cache.cache import Cache
+from dss.client.cache.module_level import registered
 from dss.client.cache.near_cache import NearCache, size_of
 from dss.client.cache.requests import REQUESTS_PER_MESSAGE, CacheLimits
 from dss.client.checks import (
@@ -324,6 +325,7 @@ class Connection(AsyncOnly):
                 stack.push_async_callback(close)
             if near is not None:
                 stack.push_async_callback(near.close)
+            stack.enter_context(registered(client.cache))
             kept.push_async_callback(stack.pop_all().aclose)
             affinity.open = True
         return client

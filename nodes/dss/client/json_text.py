@@ -1,4 +1,4 @@
-"""Encodes values as JSON, and rejects those that JSON would silently corrupt."""
+"""Encodes values as JSON, rejects those that JSON would silently corrupt, and decodes to types."""
 
 from __future__ import annotations
 
@@ -9,6 +9,8 @@ from types import GenericAlias
 from typing import Annotated, Any, Final
 
 import msgspec
+
+from dss.client import pydantic_models
 
 _SAFE: Final = frozenset((str, int, bool, type(None), msgspec.Raw))
 _NAMES: Final = frozenset((str,))
@@ -40,7 +42,9 @@ class _Unencodable(Exception):
 
 
 def json_text(value: Any, subject: str = "body") -> bytes:
-    """Encode a value as JSON. Dates, UUIDs and Decimals become strings; dataclasses become objects.
+    """Encode a value as JSON. Dates, UUIDs and Decimals become strings.
+
+    Dataclasses and pydantic models become objects.
 
     Args:
         subject: what error messages call the value.
@@ -52,12 +56,59 @@ def json_text(value: Any, subject: str = "body") -> bytes:
     try:
         if not _is_plain(value):
             _check(value)
-        return msgspec.json.encode(value)
+        return _encode(value)
     except _Unencodable as error:
         place = "".join(reversed(error.path))
         raise error.kind(f"{subject}{place} {error.problem}") from None
     except RecursionError:
         raise ValueError(f"{subject} contains itself, or is nested too deeply for JSON") from None
+
+
+def from_json(data: bytes, kind: Any) -> Any:
+    """Decode JSON text to a type, which may contain pydantic models.
+
+    Raises:
+        msgspec.DecodeError: the text does not match the type.
+    """
+    if pydantic_models.mentions_model(kind):
+        return pydantic_models.validate(data, kind)
+    return msgspec.json.decode(data, type=kind, dec_hook=_decode_model)
+
+
+def convert(value: Any, kind: Any) -> Any:
+    """Convert a decoded JSON value to a type, or raise msgspec.ValidationError."""
+    if pydantic_models.mentions_model(kind):
+        return pydantic_models.validate(_encode(value), kind)
+    return msgspec.convert(value, kind, str_keys=True, dec_hook=_decode_model)
+
+
+def check_type(kind: Any) -> None:
+    """Raise TypeError unless JSON can be decoded to this type."""
+    if pydantic_models.mentions_model(kind):
+        pydantic_models.adapter_of(kind)
+    else:
+        msgspec.json.schema(kind, schema_hook=_model_schema)
+
+
+def _encode_model(value: Any) -> Any:
+    if not pydantic_models.is_model(type(value)):
+        raise TypeError(f"Encoding objects of type {type(value).__name__} is unsupported")
+    return pydantic_models.dump(value)
+
+
+def _encode(value: Any) -> bytes:
+    return msgspec.json.encode(value, enc_hook=_encode_model)
+
+
+def _decode_model(kind: Any, value: Any) -> Any:
+    """Decode a model inside a dataclass. msgspec refuses the value for any other unknown class."""
+    return convert(value, kind) if pydantic_models.is_model(kind) else value
+
+
+def _model_schema(kind: type) -> dict[str, Any]:
+    if not pydantic_models.is_model(kind):
+        raise NotImplementedError
+    return {"type": "object"}
 
 
 def _is_plain(value: Any) -> bool:
@@ -109,10 +160,21 @@ def _check(value: Any) -> None:
             f"is {kind.__name__}, which JSON does not have: send its base64 text "
             "(base64.b64encode(…).decode()), or the bytes alone",
         )
-    else:  # a date, a dataclass, a set, …
-        plain = msgspec.to_builtins(value, builtin_types=_BYTES[:2])
+    else:  # a date, a dataclass, a set, a model, …
+        plain = msgspec.to_builtins(value, builtin_types=_BYTES[:2], enc_hook=_encode_checked)
         if type(plain) is not kind:
             _check(plain)
+
+
+def _encode_checked(value: Any) -> Any:
+    plain = _encode_model(value)
+    if pydantic_models.has_secret(value):
+        raise _Unencodable(
+            TypeError,
+            f"has a secret field in a {type(value).__name__}, which would be read back as "
+            "asterisks: use a model without it",
+        )
+    return plain
 
 
 def _check_part(part: Any, step: str) -> None:

@@ -42,8 +42,8 @@ _log = logging.getLogger("dss.client")
 class Cache:
     """The cluster's cache. bytes and str values are returned unchanged, and others go through JSON.
 
-    Pass `type`, such as a dataclass, to decode a JSON value to that type. A value that does not
-    match the type counts as a miss. Every duration is a number of seconds or a `timedelta`.
+    Pass `type`, such as a dataclass or a pydantic model, to decode a JSON value to that type. A
+    value that does not match it counts as a miss. Every duration is seconds or a `timedelta`.
 
     Example:
         await client.cache.set("price/42", {"eur": 7}, ttl=60)
@@ -212,12 +212,14 @@ class Cache:
         tags: Iterable[str] = (),
         type: Any = None,
         load_time: Duration = 10,
+        cache_none: bool | Duration = False,
+        stale_if_error: bool = False,
     ) -> Any:
         """Return the cached value. On a miss, call `load`, store its result and return that.
 
         Loading is single-flight: one caller in the whole cluster loads, and the others wait for it,
-        which prevents a cache stampede. The result is not stored if it is None, or if the key was
-        written or deleted during the load.
+        which prevents a cache stampede. The result is not stored if the key was written or deleted
+        during the load.
 
         Args:
             load: a function or coroutine function without arguments.
@@ -228,10 +230,13 @@ class Cache:
             load_time: seconds, from 0.1 to 600, that a load may take. After that, a waiting caller
                 starts its own load, in case the first caller has died or hangs. A caller waits at
                 most twice this long.
+            cache_none: store a result of None too: for `ttl` if True, or for this many seconds.
+            stale_if_error: if a reload raises an exception during the `stale` period, log it and
+                return the old value.
         """
-        options = LoadOptions.of(key, ttl, stale, tags, type, load_time)
+        options = LoadOptions.of(key, ttl, stale, tags, type, load_time, cache_none, stale_if_error)
         entry, claim = await self.loads.find(options)
-        if entry is not None:
+        if entry is not None and not claim:
             return entry.value
         try:
             with options.loading():
@@ -240,7 +245,7 @@ class Cache:
                     value = await value
         except BaseException as error:
             self.loads.give_up(key, claim, error)
-            raise
+            return options.value_after(error, entry)
         return await self.loads.fill(options, claim, value)
 
     def cached(
@@ -253,6 +258,8 @@ class Cache:
         type: Any = None,
         load_time: Duration = 10,
         ignore: Iterable[str] = (),
+        cache_none: bool | Duration = False,
+        stale_if_error: bool = False,
     ) -> Callable[[Callable[P, Awaitable[T]]], Cached[P, Awaitable[T]]]:
         """Return a decorator that caches a function's results with `get_or_load`.
 
@@ -265,7 +272,10 @@ class Cache:
             type: the type to decode results to, instead of the function's return annotation.
             ignore: the arguments, possibly including `self`, that do not affect the result.
         """
-        spec = CacheSpec.of(key, tags, ignore, ttl=ttl, stale=stale, type=type, load_time=load_time)
+        spec = CacheSpec.of(
+            key, tags, ignore, ttl=ttl, stale=stale, type=type, load_time=load_time,
+            cache_none=cache_none, stale_if_error=stale_if_error,
+        )  # fmt: skip
         return lambda function: Cached(function, spec, self.get_or_load, self.delete)
 
     async def claim(

@@ -24,12 +24,11 @@ from typing import Any, Final, Generic, NamedTuple, ParamSpec, TypeVar, get_type
 from urllib.parse import quote
 from uuid import UUID
 
-import msgspec
-
 from dss.base.errors import Invalid
 from dss.base.limits import CACHE_TAG_BYTES_MAX, CACHE_TAGS_MAX
 from dss.client.cache.single_flight import LoadOptions, Variant
 from dss.client.cache.values import fitting_key
+from dss.client.json_text import check_type
 from dss.client.signatures import signature_of
 
 P = ParamSpec("P")
@@ -389,7 +388,7 @@ class _ResultType:
             names = getattr(inspect.unwrap(self._function), "__globals__", {})
             try:
                 found = get_type_hints(alone, names, local_names, include_extras=True)["return"]
-                msgspec.json.schema(found)
+                check_type(found)
             except TypeError:
                 raise Invalid(
                     f"{self._name}: results cannot be decoded to its return annotation {hint!r}. "

@@ -7,9 +7,9 @@ for that caller. A write or delete of the key ends the lease, so that a value lo
 write or delete is not stored.
 
 If the loading caller is cancelled, dies, runs out of time or loses its lease, one waiter takes over
-the load. If the load function raises or returns None, there is nothing to store, and all waiters
-run their loads concurrently. Those loads would probably fail too, and running them one after
-another would make the last waiter wait for every failure.
+the load. If the load function raises, or returns None without `cache_none`, there is nothing to
+store, and all waiters run their loads concurrently. Those loads would probably fail too, and
+running them one after another would make the last waiter wait for every failure.
 
 The load function runs in its caller's task or thread (cache.py, sync/cache.py).
 """
@@ -28,7 +28,15 @@ from dss.base.errors import Conflict, DssError, Indeterminate, Invalid, TooLarge
 from dss.base.limits import WAIT_MS_MAX
 from dss.client.affinity import to_io_thread
 from dss.client.cache.requests import OUTAGE_ERRORS, CacheRequests
-from dss.client.cache.values import Entry, TypeMismatch, check_ttl, entry_of, stored, value_of
+from dss.client.cache.values import (
+    Entry,
+    TypeMismatch,
+    check_ttl,
+    entry_of,
+    is_none,
+    stored,
+    value_of,
+)
 from dss.client.checks import Duration, seconds_of
 from dss.client.clock import clock_s
 from dss.client.errors import RETRYABLE
@@ -103,6 +111,9 @@ class LoadOptions(NamedTuple):
     type: Any
     """The type to decode the value to. None returns it as it was stored."""
     variant: Variant | None = None
+    none_ttl_ms: int | None = 0
+    """The `ttl_ms` of a result that is None. With 0, None is not stored."""
+    stale_if_error: bool = False
 
     @staticmethod
     def of(
@@ -112,13 +123,20 @@ class LoadOptions(NamedTuple):
         tags: Iterable[str] = (),
         type: Any = None,
         load_time: Duration = 10,
+        cache_none: bool | Duration = False,
+        stale_if_error: bool = False,
     ) -> LoadOptions:
         """Validate the arguments of `get_or_load`, and convert their durations to milliseconds."""
         ttl_ms, stale_ms = check_ttl(ttl), check_ttl(stale, "stale") or 0
+        none_ttl_ms = ttl_ms if cache_none is True else check_ttl(cache_none or 0, "cache_none")
+        if not isinstance(stale_if_error, bool):
+            raise Invalid("stale_if_error is True or False; `stale` sets how long it applies")
+        if stale_if_error and not stale_ms:
+            raise Invalid("stale_if_error needs `stale`: how long an old value is kept")
         if stale_ms:
             if not ttl_ms:
                 raise Invalid("stale needs a ttl, after which the stale period starts")
-            check_ttl((ttl_ms + stale_ms) / 1_000, "ttl and stale together")
+            check_ttl((max(ttl_ms, none_ttl_ms or 0) + stale_ms) / 1_000, "ttl and stale together")
         load_time = seconds_of("load_time", load_time)
         if not LOAD_S_MIN <= load_time <= LOAD_S_MAX:
             low, high = LOAD_S_MIN, LOAD_S_MAX
@@ -126,7 +144,10 @@ class LoadOptions(NamedTuple):
         load_ms = round(1_000 * load_time)
         variant = type if isinstance(type, Variant) else None
         decoded_as = type if variant is None else variant.type
-        return LoadOptions(key, ttl_ms, stale_ms, load_ms, checked_tags(tags), decoded_as, variant)
+        return LoadOptions(
+            key, ttl_ms, stale_ms, load_ms, checked_tags(tags), decoded_as, variant, none_ttl_ms,
+            stale_if_error,
+        )  # fmt: skip
 
     def entry_of(self, body: dict[str, Any]) -> Entry:
         """Decode a response that contains a cached value.
@@ -141,7 +162,14 @@ class LoadOptions(NamedTuple):
                 if digest:
                     self.variant.on_conflict()
                 raise TypeMismatch("it was not loaded for these arguments")
-        return entry_of(body, self.type)
+        return entry_of(body, None if self.none_ttl_ms != 0 and is_none(body) else self.type)
+
+    def value_after(self, error: BaseException, old: Entry | None) -> Any:
+        """Return the stale value to serve after a failed load, or else raise the load's error."""
+        if old is None or not isinstance(error, Exception):
+            raise error
+        _log.warning("a cache load failed, so the stale value is served", exc_info=error)
+        return old.value
 
     @contextmanager
     def loading(self) -> Iterator[None]:
@@ -196,6 +224,7 @@ class Loads:
 
         Returns `(entry, "")` on a hit, or `(None, lease)` if the caller must load the value. The
         lease is the exclusive right to load this key. It is "" if the value must not be stored.
+        With `stale_if_error`, the lease for a reload comes with the stale entry instead of None.
         """
         if any(options.key in keys for keys in _running.get()):
             # Skip even a stale value, or the enclosing load would build on its own earlier result.
@@ -267,12 +296,17 @@ class Loads:
             self._leases[key, claim] = loop.call_later(
                 load_s, self._end, key, claim, _Outcome.ABANDONED
             )
-            return None, claim
-        self._wake(key, _Outcome.COMPLETED if body["version"] else _Outcome.FAILED)
+            if not options.stale_if_error:
+                return None, claim
+        else:
+            self._wake(key, _Outcome.COMPLETED if body["version"] else _Outcome.FAILED)
         try:
-            return options.entry_of(body) if body["version"] else None, ""
+            return options.entry_of(body) if body["version"] else None, claim
         except TypeMismatch:
-            return None, ""
+            return None, claim
+        except BaseException as error:  # raised by the type's own validation
+            self.give_up(key, claim, error)
+            raise
 
     def _end(self, key: str, claim: str, outcome: _Outcome) -> None:
         """Wake this client's callers that are waiting for the load of `key` to end.
@@ -327,8 +361,7 @@ class Loads:
         """
         try:
             if value is None:
-                self.give_up(options.key, claim)
-                return None
+                options = options._replace(ttl_ms=options.none_ttl_ms, type=None)
             data, content_type = stored(value)
             try:
                 value = value_of(data, content_type, options.type)

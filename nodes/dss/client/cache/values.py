@@ -12,7 +12,8 @@ from dss.base.charsets import decode_text
 from dss.base.errors import Invalid
 from dss.base.limits import CACHE_TTL_MS_MAX, CACHE_TTL_MS_MIN, NAME_BYTES_MAX
 from dss.client.checks import Duration, seconds_of
-from dss.client.json_text import json_text
+from dss.client.json_text import from_json, json_text
+from dss.client.pydantic_models import mentions_model
 from dss.client.transport.http_codecs import BYTES_TYPE, TEXT_TYPE
 
 _JSON: Final = "application/json"
@@ -73,11 +74,18 @@ def value_of(data: bytes, content_type: str, type: Any = None) -> Any:
         return plain
     try:
         if kind == _JSON:
-            return msgspec.json.decode(data, type=type)
+            return from_json(data, type)
+        if mentions_model(type):
+            raise TypeMismatch(f"its content type is {kind}, not JSON")
         # Not strict: a counter that `incr` created is text, and may be read as an int.
         return msgspec.convert(plain, type, strict=isinstance(plain, bytes))
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise TypeMismatch(str(error)) from None
+
+
+def is_none(body: dict[str, Any]) -> bool:
+    """Return True if a response holds the stored form of None."""
+    return bool(body["value"] == b"null" and body["content_type"].startswith(_JSON))
 
 
 def entry_of(body: dict[str, Any], type: Any = None) -> Entry:

@@ -93,9 +93,11 @@ class Cache(Wrapper[caches.Cache]):
         tags: Iterable[str] = (),
         type: Any = None,
         load_time: Duration = 10,
+        cache_none: bool | Duration = False,
+        stale_if_error: bool = False,
     ) -> Any:
         """Return the cached value. On a miss, call `load` in this thread and store its result."""
-        options = LoadOptions.of(key, ttl, stale, tags, type, load_time)
+        options = LoadOptions.of(key, ttl, stale, tags, type, load_time, cache_none, stale_if_error)
         loads = self._inner.loads
 
         async def give_up(claim: str, error: BaseException) -> None:
@@ -104,14 +106,14 @@ class Cache(Wrapper[caches.Cache]):
         entry, claim = self._loop.run_direct(
             loads.find(options), undo=lambda found: give_up(found[1], CancelledError())
         )
-        if entry is not None:
+        if entry is not None and not claim:
             return entry.value
         try:
             with options.loading():
                 value = load()
         except BaseException as error:
             self._loop.run(give_up(claim, error))
-            raise
+            return options.value_after(error, entry)
         return self._loop.run(loads.fill(options, claim, value))
 
     def cached(
@@ -124,9 +126,14 @@ class Cache(Wrapper[caches.Cache]):
         type: Any = None,
         load_time: Duration = 10,
         ignore: Iterable[str] = (),
+        cache_none: bool | Duration = False,
+        stale_if_error: bool = False,
     ) -> Callable[[Callable[P, T]], Cached[P, T]]:
         """Return a decorator that caches a function's results with `get_or_load`."""
-        spec = CacheSpec.of(key, tags, ignore, ttl=ttl, stale=stale, type=type, load_time=load_time)
+        spec = CacheSpec.of(
+            key, tags, ignore, ttl=ttl, stale=stale, type=type, load_time=load_time,
+            cache_none=cache_none, stale_if_error=stale_if_error,
+        )  # fmt: skip
         return lambda function: Cached(function, spec, self.get_or_load, self.delete)
 
     def claim(
