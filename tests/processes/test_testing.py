@@ -22,7 +22,7 @@ from dss.testing import Cluster, run_until_empty
 def running():
     with Cluster() as cluster:
         with sync.connect() as client:
-            client.queue("failed").create()
+            client.queue("failed").create(partitions=1)
             client.queue("from/startup").create(max_deliveries=7, dead_letter_queue="failed")
         yield cluster
 
@@ -47,6 +47,8 @@ def test_reset__leaves_only_the_empty_startup_queues(running, client):
         client.queue("jobs").stats()
     kept = client.queue("from/startup")
     assert kept.settings()["max_deliveries"] == 7
+    assert kept.settings()["dead_letter_queue"] == "failed"
+    assert client.queue("failed").settings()["partitions"] == 1
     kept.send(2, dedup_id="once")
     assert [message.body for message in kept.receive(wait=30)] == [2]
     with sync.connect() as other, other.lock("a/b", wait=0), other.semaphore("pool", limit=1):

@@ -101,7 +101,7 @@ def routes(service: CacheService) -> list[Route]:
         ),
         Route(
             method="POST", path="/v1/cache:incr", handler=handlers.operation("incr"),
-            request=schemas.Increment, response=schemas.Counted, errors=(404, *_TRANSIENT),
+            request=schemas.Increment, response=schemas.Counted, errors=(404, 409, *_TRANSIENT),
             action=CACHE_WRITE,
             summary="Add to an integer atomically",
         ),

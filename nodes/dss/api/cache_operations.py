@@ -10,6 +10,7 @@ is in cache_listing.py, because its result depends on the caller.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final
 
@@ -22,9 +23,10 @@ from dss.api.cache_schemas import DEFAULT_CONTENT_TYPE, check_put, check_tags, c
 from dss.api.callers import Caller
 from dss.api.problem import ErrorReply
 from dss.base import limits
-from dss.base.errors import Invalid, TooLarge
+from dss.base.errors import Conflict, Invalid, TooLarge
+from dss.core.mesi.agent import ID_EXPIRED, ID_UNSUPPORTED
 from dss.core.mesi.effects import CacheResult
-from dss.core.mesi.messages import ANY_VERSION
+from dss.core.mesi.messages import ANY_VERSION, RequestId
 from dss.services.cache import load_leases, operations, prefixes, tags
 from dss.services.cache.errors import require_success
 from dss.services.cache.service import CacheService
@@ -73,7 +75,16 @@ class Operation(msgspec.Struct, frozen=True):
 def _set(service: CacheService, args: schemas.SetArgs) -> Awaitable[CacheResult]:
     check_put(args)
     if_match, if_none_match = _versions(args.if_match), _versions(args.if_none_match)
-    return operations.put(service, args, if_match, if_none_match, args.claim)
+    if args.request_id is None:
+        return operations.put(service, args, if_match, if_none_match, args.claim)
+    if args.if_none_match != "*" or if_match is not None or args.claim or args.ttl_ms == 0:
+        raise Invalid(
+            'request_id is only for a write that adds a value: with if_none_match "*", and '
+            "without if_match, claim or a ttl_ms of 0",
+            field="request_id",
+        )
+    request_id = _request_id(service, args.request_id)
+    return operations.put(service, args, None, if_none_match, request_id=request_id)
 
 
 def _delete(service: CacheService, args: schemas.DeleteArgs) -> Awaitable[CacheResult]:
@@ -97,7 +108,23 @@ def _increment(service: CacheService, args: schemas.Increment) -> Awaitable[Cach
         ttl_ms=args.ttl_ms,
         keep_expiry=keep_expiry,
         create=args.create,
+        request_id=None if args.request_id is None else _request_id(service, args.request_id),
     )
+
+
+def _request_id(service: CacheService, uuid: str) -> RequestId:
+    """Return the time and the random bits of a UUID of version 7, or raise Conflict."""
+    if not service.supports_request_ids:
+        raise Conflict("feature_level", ID_UNSUPPORTED)
+    number = int(uuid.replace("-", ""), 16)
+    time_ms = number >> 80
+    if time_ms > time.time_ns() // 1_000_000 + limits.CACHE_ID_AHEAD_MS:
+        raise Conflict(
+            ID_EXPIRED,
+            "the time in request_id is ahead of this node's clock, so nothing was done: correct "
+            "the clock, or send the request without request_id",
+        )
+    return time_ms, (number ^ (number >> 64)) % 2**64
 
 
 def _touch(service: CacheService, args: schemas.Touch) -> Awaitable[CacheResult]:

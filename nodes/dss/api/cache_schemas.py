@@ -16,7 +16,7 @@ import msgspec
 from dss.api.cache_keys import check_key
 from dss.base import limits
 from dss.base.errors import Invalid, TooLarge
-from dss.core.mesi.messages import TAGS
+from dss.core.mesi.messages import TAGS, WRITE_LOG
 from dss.services.cache.prefixes import COPIES_CURSOR_PREFIX
 
 DEFAULT_CONTENT_TYPE: Final = "application/octet-stream"
@@ -38,6 +38,8 @@ LeaseToken = Annotated[str, msgspec.Meta(max_length=4_096)]
 """The token of a load lease (one client's exclusive right to load a missing value), or "" for none.
 The token embeds the value's tags, and has up to 2,300 characters.
 """
+_UUID_7: Final = "^[0-9a-f]{8}-?[0-9a-f]{4}-?7[0-9a-f]{3}-?[89ab][0-9a-f]{3}-?[0-9a-f]{12}$"
+Uuid7 = Annotated[str, msgspec.Meta(pattern=_UUID_7)]
 BATCH: Final = msgspec.Meta(min_length=1, max_length=limits.BATCH_ITEMS_MAX)
 Condition = (
     Literal["*"]
@@ -87,6 +89,8 @@ class SetArgs(Put, forbid_unknown_fields=True):
     if_match: Condition = None
     if_none_match: Condition = None
     claim: LeaseToken = ""
+    request_id: Uuid7 | None = None
+    """As in `Increment`. It requires that `if_none_match` is "*" and the only condition."""
 
 
 class SetManyArgs(msgspec.Struct, forbid_unknown_fields=True):
@@ -146,6 +150,11 @@ class Increment(msgspec.Struct, forbid_unknown_fields=True):
     create: bool = True
     """Whether to create a missing counter. If false, the response for a missing counter is 404
     `not_found`.
+    """
+    request_id: Uuid7 | None = None
+    """A new UUID of version 7, in lowercase, that makes the request safe to retry: all attempts
+    with one id add `delta` at most once. If an attempt cannot be checked, it has no effect and gets
+    409 `request_id_expired`.
     """
 
 
@@ -352,6 +361,8 @@ def check_put(put: Put) -> None:
         )
     if TAGS in put.content_type:
         raise Invalid(f"Content-Type: {TAGS[2:]}… is reserved; pass tags as `tags` or ?tag=…")
+    if WRITE_LOG in put.content_type:
+        raise Invalid(f"Content-Type: {WRITE_LOG[2:]}… is reserved; use another parameter name")
     check_tags(put.tags)
 
 

@@ -9,7 +9,7 @@
 | wait | `keys`: a map from key to known version, `wait_ms` | 200 `{ready}` |
 | touch | `key`, `ttl_ms` | 200 `{version}` |
 | delete | `key`, conditions | 204 |
-| incr | `key`, `delta`, `ttl_ms`, `ttl_from`, `create` | 200 `{value, version}` |
+| incr | `key`, `delta`, `ttl_ms`, `ttl_from`, `create`, `request_id` | 200 `{value, version}` |
 | forget | `tags` | 200 `{}` |
 | get_many | `keys` | 200 `{results}`, each with its value |
 | set_many | `items`: `key`, `value`, `content_type`, `ttl_ms`, `tags` | 200 `{results}` |
@@ -18,7 +18,7 @@
 | delete_prefix | `prefix`, `after` | 200 `{deleted, next}` |
 
 Values are msgpack bytes. The conditions are `if_match` and `if_none_match`: `"*"` or a list of
-versions. The ops for near caches are in cache_near.py.
+versions. The ops for near caches are in cache_near.py. `set` also takes a `request_id`.
 
 A read of a value in this node's memory is served synchronously, without a task or an await. Other
 requests go to the key's home node, which coordinates its reads and writes. A callback sends their

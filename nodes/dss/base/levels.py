@@ -19,7 +19,7 @@ FEATURE_LEVEL: Final = 4
 CACHE_HAND_OVER_LEVEL: Final = 3
 """The lowest feature level at which a stopping cache node passes its keys to another node."""
 CACHE_WATCH_LEVEL: Final = 4
-"""The lowest feature level at which a cache node notifies other nodes of writes to its keys."""
+"""The lowest feature level at which a cache node supports watches on keys, and request ids."""
 
 LEVELS: Final[dict[int, str]] = {
     1: "everything before there were levels",
@@ -30,6 +30,6 @@ LEVELS: Final[dict[int, str]] = {
     "batches; cache: another node serves a node's keys during its graceful shutdown",
     4: "queues: payloads on disk, a number of partitions per queue, max_bytes, receipts that "
     "cannot be guessed, and a message whose TTL expires after a failed attempt becomes a dead "
-    "letter; cache: waiting for a key without polling",
+    "letter; cache: waiting for a key without polling, deduplication of retried writes",
 }
 """The features that each level adds. Every level up to FEATURE_LEVEL must have an entry."""

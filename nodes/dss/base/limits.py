@@ -552,6 +552,22 @@ CACHE_WATCH_MS: Final = 10_000
 """A node renews its watch on a key this often. That bounds how long a watch outlives its clients,
 and the delay if a notification is lost.
 """
+CACHE_OUTCOMES_MAX: Final = 65_536
+"""How many outcomes of `incr` and `add` a cache node remembers, to deduplicate retries. Each takes
+about 400 bytes. A retry whose outcome was dropped gets an error, and is not executed again.
+"""
+CACHE_WRITE_LOG_MAX: Final = 32
+"""How many outcomes of `incr` and `add` are stored with a value, to deduplicate retries after a
+failover. Each adds about 45 bytes to every write of the value.
+"""
+CACHE_ID_RETENTION_MS: Final = 20_000
+"""How long the outcome of an `incr` or `add` is kept at most. The SDK retries for less time."""
+CACHE_ID_AHEAD_MS: Final = 1_000
+"""A cache node refuses a request id whose time is further ahead of the node's clock."""
+CACHE_ID_MARGIN_MS: Final = 2_000
+"""An id that a key's previous home has executed can be this much newer than the takeover. The
+margin allows for CACHE_ID_AHEAD_MS, and for one second between the clocks of cache nodes.
+"""
 CACHE_DIRECTORY_LINES_MAX: Final = 1_000_000
 """The number of keys for which a cache node, as their coordinator, tracks which nodes hold a copy.
 Further keys can still be read and written, but no node keeps a copy of them.

@@ -97,14 +97,19 @@ class Cluster:
         names = [queue["name"] for queue in self._items(_QUEUE, "/v1/queues")]
         paths = [f"/v1/queues/{quote(name, safe='')}" for name in names]
         if self._initial_queues is None:
-            self._initial_queues = {path: self._request(_QUEUE, "GET", path) for path in paths}
+            self._initial_queues = {path: self._settings(path) for path in paths}
         for path in paths:
             self._request(_QUEUE, "DELETE", path)
-        for path in self._initial_queues:  # first create all, as one may name another
-            self._request(_QUEUE, "PUT", path, {})
-        for path, queue in self._initial_queues.items():
-            settings = {name: queue[name] for name in queue.keys() - {"name", "version"}}
-            self._request(_QUEUE, "PUT", path, settings)
+        # A queue's dead-letter queue must exist first.
+        for path, settings in self._initial_queues.items():
+            self._request(_QUEUE, "PUT", path, settings | {"dead_letter_queue": None})
+        for path, settings in self._initial_queues.items():
+            if settings.get("dead_letter_queue"):
+                self._request(_QUEUE, "PUT", path, settings)
+
+    def _settings(self, path: str) -> dict[str, Any]:
+        queue = self._request(_QUEUE, "GET", path)
+        return {name: queue[name] for name in queue.keys() - {"name", "version"}}
 
     def _start_process(self, cleanup: ExitStack) -> str:
         """Start the nodes' process, and return their URLs, or "" if the process has exited."""

@@ -157,12 +157,16 @@ OPERATIONS: Final = {
         request=_KEYS,
     ),
     "POST /v1/cache:incr": OperationDoc(
-        "A counter is a signed 64-bit integer, stored as decimal text. The operation is "
-        "not idempotent: a retry after a 504 can add `delta` twice. The example counts "
+        "A counter is a signed 64-bit integer, stored as decimal text. Without "
+        "`request_id`, a retry after a 504 can add `delta` twice. The example counts "
         "requests in a one-minute window.",
         {200: Reply("The counter was updated.", {"value": 17, **_WRITTEN})},
         request={"key": "requests:user:42", "delta": 1, "ttl_ms": 60_000, "ttl_from": "created"},
-        errors=_NOT_FOUND,
+        errors=_NOT_FOUND
+        | {
+            409: "This attempt had no effect, because its `request_id` cannot be checked: "
+            "`request_id_expired`, or `feature_level` if a cache node runs an older release."
+        },
     ),
     "POST /v1/cache:touch": OperationDoc(
         "The new TTL replaces the old one, so it can shorten or extend the value's lifetime.",

@@ -16,6 +16,7 @@ from dss.client.cache.cached import Cached, CacheSpec
 from dss.client.cache.multi_key import SINGLE_READS_MAX, Request, checked, many, one_by_one
 from dss.client.cache.near_cache import NearCache
 from dss.client.cache.near_copies import MUTABLE
+from dss.client.cache.request_ids import IdempotentWrites
 from dss.client.cache.requests import NO_LIMITS, OUTAGE_ERRORS, CacheLimits, CacheRequests
 from dss.client.cache.single_flight import LoadOptions, Loads, checked_tags
 from dss.client.cache.values import (
@@ -58,6 +59,7 @@ class Cache:
         self.near = near
         """The near cache (an in-process cache of values that were read), or None if it is off."""
         self._copies = None if near is None else near.copies
+        self._writes = IdempotentWrites(self._requests)
         self._waits = Waits(self._requests)
         self.loads = Loads(self._requests)
         """Coordinates this client's single-flight loads for `get_or_load`. It is exposed so that
@@ -151,9 +153,14 @@ class Cache:
     async def add(
         self, key: str, value: Any, *, ttl: Duration | None = None, tags: Iterable[str] = ()
     ) -> bool:
-        """Store a value only if the key has none. Return True if it was stored."""
+        """Store a value only if the key has none. Return True if it was stored.
+
+        If the response is lost, the call is retried and returns the first attempt's result. It
+        raises Indeterminate if the nodes cannot tell whether that attempt was executed.
+        """
         args = {"key": key, "if_none_match": "*", **_item(value, check_ttl(ttl), tags)}
-        return (await self._requests.call("set", args, (412,)))[0] != 412
+        call = self._requests.call if args.get("ttl_ms") == 0 else self._writes.call
+        return (await call("set", args, (412,)))[0] != 412
 
     async def delete(self, key: str) -> bool:
         """Delete a key. Return False if it had no value."""
@@ -173,7 +180,9 @@ class Cache:
     ) -> int:
         """Add `by` to a 64-bit counter atomically, and return the sum. A missing key counts as 0.
 
-        A new counter is stored as text. To read it as an int, use `get(key, type=int)`.
+        A new counter is stored as text. To read it as an int, use `get(key, type=int)`. If the
+        response is lost, the call is retried and counts once. It raises Indeterminate if the nodes
+        cannot tell whether the first attempt was executed.
 
         Args:
             ttl: seconds until the counter expires. None keeps its current expiry.
@@ -188,14 +197,14 @@ class Cache:
             args["ttl_ms"] = ttl_ms
             if ttl_from != "now":
                 args["ttl_from"] = ttl_from
-        return int((await self._requests.call("incr", args))[1]["value"])
+        return int((await self._writes.call("incr", args))[1]["value"])
 
     async def _incr_existing(self, key: str, by: int) -> int | None:
         """Increment a counter without changing its TTL. Return None if the key is missing.
 
         The Django cache backend needs this variant, which never creates the counter.
         """
-        status, body = await self._requests.call(
+        status, body = await self._writes.call(
             "incr", {"key": key, "delta": by, "create": False}, (404,)
         )
         return None if status == 404 else int(body["value"])

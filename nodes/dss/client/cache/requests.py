@@ -27,6 +27,10 @@ REQUESTS_PER_MESSAGE: Final = 32
 """The most cache requests in one WebSocket message. A cache node responds to most requests as it
 reads them, so small messages let the client and the node work at the same time.
 """
+UNKNOWN_RETRY_S: Final = 15.0
+"""How long a request with an id is retried after an unknown outcome. It exceeds the time that a
+client or a node needs to give up on a hung node.
+"""
 _MISS: Final = (404,)
 _READS: Final = frozenset(("get", "get_many", "claim"))
 _SCANS: Final = frozenset(("keys", "delete_prefix"))
@@ -104,6 +108,19 @@ class CacheRequests:
             op, args, should_retry=self._should_retry, accept=accept,
             on_late_response=on_late_response,
         )  # fmt: skip
+
+    def call_with_id(
+        self, op: str, args: dict[str, Any], request_id: str, accept: Container[int]
+    ) -> Awaitable[Response]:
+        """Send a request like `call`, with an id that allows retries after an unknown outcome."""
+        args = {**args, "request_id": request_id}
+        if self.limits.wait_s is not None:
+            return self.call(op, args, accept)
+        return self.channel.call(op, args, should_retry=self._should_resolve, accept=accept)
+
+    def _should_resolve(self, error: DssError, started_s: float, retry_at_s: float) -> bool:
+        limit_s = UNKNOWN_RETRY_S if isinstance(error, Indeterminate) else None
+        return self._should_retry(error, started_s, retry_at_s, limit_s)
 
     async def _call_with_timeout(
         self,

@@ -197,6 +197,8 @@ class Channel:
                 retries = retries or Retries(operation, args, started_s, should_retry)
                 delay_s = retries.delay_after(error)
             except DssError as error:
+                if retries is not None:
+                    retries.check_refusal()
                 older_nodes.raise_if_unsupported(error, op, self._role)
                 raise
             await asyncio.sleep(delay_s)

@@ -9,6 +9,8 @@ from urllib.parse import urlencode
 
 import msgspec
 
+from dss.base.errors import Conflict
+
 BYTES_TYPE: Final = "application/octet-stream"
 TEXT_TYPE: Final = "text/plain; charset=utf-8"
 """The content type that a node assumes for a cache value sent in the JSON field `value`. For
@@ -79,6 +81,8 @@ def _query(args: dict[str, Any]) -> Parts:
 
 def _value(args: dict[str, Any]) -> Parts:
     """Encode a single-key cache request, with the value, if any, as the HTTP body."""
+    if "request_id" in args:  # an older node would ignore it in a query, and execute a retry again
+        raise Conflict("feature_level", "a PUT request cannot have a request_id")
     headers = {"Content-Type": args["content_type"]} if "content_type" in args else {}
     for name, header in (("if_match", "If-Match"), ("if_none_match", "If-None-Match")):
         if name in args:

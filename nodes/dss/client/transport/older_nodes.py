@@ -15,7 +15,7 @@ _FIELDS: Final = {
          "max_dead_letters", "ordered", "paused", "priority", "reason", "ttl_ms", "bodies_json",
          "bodies_bytes", "max_bytes", "partitions", "state", "cause", "contains", "source", "match")
     ),
-    "cache": frozenset(("claim", "tags", "ttl_from")),
+    "cache": frozenset(("claim", "request_id", "tags", "ttl_from")),
 }  # fmt: skip
 """Maps a node role ("queue" or "cache") to the request fields that were added in feature levels
 (protocol versions) 3 and 4. A node that rejects one of these fields as unknown runs an older

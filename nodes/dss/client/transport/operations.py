@@ -46,10 +46,15 @@ class Operation(NamedTuple):
     def is_idempotent(self, args: dict[str, Any]) -> bool:
         """Return True if this request can be retried after an unknown outcome.
 
-        That holds for idempotent operations, and for any request with a `seq` or `dedup_id`, by
-        which the nodes deduplicate it.
+        That holds for idempotent operations, and for any request with a `seq`, `request_id` or
+        `dedup_id`, by which the nodes deduplicate it.
         """
-        return self.idempotent or "seq" in args or all("dedup_id" in m for m in _messages(args))
+        return (
+            self.idempotent
+            or "seq" in args
+            or "request_id" in args
+            or all("dedup_id" in m for m in _messages(args))
+        )
 
     def path_of(self, args: dict[str, Any]) -> str:
         """Return the percent-encoded URL path, and remove from `args` the values put into it."""

@@ -70,6 +70,14 @@ class Retries:
             raise final from None
         return delay_s
 
+    def check_refusal(self) -> None:
+        """Raise Indeterminate if a refused request has a `request_id` and may have been executed.
+
+        The refusal applies only to the latest attempt.
+        """
+        if self._unknown_outcome is not None and "request_id" in self._args:
+            raise self._unknown_outcome from None
+
     def arguments(self) -> dict[str, Any]:
         """Return the next attempt's arguments. A long poll waits only for its remaining time."""
         if not (self._operation.idempotent and "wait_ms" in self._args):

@@ -116,6 +116,11 @@ RETRY_AFTER_MS: Final = 200
 LOAD_LEASE_ENDED: Final = (
     "the claim is no longer valid, so nothing was stored: load the value again"
 )
+ID_EXPIRED: Final = "request_id_expired"
+ID_UNSUPPORTED: Final = (
+    "a cache node of an older release does not support request ids: nothing was done; send the "
+    "request without one"
+)
 BUSY_KEY: Final = (
     "too many requests wait for this key, which are served one by one: send fewer at once, or "
     "spread them over several keys"
@@ -547,7 +552,7 @@ class Agent:
             else:
                 self._drop(line, State.I)
         line.state = line.state if line.state <= STABLE_MAX else State.I
-        if refuse.status == 422 and len(pending.batch.refs) > 1:
+        if (refuse.status == 422 or refuse.code == ID_EXPIRED) and len(pending.batch.refs) > 1:
             line.waiting = deque((*pending.batch.split(now_ms), *(line.waiting or ())))
             self._drain(line, now_ms)
             return
@@ -639,6 +644,10 @@ class Agent:
         ):
             self._forget_if_idle(line)
             return
+        if batch.ids and not self.routes.has_level_4(node):
+            self._refuse(refs, 409, "feature_level", f"{describe_key(line.key)}: {ID_UNSUPPORTED}")
+            self._forget_if_idle(line)
+            return
         request = self._next_request
         self._next_request += 1
         floor = next(iter(self._pending), request)
@@ -658,6 +667,8 @@ class Agent:
                 op.keep_ttl,
                 op.claim,
                 len(refs),
+                tuple(batch.ids or ()),
+                tuple(batch.deltas) if batch.ids else (),
             )
         else:
             message = GetShared(*common)

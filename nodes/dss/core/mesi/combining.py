@@ -17,18 +17,22 @@ from msgspec.structs import replace
 from dss.base import limits
 from dss.core.mesi.conditions import INTEGER_MAX
 from dss.core.mesi.effects import CacheResult, Read, Write
-from dss.core.mesi.messages import ANY_VERSION, INCR, PUT, Grant
+from dss.core.mesi.messages import ANY_VERSION, INCR, PUT, Grant, RequestId
 
 
 class RequestBatch:
     """Client operations on one key, merged into a single request (`op`) to the key's home node."""
 
-    __slots__ = ("deltas", "op", "refs", "since_ms")
+    __slots__ = ("deltas", "ids", "op", "refs", "since_ms")
 
     def __init__(self, op: Read | Write, since_ms: int) -> None:
         self.op = op
         self.refs = [op.ref]
         self.deltas = [op.delta] if type(op) is Write and op.op == INCR else []
+        self.ids: dict[RequestId, None] | None = None
+        """The request id of each operation, or None if the operations have none."""
+        if type(op) is Write and op.request_id is not None:
+            self.ids = {op.request_id: None}
         self.since_ms = since_ms
         """The start of the batch's timeout: the time at which its last operation was queued. It is
         reset when the batch leaves the queue to be sent.
@@ -40,8 +44,12 @@ class RequestBatch:
             return False
         if type(op) is Write:
             combined = _combine(self.op, op)
-            if combined is None:
+            if combined is None or (self.ids is None) != (op.request_id is None):
                 return False
+            if self.ids is not None and op.request_id is not None:
+                if op.op != INCR or op.request_id in self.ids:
+                    return False
+                self.ids[op.request_id] = None
             self.op = combined
             if op.op == INCR:
                 self.deltas.append(op.delta)
@@ -73,13 +81,15 @@ class RequestBatch:
     def split(self, now_ms: int) -> list[RequestBatch]:
         """Split a batch of merged increments into one batch per increment.
 
-        If the combined increment is refused, for example for an overflow, each is retried alone.
+        If the combined increment is refused, for an overflow or a known request id, each is
+        retried alone.
         """
         op = self.op
         assert type(op) is Write, op
+        ids = self.ids or [None] * len(self.refs)
         return [
-            RequestBatch(replace(op, ref=ref, delta=delta), now_ms)
-            for ref, delta in zip(self.refs, self.deltas, strict=True)
+            RequestBatch(replace(op, ref=ref, delta=delta, request_id=request_id), now_ms)
+            for ref, delta, request_id in zip(self.refs, self.deltas, ids, strict=True)
         ]
 
 

@@ -56,7 +56,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from dss.base import limits
-from dss.core.mesi.agent import BUSY_KEY, LOAD_LEASE_ENDED, RETRY_AFTER_MS
+from dss.core.mesi.agent import BUSY_KEY, ID_EXPIRED, LOAD_LEASE_ENDED, RETRY_AFTER_MS
 from dss.core.mesi.conditions import condition_text, conditions_hold, counter_type, increment_error
 from dss.core.mesi.effects import (
     FOREVER_MS,
@@ -80,6 +80,7 @@ from dss.core.mesi.messages import (
     DELETE,
     INCR,
     PUT,
+    TAGS,
     TOUCH,
     CacheMessage,
     Downgrade,
@@ -99,6 +100,15 @@ from dss.core.mesi.messages import (
     Renew,
     Request,
     describe_key,
+)
+from dss.core.mesi.request_ids import (
+    FINAL_REFUSAL,
+    REFUSED,
+    UNKNOWN,
+    Outcomes,
+    OutcomeTable,
+    with_log,
+    without_log,
 )
 from dss.core.mesi.states import IllegalTransition, Phase, State
 
@@ -127,6 +137,10 @@ EXPECTED_REPLY: Final[dict[type, type]] = {
     Invalidate: InvalidateAck,
     Grant: GrantAck,
 }
+ID_NOT_CHECKED: Final = (
+    "its home cannot tell whether another attempt with this request_id was executed, so this "
+    "attempt did nothing. If it was the first one, send the request without request_id"
+)
 RESOLVE_RETRY_MS: Final = 100
 SWEEP_ENTRIES: Final = 4
 """The number of directory entries that are checked for removal each time an entry is added. An
@@ -184,6 +198,7 @@ class Directory:
         self._leaving: dict[str, None] = {}
         """The peers that are shutting down, and so must not be allowed to cache values."""
         self._sequences: dict[int, int] = {}
+        self._outcomes = OutcomeTable()
         self._timed: dict[int, Entry] = {}
         """The transactions that wait for peers or for a retry timer, by transaction id."""
         self._wake_ms = FOREVER_MS
@@ -252,6 +267,7 @@ class Directory:
     def on_slots_acquired(self, event: SlotsAcquired) -> None:
         self.slots_acquired = True
         self._sequences.update(event.sequences)
+        self._outcomes.on_slots_acquired(event.sequences)
 
     def on_link_up(self, event: LinkUp) -> None:
         """Handle a new link. If the peer has restarted, forget what its old process had cached."""
@@ -469,7 +485,7 @@ class Directory:
 
     def _needs_record(self, entry: Entry, message: Request) -> bool:
         assert type(message) is GetExclusive, message
-        if message.op in (INCR, TOUCH):
+        if message.op in (INCR, TOUCH) or message.request_ids:
             return True
         return (_has_conditions(message) or message.op == DELETE) and not self._is_trusted(entry)
 
@@ -491,10 +507,14 @@ class Directory:
         message = txn.message
         assert type(message) is GetExclusive, message
         version = entry.version if entry.known else 0
+        if message.request_ids and self._finish_if_not_new(entry, txn, message, now_ms):
+            return
         if not conditions_hold(message, version):
-            self._finish_refused(
-                entry, txn, 412, "precondition_failed", condition_text(version), now_ms
-            )
+            is_final = bool(message.request_ids) and not _has_tags(txn.record)
+            refused = (REFUSED if is_final else UNKNOWN, 0)
+            self._remember(entry, [(request, refused) for request in message.request_ids])
+            code = FINAL_REFUSAL if is_final else "precondition_failed"
+            self._finish_refused(entry, txn, 412, code, condition_text(version), now_ms)
             return
         lease = entry.load_lease
         if message.claim and not (lease and lease.first_number <= message.claim <= lease.number):
@@ -513,6 +533,41 @@ class Directory:
         order = Invalidate(entry.key, self.epoch, self.boot, txn.id)
         others = {p: order for p in entry.sharers if p != txn.peer}
         self._send_and_await(entry, txn, dict(others), now_ms)
+
+    def _finish_if_not_new(
+        self, entry: Entry, txn: Txn, message: GetExclusive, now_ms: int
+    ) -> bool:
+        """End a write, and return True, unless all its request ids are certainly new.
+
+        A single request with a recorded outcome gets that outcome again. A combined request is
+        refused, and the requester then sends its parts one by one.
+        """
+        key, slot, table = entry.key, self.slot_of(entry.key), self._outcomes
+        if txn.log is not None:
+            table.inherit(key, slot, txn.log)
+        is_tagged = _has_tags(txn.record)
+        inherited = message.op == INCR and not is_tagged
+        horizon_ms = table.horizon_ms(
+            key, slot, None if is_tagged else txn.log, inherited=inherited
+        )
+        found = [table.find(key, request, txn.log) for request in message.request_ids]
+        if not any(found) and min(message.request_ids)[0] > horizon_ms:
+            return False
+        version, total = (found[0] if len(found) == 1 else None) or (UNKNOWN, 0)
+        if version == UNKNOWN:
+            self._finish_refused(entry, txn, 409, ID_EXPIRED, ID_NOT_CHECKED, now_ms)
+        elif version == REFUSED:
+            reason = "the condition did not hold at an earlier attempt"
+            self._finish_refused(entry, txn, 412, FINAL_REFUSAL, reason, now_ms)
+        else:
+            txn.created = message.op == PUT
+            self._send_grant(entry, txn, State.I, Record(b"%d" % total, version), now_ms)
+            self._finish(entry, now_ms)
+        return True
+
+    def _remember(self, entry: Entry, outcomes: Outcomes) -> None:
+        if outcomes:
+            self._outcomes.record(entry.key, self.slot_of(entry.key), outcomes)
 
     def _write(self, entry: Entry, txn: Txn, now_ms: int) -> None:
         """Send the write to the backing store, now that the key's cached copies are invalidated.
@@ -553,7 +608,12 @@ class Directory:
         elif message.op == TOUCH:
             assert txn.record is not None, entry.key
             value, kind = txn.record.value, txn.record.content_type
+        log = None if message.op == PUT else txn.log
+        if message.request_ids:
+            txn.outcomes = _outcomes_of(message, txn.record, txn.version)
+            log = (log or self._outcomes.new_log(slot)).extended(txn.outcomes)
         txn.record = Record(value, txn.version, kind, expires_ms)
+        kind = with_log(kind, log)
         self._out.append(WriteMemory(entry.key, txn.id, slot, txn.version, value, kind, expires_ms))
 
     def _fetch(self, entry: Entry, txn: Txn, source: str, now_ms: int) -> None:
@@ -606,7 +666,7 @@ class Directory:
         if event.record is not None and entry.expires_ms <= now_ms:
             self._expire(entry, txn)
             return
-        txn.record = event.record
+        txn.record, txn.log = without_log(event.record)
         self._serve(entry, txn, now_ms)
 
     def _serve(self, entry: Entry, txn: Txn, now_ms: int) -> None:
@@ -662,6 +722,7 @@ class Directory:
                 self._finish_refused(entry, txn, 404, "not_found", "no such key", now_ms)
             return
         txn.created = not event.existed
+        self._remember(entry, txn.outcomes)
         self._learn(entry, txn.record)
         self._grant(entry, txn, State.M, txn.record, now_ms)
 
@@ -707,6 +768,10 @@ class Directory:
         The backing store has returned the key's current value, and guarantees that the write cannot
         take effect later.
         """
+        if event.record is None:  # the value may have been written, and then expired or been lost
+            self._remember(entry, [(request, (UNKNOWN, 0)) for request, _ in txn.outcomes])
+        elif event.record.version == txn.version:
+            self._remember(entry, txn.outcomes)
         self._learn(entry, event.record)
         self.trace.append(f"{now_ms}: {entry.key!r} txn {txn.id}: resolved, {entry.version}")
         self._finish(entry, now_ms)
@@ -1031,6 +1096,23 @@ class Directory:
 def _is_loading(entry: Entry) -> bool:
     message = entry.txn.message if entry.txn is not None else None
     return entry.load_lease is not None or (type(message) is GetExclusive and message.claim > 0)
+
+
+def _has_tags(record: Record | None) -> bool:
+    return record is not None and TAGS in record.content_type
+
+
+def _outcomes_of(message: GetExclusive, old: Record | None, last_version: int) -> Outcomes:
+    """Return the outcome of each client request in a write that replaces the record `old`."""
+    if _has_tags(old):
+        return [(request, (UNKNOWN, 0)) for request in message.request_ids]
+    total = int(old.value) if old is not None and message.op == INCR else 0
+    first_version = last_version - len(message.request_ids) + 1
+    outcomes = []
+    for index, request in enumerate(message.request_ids):
+        total += message.deltas[index] if message.deltas else 0
+        outcomes.append((request, (first_version + index, total)))
+    return outcomes
 
 
 def _has_conditions(message: GetExclusive) -> bool:

@@ -13,7 +13,7 @@ from typing import Final
 
 import msgspec
 
-from dss.core.mesi.messages import CacheMessage, Record
+from dss.core.mesi.messages import CacheMessage, Record, RequestId
 
 # --- events -------------------------------------------------------------------------------
 
@@ -40,7 +40,7 @@ class LinkUp(msgspec.Struct, frozen=True, gc=False):
     keys, single-flight loading (load leases) and TTL updates (TOUCH).
     """
     has_level_4: bool = False
-    """True if both nodes are at feature level 4 or above, which adds watches."""
+    """True if both nodes are at feature level 4 or above, which adds watches and request ids."""
 
 
 class LinkDown(msgspec.Struct, frozen=True, gc=False):
@@ -72,6 +72,7 @@ class Write(msgspec.Struct, frozen=True, gc=False):
     delta: int = 0
     keep_ttl: bool = False
     claim: int = 0
+    request_id: RequestId | None = None
 
 
 class ReadOrLoad(msgspec.Struct, frozen=True, gc=False):

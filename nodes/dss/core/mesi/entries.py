@@ -10,6 +10,7 @@ from collections import deque
 
 from dss.core.mesi.effects import FOREVER_MS
 from dss.core.mesi.messages import CacheMessage, GetLoadLease, Record, Request
+from dss.core.mesi.request_ids import Outcomes, WriteLog
 from dss.core.mesi.states import Phase, State
 
 
@@ -50,7 +51,9 @@ class Txn:
         "boot",
         "created",
         "id",
+        "log",
         "message",
+        "outcomes",
         "peer",
         "record",
         "retry_ms",
@@ -64,6 +67,10 @@ class Txn:
         self.boot = boot
         self.message = message
         self.record: Record | None = None
+        self.log: WriteLog | None = None
+        """The write log of the value that was read from the backing store, if it has one."""
+        self.outcomes: Outcomes = ()
+        """The outcomes that the requests with an id have if this transaction's write succeeds."""
         self.version = 0
         self.created = False
         self.waiting: dict[str, CacheMessage] = {}

@@ -91,8 +91,6 @@ class LoadRequester:
         self._home_of = home_of
         self._pending: dict[int, LeaseRequest] = {}
         self._watches: dict[int, PendingWatch] = {}
-        self.moves_seen = 0
-        """The value of `Routes.moves` at the last call of `on_keys_moved`."""
         self._next_request = 1
         self._deadlines: Deadlines[int] = Deadlines()
         self._backoffs: Deadlines[LoadOperation] = Deadlines()
@@ -175,7 +173,6 @@ class LoadRequester:
 
     def on_keys_moved(self) -> None:
         """End the watches at nodes that no longer serve their keys. Such a node may be frozen."""
-        self.moves_seen = self._agent.routes.moves
         for request, watch in list(self._watches.items()):
             if watch.node != self._node_of(watch.op.key):
                 self._end_watch(request)

@@ -24,6 +24,12 @@ TAGS: Final = "; dss-tags="
 """The separator between a value's content type and its cache tags, which are stored together in one
 string.
 """
+WRITE_LOG: Final = "; dss-writes="
+"""The content type parameter in which the backing store keeps a value's write log
+(request_ids.py). Only the key's home sees it.
+"""
+RequestId = tuple[int, int]
+"""Identifies all attempts of one client request: its Unix time in ms, and a random number."""
 TAG_KEY_PREFIX: Final = "\0tag:"
 """The prefix of the reserved cache keys that represent tags. Writing a tag's key invalidates all
 values with that tag.
@@ -88,6 +94,8 @@ class GetExclusive(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False
             token, the write succeeds only if the token is still valid.
         count: the number of client writes combined into this request. The home allocates that many
             versions and returns the last one.
+        request_ids: the ids of the combined client writes, if they have any. Needs feature level 4.
+        deltas: with `request_ids`, the amount that each of the combined increments adds.
     """
 
     key: str
@@ -106,6 +114,8 @@ class GetExclusive(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False
     keep_ttl: bool = False
     claim: int = 0
     count: int = 1
+    request_ids: tuple[RequestId, ...] = ()
+    deltas: tuple[int, ...] = ()
 
 
 class InvalidateAck(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):

@@ -176,7 +176,8 @@ class CacheNode:
                 self.handover.advance(now_ms)
                 self._collect(effects, now_ms)
                 self._handover_idle = self.handover.is_idle
-        if self.loads.moves_seen != self.agent.routes.moves:
+        if self.agent.routes.keys_moved:
+            self.agent.routes.keys_moved = False
             self.loads.on_keys_moved()
             self._collect(effects, now_ms)
         if self.near.busy:

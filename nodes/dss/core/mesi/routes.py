@@ -25,8 +25,8 @@ class Routes:
         self._level_3_nodes: dict[str, None] = {me: None}
         """The nodes whose release supports failover and load leases (feature level 3 or above)."""
         self._level_4_nodes: dict[str, None] = {me: None}
-        self.moves = 0
-        """A counter that rises whenever a node's keys may have moved to another node."""
+        self.keys_moved = False
+        """Set when a node's keys may have moved to another node, and cleared by its reader."""
         self._successors: dict[str, str] = {}
         """Maps each node that is down to the node that has taken over its keys."""
         self._serving: dict[str, str] = {}
@@ -106,7 +106,7 @@ class Routes:
         if not self.may_fail_over(home, home_boot):
             return False
         self._successors[home] = node
-        self.moves += 1
+        self.keys_moved = True
         return True
 
     def on_serving(self, home: str) -> None:
@@ -114,7 +114,7 @@ class Routes:
             return  # stale: this process sent Serving before it left
         self._serving[home] = self.boots[home]
         self._successors.pop(home, None)
-        self.moves += 1
+        self.keys_moved = True
 
     def on_refused(self, home: str, node: str) -> bool:
         """Handle a refusal by `node` to serve a key of `home`.
@@ -124,5 +124,5 @@ class Routes:
         back = self.reachable.get(home) and not self.has_left(home)
         if back and node != home and self._successors.get(home) == node:
             del self._successors[home]
-            self.moves += 1
+            self.keys_moved = True
         return self.node_of(home) != node

@@ -18,10 +18,13 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Final, Protocol
 
+from msgspec.structs import replace
+
 from dss.base import limits
 from dss.base.errors import Indeterminate
 from dss.core.mesi.effects import CacheResult
-from dss.core.mesi.messages import ANY_VERSION, DELETE, INCR, PUT, TOUCH
+from dss.core.mesi.messages import ANY_VERSION, DELETE, INCR, PUT, TOUCH, RequestId
+from dss.core.mesi.request_ids import FINAL_REFUSAL
 from dss.services.cache import load_leases, tags
 from dss.services.cache.service import CacheService
 
@@ -33,7 +36,7 @@ PendingRead = CacheResult | asyncio.Future[CacheResult]
 """A local cache hit, or a read in progress at the key's home node. The value has not yet been
 checked for invalidated tags.
 """
-_StartWrite = Callable[[], asyncio.Future[CacheResult]]
+_StartWrite = Callable[..., asyncio.Future[CacheResult]]
 
 
 class Item(Protocol):
@@ -87,6 +90,7 @@ def put(
     if_match: Versions = None,
     if_none_match: Versions = None,
     lease_token: str = "",
+    request_id: RequestId | None = None,
 ) -> asyncio.Future[CacheResult]:
     """Store a value with the cache tags in `item.tags`.
 
@@ -97,7 +101,9 @@ def put(
     Raises:
         Invalid: `lease_token` is malformed.
     """
-    store = partial(_store, service, item, if_match=if_match, if_none_match=if_none_match)
+    store = partial(
+        _store, service, item, if_match=if_match, if_none_match=if_none_match, request_id=request_id
+    )
     if not item.tags and not lease_token:
         return store(item.content_type)
     lease, at_grant = load_leases.decode_token(lease_token) if lease_token else (0, {})
@@ -132,6 +138,7 @@ def _store(
     if_match: Versions = None,
     if_none_match: Versions = None,
     lease: int = 0,
+    request_id: RequestId | None = None,
 ) -> asyncio.Future[CacheResult]:
     """Write one item. If its `ttl_ms` is 0 (expire immediately), delete the key instead."""
     if item.ttl_ms == 0:
@@ -141,7 +148,9 @@ def _store(
     write = partial(write, if_match=if_match, if_none_match=if_none_match, claim=lease)
     if item.ttl_ms != 0 and if_match is None and if_none_match is None:
         return write()
-    return asyncio.ensure_future(_store_if(service, item, write, if_match, if_none_match))
+    return asyncio.ensure_future(
+        _store_if(service, item, write, if_match, if_none_match, request_id)
+    )
 
 
 async def _store_if(
@@ -150,11 +159,14 @@ async def _store_if(
     write: _StartWrite,
     if_match: Versions,
     if_none_match: Versions,
+    request_id: RequestId | None,
 ) -> CacheResult:
     """Run a conditional write, treating a value with an invalidated tag as missing."""
     if if_match is not None:
         await tags.delete_if_invalidated(service, item.key)
-    result = await write()
+    result = await write(request_id=request_id)
+    if result.code == FINAL_REFUSAL:
+        return replace(result, code="precondition_failed")
     for _ in range(tags.RETRIES_MAX):
         if if_none_match is None or result.code != "precondition_failed":
             break
@@ -174,6 +186,7 @@ def increment(
     ttl_ms: int | None = None,
     keep_expiry: bool = False,
     create: bool = True,
+    request_id: RequestId | None = None,
 ) -> asyncio.Future[CacheResult]:
     """Add `delta` to a counter atomically. The result holds the new value.
 
@@ -188,7 +201,8 @@ def increment(
     core_ttl_ms = limits.CACHE_TTL_MS_MIN if expire_now else ttl_ms or 0
     write = partial(service.write, key, INCR, ttl_ms=core_ttl_ms, keep_end=keep_expiry)
     add = partial(write, delta=delta, if_match=None if create else (ANY_VERSION,))
-    return asyncio.ensure_future(_finish_increment(service, key, add, add(), expire_now=expire_now))
+    first = add(request_id=request_id)
+    return asyncio.ensure_future(_finish_increment(service, key, add, first, expire_now=expire_now))
 
 
 async def _finish_increment(
@@ -217,7 +231,7 @@ async def _finish_increment(
             )
         await tags.delete_if_invalidated(service, key)
         result = await add()
-    if result.code == "precondition_failed":  # the only precondition is that the counter exists
+    if result.status == 412:  # the only precondition is that the counter exists
         return CacheResult(result.ref, 404, "not_found", f"cache key {key!r}: no such key")
     if expire_now and result.status < 400:
         await service.write(key, DELETE, if_match=(result.version,))

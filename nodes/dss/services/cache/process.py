@@ -105,6 +105,7 @@ class CacheProcess:
         """The cache nodes that ran a release without tags and load leases (below feature level 3)
         when their link last came up.
         """
+        self._below_level_4: dict[str, None] = {}
         self._peers: dict[str, None] = {}
         self._target_nodes = frozenset(peer.id for peer in config.cache_peers)
         self._configured_nodes = self._target_nodes
@@ -376,6 +377,13 @@ class CacheProcess:
         """
         return self._level >= CACHE_HAND_OVER_LEVEL and not self._older_nodes
 
+    @property
+    def supports_request_ids(self) -> bool:
+        """True if no cache node is below feature level 4. An older one would expose write logs."""
+        return self._level >= CACHE_WATCH_LEVEL and self._below_level_4.keys().isdisjoint(
+            self._peers
+        )
+
     # --- events in --------------------------------------------------------------------------
 
     def _new_request(self) -> tuple[int, asyncio.Future[CacheResult]]:
@@ -430,6 +438,10 @@ class CacheProcess:
             self._older_nodes[node_id] = None
         else:
             self._older_nodes.pop(node_id, None)
+        if peer.feature_level < CACHE_WATCH_LEVEL:
+            self._below_level_4[node_id] = None
+        else:
+            self._below_level_4.pop(node_id, None)
         level = min(peer.feature_level, self._level)
         self._enqueue(
             LinkUp(

@@ -27,7 +27,8 @@ from dss.core.mesi.effects import (
     Write,
 )
 from dss.core.mesi.lines import Line
-from dss.core.mesi.messages import DELETE
+from dss.core.mesi.messages import DELETE, RequestId
+from dss.core.mesi.request_ids import split_log
 from dss.core.mesi.states import Phase
 from dss.core.ring.ring import slot_of
 from dss.memory.ports import KeyPage, ListedKey, Stored
@@ -168,6 +169,7 @@ class CacheService(CacheProcess):
         keep_end: bool = False,
         claim: int = 0,
         failed: bool = False,
+        request_id: RequestId | None = None,
     ) -> asyncio.Future[CacheResult]:
         """Put, delete, increment or touch a value. A failure is reported in the result's status.
 
@@ -178,6 +180,7 @@ class CacheService(CacheProcess):
                 a lease number, a PUT fails with 412 `claim_ended` if the lease has ended, and a
                 DELETE only releases the lease.
             failed: for a DELETE that releases a lease, True if the client could not load a value.
+            request_id: for an INCR or a PUT, deduplicates the attempts of one client request.
         """
         if claim and op == DELETE:
             self._enqueue(ReleaseLoadLease(key, claim, failed))
@@ -197,6 +200,7 @@ class CacheService(CacheProcess):
             delta,
             keep_end,
             claim,
+            request_id,
         )
         if ref:
             self._enqueue(write)
@@ -259,8 +263,9 @@ class CacheService(CacheProcess):
         if stored is None or 0 < stored.expires_unix_ms <= now_ms:
             return await self._peek_at_peers(key) or CacheResult(0, 404, "not_found", "no such key")
         left_ms = max(0, stored.expires_unix_ms - now_ms)
+        content_type = split_log(stored.content_type)[0]
         return CacheResult(
-            0, 200, "", "", stored.version, stored.value, stored.content_type, ttl_left_ms=left_ms
+            0, 200, "", "", stored.version, stored.value, content_type, ttl_left_ms=left_ms
         )
 
     async def cached_keys(self, prefix: str, after: str) -> KeyPage:
