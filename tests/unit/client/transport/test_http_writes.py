@@ -76,11 +76,11 @@ FAILURES: dict[str, Callable[[], web.Response | str]] = {
 @pytest.mark.parametrize("failure", FAILURES)
 def test_unknown_outcome__write_is_sent_once_and_raises_indeterminate(failure: str) -> None:
     async def scenario(proxy: Proxy, client: Client) -> None:
-        for write in (client.cache.add, client.cache.incr, lambda q, n: client.queue(q).send(n)):
+        for write in (client.cache.add, client.cache.set, lambda q, n: client.queue(q).send(n)):
             proxy.responses = [FAILURES[failure]()]
             with pytest.raises(Indeterminate):
                 await write("a", 1)
-        assert proxy.methods == ["PUT", "POST", "POST"]
+        assert proxy.methods == ["PUT", "PUT", "POST"]
 
     behind_proxy(scenario)
 
@@ -95,7 +95,9 @@ def test_unknown_outcome__idempotent_request_is_retried(failure: str) -> None:
         gone = web.json_response({"code": "unknown_queue", "detail": "none"}, status=404)
         proxy.responses = [FAILURES[failure](), gone]
         assert await client.queue("q").delete(), "the first attempt deleted it"
-        assert proxy.methods == ["POST", "POST", "GET", "GET", "DELETE", "DELETE"]
+        proxy.responses = [FAILURES[failure]()]
+        assert await client.cache.incr("a") == 1
+        assert proxy.methods == ["POST", "POST", "GET", "GET", "DELETE", "DELETE", "POST", "POST"]
 
     behind_proxy(scenario)
 
