@@ -181,6 +181,7 @@ def _signature(function: Any, name: str) -> str:
         if decorator.endswith("contextmanager"):
             text = f"@{decorator.rpartition('.')[2]}\n{text}"
     text = text.replace(": C |", ": Client |")  # the type variable of the workers' base class
+    text = text.replace("SendableTask[..., Any]", "Task")
     return f"\n```python\n{text}\n```\n"
 
 

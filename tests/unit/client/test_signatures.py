@@ -25,6 +25,7 @@ sys.modules["dss.client"] = ModuleType("dss.client")
 sys.modules["dss.client"].__path__ = [dss.__path__[0] + "/client"]
 sys.modules["dss.client.json_text"] = ModuleType("json_text")
 sys.modules["dss.client.json_text"].json_text = None
+sys.modules["dss.client.json_text"].convert = None
 from dss.client.worker.tasks import RetryPolicy, TaskBase
 
 if TYPE_CHECKING:

@@ -13,8 +13,8 @@ from contextlib import asynccontextmanager, contextmanager
 
 def django_has_databases() -> bool:
     """Return True if the program has configured Django with a database."""
-    conf = sys.modules.get("django.conf")
-    return conf is not None and conf.settings.configured and bool(conf.settings.DATABASES)
+    settings = getattr(sys.modules.get("django.conf"), "settings", None)
+    return settings is not None and settings.configured and bool(settings.DATABASES)
 
 
 @contextmanager

@@ -7,9 +7,8 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
 from typing import Any, get_type_hints
 
-import msgspec
-
 from dss.base.errors import Invalid
+from dss.client.json_text import convert
 
 
 class ArgumentConverter:
@@ -46,7 +45,7 @@ class ArgumentConverter:
             elif kind is inspect.Parameter.VAR_KEYWORD:
                 wanted = dict[str, wanted]  # type: ignore[valid-type]
             try:
-                bound.arguments[name] = _convert(value, wanted)
+                bound.arguments[name] = convert(value, wanted)
             except Exception as error:  # a dataclass's `__post_init__` may raise anything
                 raise Invalid(f"task {self._name!r}, argument {name!r}: {error}") from None
         return bound.args, bound.kwargs
@@ -55,10 +54,6 @@ class ArgumentConverter:
         """Return the converted result. Raise Invalid if it does not match the annotation."""
         wanted = self._types.get("return", Any)
         try:
-            return _convert(value, wanted)
+            return convert(value, wanted)
         except Exception as error:
             raise Invalid(f"task {self._name!r}, result: {error}") from None
-
-
-def _convert(value: Any, wanted: Any) -> Any:
-    return msgspec.convert(value, wanted, str_keys=True)

@@ -10,6 +10,7 @@ from datetime import date, timedelta
 from decimal import Decimal
 from typing import Any
 
+import pydantic
 import pytest
 from queue_stats import counts
 from worker_scenarios import dead_letter_reasons, running, with_worker
@@ -104,6 +105,36 @@ def test_convert__arguments_arrive_with_their_annotated_types() -> None:
         assert "argument 'line'" in (await dead_letter_reasons(queue))["bill"]
 
     with_worker(scenario, unknown_retries=0)
+
+
+class Customer(pydantic.BaseModel):
+    name: str = pydantic.Field(alias="fullName", min_length=1)
+    since: date
+
+
+def test_pydantic_arguments__are_validated_with_convert_and_are_dicts_without() -> None:
+    async def scenario(worker: Worker, queue: Queue) -> None:
+        received = {}
+
+        @worker.task("greet", convert=True)
+        def greet(one: Customer, *more: Customer, others: list[Customer] | None) -> None:
+            received["greet"] = (one, more, others)
+
+        @worker.task("plain")
+        def plain(one: Customer) -> None:
+            received["plain"] = one
+
+        ann = Customer(fullName="Ann", since=date(2030, 1, 2))
+        await greet.send(ann, ann, others=[ann])
+        await plain.send(ann)
+        with pytest.raises(Invalid, match="argument 'one'"):
+            await greet.send({"fullName": "", "since": "2030-01-02"}, others=None)
+        async with running(worker):
+            await counts(queue, acked=2)
+        assert received["greet"] == (ann, (ann,), [ann])
+        assert received["plain"]["since"] == "2030-01-02"
+
+    with_worker(scenario)
 
 
 def test_convert_with_an_unresolvable_annotation__send_says_what_to_do() -> None:
