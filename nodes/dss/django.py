@@ -28,7 +28,7 @@ try:
     from django.conf import settings
     from django.contrib.sessions.backends import cache as cache_sessions
     from django.core.cache import caches
-    from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
+    from django.core.cache.backends.base import DEFAULT_TIMEOUT, MEMCACHE_MAX_KEY_LENGTH, BaseCache
     from django.core.exceptions import ImproperlyConfigured
     from django.utils.crypto import salted_hmac
 except ModuleNotFoundError as error:
@@ -145,6 +145,11 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
     def _key(self, key: Any, version: int | None) -> str:
         return fitting_key(self._prefix + self.make_and_validate_key(key, version=version))
 
+    def validate_key(self, key: Any) -> None:
+        """Warn of a key that memcached would refuse. Ordinary keys skip Django's slow check."""
+        if len(key) > MEMCACHE_MAX_KEY_LENGTH or " " in key or not key.isprintable():
+            super().validate_key(key)
+
     @staticmethod
     def _seconds(timeout: float | None) -> float | None:
         """Convert a Django timeout to a TTL within the range that DSS allows.
@@ -167,8 +172,12 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
 
     def get_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
         requested = {self._key(key, version): key for key in keys}
-        found = {key: _loaded(key, raw) for key, raw in self._cache.get_many(requested).items()}
-        return {requested[key]: value for key, value in found.items() if value is not _NOTHING}
+        secret = settings.SECRET_KEY
+        return {
+            requested[key]: value
+            for key, raw in self._cache.get_many(requested).items()
+            if (value := _loaded(key, raw, secret)) is not _NOTHING
+        }
 
     def get_or_set(
         self, key: Any, default: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
@@ -392,10 +401,11 @@ def _stored(key: str, value: Any) -> int | bytes:
     return _signature(settings.SECRET_KEY, key, data) + data
 
 
-def _loaded(key: str, raw: Any) -> Any:
+def _loaded(key: str, raw: Any, secret: str | bytes = "") -> Any:
     """Decode a cached value, or return _NOTHING if it must be treated as a miss.
 
-    That is the case if its signature is wrong, or if the pickled class cannot be imported.
+    That is the case if its signature is wrong, or if the pickled class cannot be imported. A caller
+    with many values passes SECRET_KEY as `secret`, because reading a setting is slow.
     """
     if not isinstance(raw, bytes):
         if isinstance(raw, str) and _COUNTER.fullmatch(raw):
@@ -404,7 +414,8 @@ def _loaded(key: str, raw: Any) -> Any:
             return raw
         raw = b""
     signature, data = raw[:_SIGNATURE_BYTES], raw[_SIGNATURE_BYTES:]
-    if not hmac.compare_digest(signature, _signature(settings.SECRET_KEY, key, data)) and not any(
+    expected = _signature(secret or settings.SECRET_KEY, key, data)
+    if not hmac.compare_digest(signature, expected) and not any(
         hmac.compare_digest(signature, _signature(each, key, data))
         for each in settings.SECRET_KEY_FALLBACKS
     ):

@@ -26,6 +26,7 @@ from dss.base import limits
 from dss.base.errors import Conflict, Invalid, TooLarge
 from dss.core.mesi.agent import ID_EXPIRED, ID_UNSUPPORTED
 from dss.core.mesi.effects import CacheResult
+from dss.core.mesi.lines import Line
 from dss.core.mesi.messages import ANY_VERSION, RequestId
 from dss.services.cache import load_leases, operations, prefixes, tags
 from dss.services.cache.errors import require_success
@@ -161,13 +162,9 @@ def _forget(service: CacheService, args: schemas.Forget) -> Awaitable[None]:
     return tags.invalidate(service, args.tags)
 
 
-def start_reads(service: CacheService, args: schemas.GetMany) -> list[operations.PendingRead]:
-    """Validate all keys of a `get_many`, then start all reads so that they run in parallel."""
-    return [operations.start_read(service, key) for key in _checked_keys(args)]
-
-
 def _get_many(service: CacheService, args: schemas.GetMany) -> Awaitable[list[CacheResult]]:
-    return operations.finish_reads(service, start_reads(service, args))
+    reads = [operations.start_read(service, key) for key in checked_keys(args)]
+    return operations.finish_reads(service, reads)
 
 
 def _set_many(service: CacheService, args: schemas.SetManyArgs) -> Awaitable[list[CacheResult]]:
@@ -177,14 +174,15 @@ def _set_many(service: CacheService, args: schemas.SetManyArgs) -> Awaitable[lis
 
 
 def _delete_many(service: CacheService, args: schemas.GetMany) -> Awaitable[list[CacheResult]]:
-    return operations.delete_many(service, _checked_keys(args))
+    return operations.delete_many(service, checked_keys(args))
 
 
 def _delete_prefix(service: CacheService, args: schemas.DeletePrefix) -> Awaitable[object]:
     return prefixes.delete_prefix(service, args.prefix, args.after)
 
 
-def _checked_keys(args: schemas.GetMany) -> list[str]:
+def checked_keys(args: schemas.GetMany) -> list[str]:
+    """Return the keys of a batch, or raise Invalid if any of them is not a valid key."""
     for key in args.keys:
         check_key(key)
     return args.keys
@@ -244,9 +242,7 @@ def _render_claim(args: object, outcome: tuple[CacheResult, str]) -> Response:
 
 def render_values(args: schemas.GetMany, results: Sequence[CacheResult]) -> Response:
     """Build the response to a `get_many`. Raise TooLarge if the values do not fit one response."""
-    limit = limits.STREAM_MESSAGE_BYTES_MAX
-    if sum(len(result.value) for result in results) > limit:
-        raise TooLarge(f"the values total more than {limit} bytes: request fewer keys", limit=limit)
+    _check_total_size(results)
     items = []
     for key, result in zip(args.keys, results, strict=True):
         item = _batch_item(key, result)
@@ -255,6 +251,25 @@ def render_values(args: schemas.GetMany, results: Sequence[CacheResult]) -> Resp
             item["content_type"] = result.content_type or DEFAULT_CONTENT_TYPE
         items.append(item)
     return 200, schemas.Results(items)
+
+
+def render_lines(lines: Sequence[Line]) -> Response:
+    """Build the same response as `render_values`, for a `get_many` that has only cache hits."""
+    _check_total_size(lines)
+    items = [
+        {
+            "ok": True, "key": line.key, "version": line.version, "value": line.value,
+            "content_type": line.content_type or DEFAULT_CONTENT_TYPE,
+        }
+        for line in lines
+    ]  # fmt: skip
+    return 200, schemas.Results(items)
+
+
+def _check_total_size(found: Sequence[CacheResult] | Sequence[Line]) -> None:
+    limit = limits.STREAM_MESSAGE_BYTES_MAX
+    if sum([len(each.value) for each in found]) > limit:
+        raise TooLarge(f"the values total more than {limit} bytes: request fewer keys", limit=limit)
 
 
 def _render_set_many(args: schemas.SetManyArgs, results: Sequence[CacheResult]) -> Response:

@@ -40,9 +40,10 @@ from dss.api.cache_operations import (
     OPERATIONS,
     Operation,
     Response,
+    checked_keys,
     is_not_modified,
+    render_lines,
     render_values,
-    start_reads,
 )
 from dss.api.cache_schemas import (
     DEFAULT_CONTENT_TYPE,
@@ -148,15 +149,16 @@ class CacheStream(StreamDispatcher):
         Otherwise respond when the reads finish. A tagged value first needs a check that its tags
         are still valid.
         """
-        reads = start_reads(self._service, args)
-        hits = [
-            read
-            for read in reads
-            if isinstance(read, CacheResult) and TAGS not in read.content_type
-        ]
-        if len(hits) == len(reads):
-            self.connection.respond(request_id, *render_values(args, hits))
+        service = self._service
+        lines = service.lookup_many(checked_keys(args))
+        plain = [line for line in lines if line is not None and TAGS not in line.content_type]
+        if len(plain) == len(lines):
+            self.connection.respond(request_id, *render_lines(plain))
             return False
+        reads = [
+            service.read(key) if line is None else service.result_from(line)
+            for key, line in zip(args.keys, lines, strict=True)
+        ]
         future = asyncio.ensure_future(operations.finish_reads(self._service, reads))
         return self.finish_when_done(request_id, future, partial(render_values, args))
 

@@ -23,6 +23,7 @@ pytest.importorskip("django", reason="the extra `django` is not installed")
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.test import override_settings
+from django.utils.crypto import salted_hmac
 
 from dss import django as dss_django
 from dss.base.errors import DssError, Indeterminate, Invalid, Unavailable
@@ -167,6 +168,13 @@ def test_unsigned_value__is_a_miss_unless_it_is_an_integer(tmp_path: Path) -> No
             assert cache.get("k") == int(number)
 
     run_with_backend(tmp_path, scenario)
+
+
+def test_signature__is_the_one_that_earlier_releases_stored() -> None:
+    signed = salted_hmac("dss.django.DssCache", b"\0\0\0\1kdata", "secret", algorithm="sha256")
+    assert [dss_django._signature("secret", "k", b"data") for _ in range(2)] == [
+        signed.digest()
+    ] * 2
 
 
 def test_secret_key_changes__fallback_keys_are_still_accepted(tmp_path: Path) -> None:

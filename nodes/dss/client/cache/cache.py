@@ -386,6 +386,8 @@ class Cache:
                 r["key"]: value_of(r["value"], r["content_type"]) for r in results if "value" in r
             }
             left = [r["key"] for r in results if "value" not in r and r.get("code") != "not_found"]
+            if not left:
+                continue
             values = checked(
                 await one_by_one(left, lambda key: self.get(key, _NOTHING), SINGLE_READS_MAX)
             )

@@ -33,12 +33,13 @@ class Cache(Wrapper[caches.Cache]):
 
     def get(self, key: str, default: Any = None, *, type: Any = None) -> Any:
         """Return the last committed value of `key`, or `default` on a miss."""
-        near = self._inner.near
+        cache = self._inner
+        near = cache.near
         if near is not None and type is None:
             copy = near.find(key)
             if copy is not None:
                 return copy.read(None)
-        return self._loop.run_direct(self._inner.get(key, default, type=type))
+        return self._loop.run_direct(cache.get(key, default, type=type))
 
     def entry(self, key: str, *, type: Any = None) -> Entry | None:
         """Return the value with its version and remaining TTL, or None on a miss."""

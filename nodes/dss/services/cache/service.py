@@ -92,6 +92,11 @@ class CacheService(CacheProcess):
         """
         return self._agent.lookup(key, self._clock_ms())
 
+    def lookup_many(self, keys: list[str]) -> list[Line | None]:
+        """Return the result of `lookup` for each key."""
+        lookup, now_ms = self._agent.lookup, self._clock_ms()
+        return [lookup(key, now_ms) for key in keys]
+
     def ttl_left_ms(self, line: Line) -> int:
         """Return the remaining TTL of a cache line from `lookup`, or 0 if the value has no TTL.
 
