@@ -28,5 +28,5 @@ def has_dot_segment(name: str) -> bool:
 
     Proxies and HTTP clients normalize such segments away, so the name cannot be used in a URL path.
     """
-    may_have = not name or "/" in name or name[0] == "."
+    may_have = not name or name[0] in "./" or name[-1] == "/" or "//" in name or "/." in name
     return may_have and not _DOT_SEGMENTS.isdisjoint(name.split("/"))

@@ -62,10 +62,14 @@ class LockDeduplication(LockWaitQueues):
             stored = session.results = {}
         ack = command.ack
         if ack > session.acked_seq:
-            session.acked_seq = ack
+            # Every stored result is newer than `acked_seq`. With many commands in flight, `ack`
+            # advances in small steps, so scanning all results for each command would be slow.
+            is_small_step = ack - session.acked_seq <= len(stored)
             freed = 0
-            for seq in [seq for seq in stored if seq <= ack]:
-                freed += size_of(stored.pop(seq))
+            for seq in range(session.acked_seq + 1, ack + 1) if is_small_step else list(stored):
+                if seq <= ack and seq in stored:
+                    freed += size_of(stored.pop(seq))
+            session.acked_seq = ack
             session.results_bytes -= freed
             self.results_bytes -= freed
         seq = command.seq
