@@ -29,6 +29,7 @@ from dss.base.errors import DssError, Indeterminate, NotFound, TooLarge
 from dss.base.limits import DELAY_MS_MAX
 from dss.client import sync
 from dss.client.affinity import to_io_thread
+from dss.client.checks import Duration
 from dss.client.client import Client
 from dss.client.clock import clock_s
 from dss.client.dramatiq.consumer import DssConsumer, InFlight, Received, Redelivery, Subscription
@@ -71,7 +72,7 @@ class DssBroker(Broker):
         client: sync.Client | None = None,
         *,
         middleware: list[Middleware] | None = None,
-        lease: float | None = None,
+        lease: Duration | None = None,
         unknown_retries: int = 0,
     ) -> None:
         self._lease = lease_seconds(lease)
@@ -237,6 +238,7 @@ class DssBroker(Broker):
                 except DssError as error:
                     if not is_full(error) or clock_s() >= deadline_s:
                         raise
+                await to_io_thread()
                 await asyncio.sleep(OUTAGE_S)
             return await attempt()
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 import threading
 from collections import deque
@@ -16,6 +17,7 @@ from dramatiq.errors import DecodeError
 
 from dss.base.limits import DELAY_MS_MAX
 from dss.client.clock import clock_s
+from dss.client.dramatiq.acks import LINGER_S, SHARED_WAIT_S, AckBatch
 from dss.client.queues import messages as dss_messages
 from dss.client.queues import poison
 from dss.client.queues.consumer import reason_of
@@ -150,14 +152,20 @@ class DssConsumer(Consumer):
         message in progress.
         """
         self._unsettled: set[Delivery] = set()
+        """The messages that occupy a prefetch slot."""
+        self._acks: AckBatch | None = None
+        """The batch that takes further acks. `InFlight.changed` guards it."""
 
     def __next__(self) -> MessageProxy | None:
         if not self._waiting:
             with self._in_flight.changed:
                 if not self._in_flight.changed.wait_for(self._has_capacity, self._timeout_s):
                     return None
+                self._in_flight.changed.wait_for(self._is_half_free, LINGER_S)
                 count = self._prefetch - len(self._unsettled)
-            self._fetch(count)
+                acks, self._acks = self._acks, None
+                self._in_flight.changed.notify_all()
+            self._fetch(count, acks)
             if not self._waiting:
                 return None
         delivery = self._waiting[0].delivery
@@ -172,8 +180,11 @@ class DssConsumer(Consumer):
     def _has_capacity(self) -> bool:
         return len(self._unsettled) < self._prefetch and self._in_flight.alone is None
 
-    def _fetch(self, count: int) -> None:
-        batch, self._alone, crashed = self._run(lambda _: self._receive(count))
+    def _is_half_free(self) -> bool:
+        return 2 * len(self._unsettled) <= self._prefetch
+
+    def _fetch(self, count: int, acks: AckBatch | None) -> None:
+        batch, self._alone, crashed = self._run(lambda _: self._receive(count, acks))
         for received in batch:
             message = self._decode(received)
             if message is None or self._delay_until_eta(message) or self._defer_unknown(message):
@@ -185,13 +196,18 @@ class DssConsumer(Consumer):
                     message.options["retries"] = retries + received.tries - 1
             self._waiting.append(message)
 
-    async def _receive(self, count: int) -> tuple[list[dss_messages.Message], bool, bool]:
-        """Receive up to `count` messages, and return `(messages, alone, crashed)`.
+    async def _receive(
+        self, count: int, acks: AckBatch | None
+    ) -> tuple[list[dss_messages.Message], bool, bool]:
+        """Send `acks`, receive up to `count` messages, and return `(messages, alone, crashed)`.
 
         `alone` is True if `messages` holds a single message that may have crashed a worker, and so
         must run by itself. `crashed` is True if the list contains redelivered messages, and a
         worker may have crashed recently.
         """
+        if acks is not None:
+            acks.start()
+            await asyncio.sleep(0)  # lets the ack go first
         batch = await self._leases.receive(count, self._timeout_s)
         if all(one.tries == 1 for one in batch):
             return batch, False, False
@@ -265,10 +281,44 @@ class DssConsumer(Consumer):
         if not hasattr(message, "received"):
             return
         if message.redelivery is None:
-            self._settle(message, self._queue.ack)
+            self._acknowledge(message)
         else:
             delay_s, reason = message.redelivery
             self._settle(message, partial(self._queue.nack, delay=delay_s, reason=reason))
+
+    def _acknowledge(self, message: MessageProxy) -> None:
+        """Add the message to the open batch of acks, and wait until that batch is confirmed."""
+        with self._in_flight.changed:
+            acks = self._acks = self._acks or AckBatch(self._leases)
+            acks.messages.append(message.received)
+            is_first = len(acks.messages) == 1
+            self._unsettled.discard(message.delivery)
+            if is_first or self._is_half_free():
+                self._in_flight.changed.notify_all()
+        try:
+            if is_first:
+                self._send_acks(acks)
+            acks.ended.wait(SHARED_WAIT_S)
+            if not acks.is_confirmed:
+                self._run(lambda _: self._leases.settle(self._queue.ack, message.received))
+        finally:
+            self._forget([message])
+
+    def _send_acks(self, acks: AckBatch) -> None:
+        """Wait up to LINGER_S for more acks or for the next receive, and then send the batch."""
+        changed = self._in_flight.changed
+        try:
+            with changed:
+                try:
+                    changed.wait_for(
+                        lambda: self._acks is not acks or not self._unsettled, LINGER_S
+                    )
+                finally:
+                    if self._acks is acks:
+                        self._acks = None
+            self._run(lambda _: acks.confirm())
+        finally:
+            acks.ended.set()
 
     def nack(self, message: MessageProxy) -> None:
         """Make the message a dead letter. Ignore one that was not received from a DSS queue."""
