@@ -6,14 +6,16 @@ import asyncio
 import hashlib
 import json
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
+from blocking_calls import pools, warm_up
 from cluster_process import Cluster, dss, request
 from waiting import wait_until
 
 from dss.base.errors import Unauthenticated
-from dss.client import connect
+from dss.client import connect, sync
 
 ADMIN, CLIENT, NEW = "admin-token-1", "client-token-1", "client-token-2"
 
@@ -101,6 +103,28 @@ def test_command_line__takes_dss_token(guarded: Cluster) -> None:
     assert len(none.stderr.splitlines()) == 1
     queue = dss("queue", "send", "auth-jobs", "1", env=env | {"DSS_TOKEN": CLIENT})
     assert queue.returncode == 0, queue.stderr
+
+
+def test_token_removed__ends_the_blocking_clients_pooled_connections(guarded: Cluster) -> None:
+    def is_refused() -> bool:
+        try:
+            client.cache.get("k")
+        except Unauthenticated:
+            return True
+        return False
+
+    path = Path(guarded.env["AUTH_TOKENS_FILE"])
+    with sync.connect(guarded.endpoints(), token=CLIENT) as client:
+        warm_up(client, is_refused)
+        write_tokens(path, ops=ADMIN)
+        try:
+            wait_until("the token is refused", is_refused)
+            assert not pools(client)
+        finally:
+            write_tokens(path, ops=ADMIN, app=CLIENT)
+    for url in guarded.endpoints().split(","):
+        accepts = partial(request, "GET", f"{url}/v1/cluster", headers=bearer(CLIENT))
+        wait_until("the token is accepted again", lambda get=accepts: get().status == 200)
 
 
 def test_tokens_file_replaced__takes_effect_within_seconds(

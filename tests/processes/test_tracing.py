@@ -12,6 +12,7 @@ from contextlib import suppress
 from uuid import uuid4
 
 import pytest
+from blocking_calls import io_thread_stopped, warm_up
 from cluster_process import environment
 from waiting import run, until, wait_until
 
@@ -156,6 +157,23 @@ def test_lock__acquire_covers_the_wait_and_a_timeout_is_an_error(cluster, traces
     assert refused.status.status_code is StatusCode.ERROR
     assert refused.attributes["error.type"] == "lock_timeout"
     assert waited.start_time <= release.start_time <= waited.end_time
+
+
+def test_blocking_client__one_span_per_call_in_either_thread(client, traces, name):
+    def cycle():
+        with client.lock(name):
+            pass
+
+    warm_up(client, cycle)
+    with traces.span("request") as span:
+        with io_thread_stopped(client):
+            cycle()
+        # The refused attempt starts in this thread, and ends in the I/O thread.
+        with client.lock(name), pytest.raises(LockTimeout):
+            client.lock(name, wait=0).acquire()
+    acquire, release = "acquire lock", "release lock"
+    assert traces.child_names(span) == [acquire, release, acquire, acquire, release]
+    assert traces.children(span)[3].attributes["error.type"] == "lock_timeout"
 
 
 def test_blocking_client__parent_is_the_calling_threads_span(client, traces, name):

@@ -16,7 +16,7 @@ import sys
 import threading
 import types
 from asyncio import AbstractEventLoop, get_running_loop
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from contextvars import Context, ContextVar, copy_context
 from threading import get_ident
 from typing import Final
@@ -83,12 +83,13 @@ class Affinity:
 
     Attributes:
         open: True while the client is connected.
+        loop: the client's event loop.
     """
 
     def __init__(self, name: str, made_at: str) -> None:
         self.open = False
         self._client = f"client {name!r} of {made_at}" if name else f"the client of {made_at}"
-        self._loop = running_loop()
+        self.loop = running_loop()
         self._pid = os.getpid()
         self._thread = threading.current_thread().name
         self._thread_id = get_ident()
@@ -103,22 +104,30 @@ class Affinity:
         A thread runs one event loop at a time, so this compares threads instead of loops. Calling
         `get_running_loop` would cost a system call.
         """
-        if get_ident() != self._thread_id or not self._loop.is_running():
+        if get_ident() != self._thread_id or not self.loop.is_running():
             raise Closed(f"{self._client} belongs to {self._where()}")
 
     def is_direct_call(self) -> bool:
         """Return True in a direct call, and False on the client's event loop. Else raise Closed."""
         thread_id = get_ident()
-        if thread_id == self._thread_id and self._loop.is_running():
+        if thread_id == self._thread_id and self.loop.is_running():
             return False
         if thread_id != _calling_thread.get():
             self.check()
         return True
 
+    def post(self, callback: Callable[..., object], *args: object) -> None:
+        """Schedule `callback` on the client's event loop from any thread, unless it is closed."""
+        try:
+            self.loop.call_soon_threadsafe(callback, *args)
+        except RuntimeError:
+            if not self.loop.is_closed():  # it comes from a signal handler
+                raise
+
     @property
     def ended(self) -> bool:
         """True if the client's event loop is closed, so that its connections no longer work."""
-        return self._loop.is_closed() and self._pid == os.getpid()
+        return self.loop.is_closed() and self._pid == os.getpid()
 
     def _where(self) -> str:
         if self._pid != os.getpid():
@@ -127,7 +136,7 @@ class Affinity:
                 "acquire locks again, in this process"
             )
         instead = "connect in this one, or use dss.client.sync, which works everywhere"
-        if self._loop.is_closed():
+        if self.loop.is_closed():
             return f"an event loop that has ended (each asyncio.run makes a new one): {instead}"
         return f"the event loop of thread {self._thread!r}: {instead}"
 

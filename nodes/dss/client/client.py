@@ -28,10 +28,12 @@ from dss.client.cache.module_level import registered
 from dss.client.cache.near_cache import NearCache, size_of
 from dss.client.cache.requests import REQUESTS_PER_MESSAGE, CacheLimits
 from dss.client.checks import (
+    Duration,
     check_names,
     check_owner,
     check_permits,
     check_priority,
+    check_seconds,
     check_ttl,
     check_wait,
 )
@@ -96,11 +98,11 @@ class Client:
         self,
         name: str,
         *,
-        ttl: float = DEFAULT_TTL_S,
-        wait: float | None = 5.0,
+        ttl: Duration = DEFAULT_TTL_S,
+        wait: Duration | None = 5.0,
         shared: bool = False,
         priority: int = 0,
-        confirm: float = 0.0,
+        confirm: Duration = 0.0,
         session: Session | None = None,
         owner: str = "",
     ) -> LockHandle:
@@ -123,18 +125,20 @@ class Client:
         args: dict[str, Any] = {"name": name}
         if shared:
             args["mode"] = "shared"
+        confirm_s = 0.0
         if confirm:
-            args["confirm_ms"] = round(confirm * 1_000)
+            args["confirm_ms"] = check_seconds("confirm", confirm)
+            confirm_s = args["confirm_ms"] / 1_000
         mode = "shared" if shared else "exclusive"
-        request = _request("acquire", (name,), args, ttl, wait, priority, session, mode, confirm)
+        request = _request("acquire", (name,), args, ttl, wait, priority, session, mode, confirm_s)
         return LockHandle(self._locks, request, check_owner(owner))
 
     def locks(
         self,
         names: Sequence[str],
         *,
-        ttl: float = DEFAULT_TTL_S,
-        wait: float | None = 5.0,
+        ttl: Duration = DEFAULT_TTL_S,
+        wait: Duration | None = 5.0,
         priority: int = 0,
         session: Session | None = None,
         owner: str = "",
@@ -151,8 +155,8 @@ class Client:
         self,
         name: str,
         *,
-        ttl: float = DEFAULT_TTL_S,
-        wait: float | None = 5.0,
+        ttl: Duration = DEFAULT_TTL_S,
+        wait: Duration | None = 5.0,
         priority: int = 0,
         session: Session | None = None,
         owner: str = "",
@@ -169,8 +173,8 @@ class Client:
         *,
         limit: int,
         permits: int = 1,
-        ttl: float = DEFAULT_TTL_S,
-        wait: float | None = 5.0,
+        ttl: Duration = DEFAULT_TTL_S,
+        wait: Duration | None = 5.0,
         priority: int = 0,
         session: Session | None = None,
         owner: str = "",
@@ -186,7 +190,12 @@ class Client:
         return LockHandle(self._locks, request, check_owner(owner))
 
     def election(
-        self, name: str, *, ttl: float = DEFAULT_TTL_S, wait: float | None = None, priority: int = 0
+        self,
+        name: str,
+        *,
+        ttl: Duration = DEFAULT_TTL_S,
+        wait: Duration | None = None,
+        priority: int = 0,
     ) -> Election:
         """Return a leader election among the clients that campaign under `name`.
 
@@ -196,7 +205,7 @@ class Client:
         return Election(self._locks, request)
 
     @asynccontextmanager
-    async def session(self, ttl: float = DEFAULT_TTL_S) -> AsyncIterator[Session]:
+    async def session(self, ttl: Duration = DEFAULT_TTL_S) -> AsyncIterator[Session]:
         """Open a dedicated lock session for the block, keep it alive, and end it afterwards.
 
         Pass it as `session=` to `lock`. Ending the session releases all of its locks.
@@ -218,7 +227,7 @@ def connect(
     token: str | None = None,
     name: str = "",
     headers: Mapping[str, str] | None = None,
-    cache_wait: float | None = None,
+    cache_wait: Duration | None = None,
     cache_on_error: str = "raise",
     near_cache: str | int | None = None,
     ca_file: str | os.PathLike[str] | None = None,
@@ -345,15 +354,14 @@ def _request(
     op: str,
     names: tuple[str, ...],
     args: dict[str, Any],
-    ttl: float,
-    wait: float | None,
+    ttl: Duration,
+    wait: Duration | None,
     priority: int,
     session: Session | None,
     mode: str = "exclusive",
     confirm_s: float = 0.0,
 ) -> LockRequest:
     check_names(names)
-    priority = check_priority(priority)
-    if priority:
+    if (priority or type(priority) is not int) and (priority := check_priority(priority)):
         args["priority"] = priority
     return LockRequest(op, names, args, mode, check_ttl(ttl), session, check_wait(wait), confirm_s)

@@ -16,7 +16,6 @@ TRACED_ELSEWHERE = {
     "Election.resign": "LockHandle._release",
     "LockHandle.acquire": "LockHandle.acquire_as",
     "LockHandle.release": "LockHandle._release",
-    "LockHandle.release_as": "LockHandle._release",
     "Session.end": "SessionPool.end_session",
     "Task.result": "Cache.wait_for",
     "Task.send": "send_task",

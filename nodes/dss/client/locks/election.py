@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from dss.base.errors import Indeterminate
+from dss.client.checks import Duration, seconds_of
 from dss.client.clock import clock_s
 from dss.client.context_managers import AsyncOnly
 from dss.client.errors import RETRYABLE
@@ -76,13 +77,14 @@ class Election(AsyncOnly):
         holders = found["holders"]
         return _leader(holders[0], holders[0]["label"]) if holders else None
 
-    async def observe(self, *, every: float = 0.5) -> AsyncGenerator[Leader | None, None]:
+    async def observe(self, *, every: Duration = 0.5) -> AsyncGenerator[Leader | None, None]:
         """Yield the current leader and then every change, without end. None means no leader.
 
         Args:
             every: the polling interval in seconds, used if a proxy blocks the event stream. Polling
                 can miss a leader whose term is shorter than this.
         """
+        every = seconds_of("every", every)
         seen = _LastSeen()
         async with self._locks.events(self._request.names[0]).follow() as events:
             event: dict[str, Any] | None = GAP

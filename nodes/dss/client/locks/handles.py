@@ -5,25 +5,32 @@ from __future__ import annotations
 import asyncio
 import math
 import warnings
-from collections.abc import Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
+from functools import wraps
 from types import TracebackType
-from typing import Any
+from typing import Any, ParamSpec, TypeVar
 
 import msgspec
 
 from dss.base.errors import Conflict, DssError
+from dss.client.affinity import to_io_thread
 from dss.client.clock import clock_s
 from dss.client.context_managers import AsyncOnly
 from dss.client.errors import DeadlockError, LockTimeout
+from dss.client.locks.decorators import check_decorated
+from dss.client.locks.fast_path import FastAcquire, FastRelease, Holds
 from dss.client.locks.held import Held
 from dss.client.locks.manager import Locks
 from dss.client.locks.nested import acquire_nested
 from dss.client.locks.owners import fails_early
 from dss.client.locks.wait import LockRequest
 
+P = ParamSpec("P")
+T = TypeVar("T")
+
 
 class LockHandle(AsyncOnly):
-    """A lock that `async with` acquires on entry and releases on exit.
+    """A lock that `async with` acquires on entry and releases on exit. It is also a decorator.
 
     Tasks may share one handle, such as a module-level one. Each task still acquires the lock
     separately. If you retry with the same handle after a DeadlockError, the request keeps its
@@ -46,7 +53,7 @@ class LockHandle(AsyncOnly):
         use the same owner name, so the nodes would treat them as one reentrant holder.
         """
         self._owner = ""
-        self._holds: list[tuple[object, Held | None]] = []
+        self._holds: Holds = []
         """The current acquisitions through this handle, as (task or thread that entered, Held). The
         Held is None if `release` was called before the `with` block ended.
         """
@@ -83,14 +90,34 @@ class LockHandle(AsyncOnly):
         """
         return await self.acquire_as(None)
 
-    async def acquire_as(self, doer: object) -> Held:
+    async def acquire_as(self, doer: object, fast: FastAcquire | None = None) -> Held:
         """Acquire the lock on behalf of `doer`. For the SDK's own use.
 
-        `doer` is the task or thread that enters a `with` block, or None for a plain `acquire`.
+        `doer` is the task or thread that enters a `with` block, or None for a plain `acquire`. The
+        blocking client passes `fast`, and starts this coroutine in the calling thread.
         """
-        self._locks.affinity.check()
-        owner = self._given_owner or self._locks.owners.pick(doer, self._request, self._owner)
-        self._owner = ""
+        is_ordinary = not (self._given_owner or self._owner)
+        if fast is None:
+            self._locks.affinity.check()
+            fast = FastAcquire(self._locks)
+            self._waiting += 1
+            try:
+                if is_ordinary and (held := await fast.attempt(self._request, doer, self._holds)):
+                    return held
+            finally:
+                self._waiting -= 1
+        elif is_ordinary and (held := fast.attempt_directly(self._request, doer, self._holds)):
+            return held
+        await to_io_thread()
+        return await self._acquire(doer, fast if fast.is_pending and fast.take_over() else None)
+
+    async def _acquire(self, doer: object, fast: FastAcquire | None) -> Held:
+        """Acquire the lock on the general path. `fast` is the attempt that has failed, if any."""
+        if fast is None:
+            owner = self._given_owner or self._locks.owners.pick(doer, self._request, self._owner)
+            self._owner = ""
+        else:
+            owner = fast.owner
         self._waiting += 1
         try:
             if self._mutex is not None:
@@ -101,7 +128,7 @@ class LockHandle(AsyncOnly):
                     self._locks, self._request, owner, outer, fail_early=early
                 )
             else:
-                held = await self._locks.acquire(self._request, owner)
+                held = await self._locks.acquire(self._request, owner, fast)
         except DeadlockError:
             self._owner = owner
             raise
@@ -140,33 +167,62 @@ class LockHandle(AsyncOnly):
 
     async def release(self) -> None:
         """Release the lock that `acquire` took. Raise LockLost if it had already been lost."""
-        self._locks.affinity.check()
-        held = [index for index, (_, held) in enumerate(self._holds) if held]
-        if not held:
-            raise self._not_held()
-        index = next((index for index in held if self._holds[index][0] is None), held[0])
-        caller, _ = self._holds[index]
-        await self._release(index, early=caller is not None)
+        await self.release_as(None)
 
-    async def release_as(self, doer: object) -> None:
+    def release_as(
+        self, doer: object, fast: FastRelease | None = None
+    ) -> Coroutine[Any, Any, None]:
         """Release the lock for `doer`, the task or thread that is leaving a `with` block.
 
-        This releases the latest acquisition that `doer` made through this handle. One task may also
-        enter a block that another task leaves. So if `doer` made no acquisition, this releases the
-        handle's oldest one. For the SDK's own use.
+        `doer` is None for a plain `release`. The blocking client passes `fast`, and starts the
+        coroutine in the calling thread. For the SDK's own use.
         """
-        self._locks.affinity.check()
-        if not self._holds:
+        is_direct = fast is not None
+        if fast is None:
+            self._locks.affinity.check()
+            fast = FastRelease(self._locks)
+        with self._locks.mutex:
+            index = self._index_for(doer)
+            caller, held = self._holds[index]
+            # After `release()` inside a `with` block, the entry stays, marked as released. The end
+            # of the block would otherwise find no entry of its own, and release another task's.
+            if doer is None and caller is not None:
+                self._holds[index] = caller, None
+            else:
+                del self._holds[index]
+            fast.is_selected, fast.held = True, held
+            fast.is_own = not self._given_owner and (caller is None or caller is doer)
+        if held is None:
             raise self._not_held()
-        own_holds = (index for index, (by, _) in enumerate(self._holds) if by is doer)
-        await self._release(max(own_holds, default=0), early=False)
+        return self._release(held, fast, is_direct)
+
+    def _index_for(self, doer: object) -> int:
+        """Return the index in `_holds` of the acquisition that `doer` releases.
+
+        That is the latest one that `doer` made through this handle. One task may also enter a block
+        that another task leaves. So if `doer` made no acquisition, it is the handle's oldest one.
+        A plain `release` takes the oldest that is still held, and prefers one from `acquire`.
+        """
+        holds = self._holds
+        if doer is None:
+            held = [index for index, (_, held) in enumerate(holds) if held]
+            if held:
+                return min(held, key=lambda index: holds[index][0] is not None)
+        elif holds:
+            index = len(holds) - 1
+            while index and holds[index][0] is not doer:
+                index -= 1
+            return index
+        raise self._not_held()
 
     async def _discard(self, held: Held) -> None:
         """Release a lock that a blocking call acquired but never returned, as after Ctrl-C."""
-        for index, (_, each) in enumerate(self._holds):
-            if each is held:
-                await self._release(index, early=False)
+        with self._locks.mutex:
+            found = [entry for entry in self._holds if entry[1] is held]
+            if not found:
                 return
+            self._holds.remove(found[0])
+        await self._release(held, FastRelease(self._locks))
 
     def _not_held(self) -> Conflict:
         return Conflict(
@@ -175,35 +231,43 @@ class LockHandle(AsyncOnly):
             "or never acquired in this process",
         )
 
-    async def _release(self, index: int, *, early: bool) -> None:
-        """Release the acquisition `_holds[index]`.
+    async def _release(self, held: Held, fast: FastRelease, is_direct: bool = False) -> None:
+        """Release a lock that has been removed from `_holds`."""
+        if fast.attempt_directly(held) if is_direct else await fast.attempt(held):
+            return
+        await to_io_thread()
+        await self._finish_release(held, fast)
 
-        `early` is True if `release()` was called inside the `with` block. The entry then stays in
-        `_holds`, marked as released. Otherwise the end of the block would find no entry of its own,
-        and would release another task's acquisition.
-        """
-        caller, held = self._holds[index]
-        if early:
-            self._holds[index] = caller, None
-        else:
-            del self._holds[index]
-        if held is None:
-            raise self._not_held()
+    async def _finish_release(self, held: Held, fast: FastRelease) -> None:
+        """Release a lock on the general path, unless that has already begun."""
+        if not fast.take_over():
+            return
         try:
-            await self._locks.release(held)
+            await self._locks.release(held, fast)
         finally:
             if self._mutex is not None:
                 self._mutex.release()
 
+    def __call__(self, function: Callable[P, Awaitable[T]]) -> Callable[P, Coroutine[Any, Any, T]]:
+        """Decorate an `async def` function, so that each call runs while it holds the lock."""
+        check_decorated(function, blocking=False)
+
+        @wraps(function)
+        async def locked(*args: P.args, **kwargs: P.kwargs) -> T:
+            async with self:
+                return await function(*args, **kwargs)
+
+        return locked
+
     def __aenter__(self) -> Coroutine[Any, Any, Held]:
-        return self.acquire_as(asyncio.current_task())
+        return self.acquire_as(asyncio.current_task(self._locks.affinity.loop))
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:  # fmt: skip
         try:
-            await self.release_as(asyncio.current_task())
+            await self.release_as(asyncio.current_task(self._locks.affinity.loop))
         except DssError:
             if error is None:  # the block's own exception takes precedence
                 raise

@@ -7,7 +7,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Final
 
 from dss.base.errors import Conflict
-from dss.client.checks import check_wait
+from dss.client.checks import Duration, check_wait
 from dss.client.clock import clock_s
 from dss.client.locks.sessions import Session
 
@@ -75,10 +75,20 @@ class Held:
         return f"<Held {names} {self.mode}, token {self.token}, {safe}>"
 
     def _watch(self) -> None:
-        if self.session.lost:
-            self.lose("its session has ended")
+        session = self.session
         for key in self.tokens.items():
-            self.session.holders[key] = self
+            session.holders[key] = self
+            if (reason := session.revoked.get(key)) is not None:
+                self.lose(reason)
+        if session.lost:
+            self.lose("its session has ended")
+
+    def _is_ordinary(self, now_s: float) -> bool:
+        """Return True for a single lock that is safe, and that no task is watching or changing."""
+        session = self.session
+        if self._is_lost or session.lost or now_s >= session.safe_until_s:
+            return False
+        return len(self.tokens) == 1 and self._lost is None and not self.changing
 
     def unwatch(self) -> None:
         """Unregister this lock from its session's loss notifications. For the SDK's own use."""
@@ -150,7 +160,7 @@ class Held:
         """Return a context manager that cancels its block with LockLost if the lock is lost."""
         return Guard(self)
 
-    async def upgrade(self, *, wait: float = 5.0) -> int:
+    async def upgrade(self, *, wait: Duration = 5.0) -> int:
         """Make a shared lock exclusive once other readers have left. Return the new fencing token.
 
         Raises:

@@ -8,20 +8,23 @@ arrives late, and retries a release until a node responds.
 from __future__ import annotations
 
 import asyncio
+from _thread import RLock
 from collections.abc import Callable, Coroutine, Mapping
 from typing import Any, Final
 
 from dss.base.errors import Conflict, DssError, Forbidden, Indeterminate
 from dss.client.affinity import Affinity
-from dss.client.clock import clock_s
+from dss.client.clock import clock_s, now_s
 from dss.client.errors import RETRYABLE, Closed
 from dss.client.locks.channel import BACKOFF, LockChannel
 from dss.client.locks.events import LockEvents
+from dss.client.locks.fast_path import FastAcquire, FastRelease
 from dss.client.locks.held import Held
 from dss.client.locks.owners import Owners
 from dss.client.locks.session_pool import SessionPool
 from dss.client.locks.sessions import Session
 from dss.client.locks.wait import LockRequest, LockWait, NoSlot, tokens_of
+from dss.client.transport.channel import FirstAttempt
 
 RELEASE_S: Final = 5.0
 """How long a caller waits for a release while there is no quorum."""
@@ -40,9 +43,16 @@ class Locks(SessionPool):
         super().__init__(channel, affinity, name)
         self.events = events
         self.owners = Owners()
+        self.mutex = RLock()
+        """Guards the removal of acquisitions from handles, which any thread may do."""
 
-    async def acquire(self, request: LockRequest, owner: str) -> Held:
+    async def acquire(
+        self, request: LockRequest, owner: str, fast: FastAcquire | None = None
+    ) -> Held:
         """Acquire the requested locks, waiting up to `request.wait_s`.
+
+        Args:
+            fast: the first attempt, if the fast path has made it without success.
 
         Raises:
             LockTimeout, DeadlockError: the locks were not granted.
@@ -50,11 +60,11 @@ class Locks(SessionPool):
             Indeterminate: the outcome is unknown. If the locks turn out to have been granted, the
                 client releases them in the background.
         """
-        until_s = clock_s() + request.wait_s
+        until_s = (now_s() if fast is None else fast.started_s) + request.wait_s
         renewed = crowded = False
         while True:
             try:
-                session = request.own
+                session = request.own if fast is None else fast.session
                 if session is None and not crowded:
                     session = self._known_session(request.ttl_ms, owner)
                 if session is None:
@@ -70,7 +80,7 @@ class Locks(SessionPool):
                 self.owners.free(owner, request.names)
                 raise
             try:
-                return await self._try_acquire(request, session, owner, until_s)
+                return await self._try_acquire(request, session, owner, until_s, fast)
             except NoSlot:
                 crowded = True
             except (asyncio.CancelledError, Forbidden, Indeterminate, *RETRYABLE) as error:
@@ -83,29 +93,51 @@ class Locks(SessionPool):
                     self.owners.free(owner, request.names)
                     raise
                 renewed = True
+            fast = None
 
-    async def _try_acquire(
-        self, request: LockRequest, session: Session, owner: str, until_s: float
-    ) -> Held:
+    def _new_wait(
+        self, request: LockRequest, session: Session, owner: str, until_s: float, is_only_use: bool
+    ) -> LockWait:
         async def on_surplus_grant(body: Any) -> None:
             await self._release_surplus(session, owner, tokens_of(request, body))
 
         args = {**request.args, "owner": owner}
-        # An owner's holds and waits must share one session, or the nodes could not detect
-        # deadlocks.
-        movable = (
-            self._add_use(session, owner) and request.own is None and not self._client_slots.is_full
-        )
-        wait = LockWait(
-            self.channel,
-            session,
-            request.op,
-            args,
-            request.names,
-            until_s,
-            on_surplus_grant,
+        movable = is_only_use and request.own is None and not self._client_slots.is_full
+        return LockWait(
+            self.channel, session, request.op, args, request.names, until_s, on_surplus_grant,
             movable,
-        )
+        )  # fmt: skip
+
+    def wait_for(self, fast: FastAcquire) -> LockWait:
+        """Return the wait that continues a request of the fast path."""
+        if fast.wait is None:
+            until_s = fast.started_s + fast.request.wait_s
+            fast.wait = self._new_wait(fast.request, fast.session, fast.owner, until_s, True)
+            if "wait_ms" in fast.args:
+                fast.wait.count_as_waiting()
+        return fast.wait
+
+    def undo_fast(self, fast: FastAcquire) -> None:
+        """Cancel an interrupted request of the fast path. Release the lock if it is granted."""
+        wait = self.wait_for(fast)
+        wait.adopt(fast.args, fast.first_attempt())
+        self._run_in_background(self._undo(wait, fast.request, fast.session, fast.owner))
+
+    async def _try_acquire(
+        self,
+        request: LockRequest,
+        session: Session,
+        owner: str,
+        until_s: float,
+        fast: FastAcquire | None,
+    ) -> Held:
+        if fast is None:
+            # An owner's holds and waits must share one session, or the nodes could not detect
+            # deadlocks.
+            wait = self._new_wait(request, session, owner, until_s, self._add_use(session, owner))
+        else:
+            wait = self.wait_for(fast)
+            wait.adopt(fast.args, fast.first_attempt())
         try:
             body = await wait.result()
             if request.confirm_s:
@@ -189,19 +221,26 @@ class Locks(SessionPool):
             if isinstance(error, asyncio.CancelledError):
                 raise
 
-    async def release(self, held: Held) -> None:
+    async def release(self, held: Held, fast: FastRelease | None = None) -> None:
         """Release every lock that `held` covers.
+
+        Args:
+            fast: what the fast path has already done.
 
         Raises:
             LockLost: the locks had already been lost.
             Indeterminate, NoQuorum, Unavailable, Overloaded: no node confirmed the release in time.
                 The release is then retried in the background, as it is if the caller is cancelled.
         """
-        loss = None if held.is_safe else held.loss()
+        if fast is not None and not fast.is_started:
+            fast = None
+        loss = None if fast is not None or held.is_safe else held.loss()
         held.unwatch()
         held.give_back()
         self.owners.leaves(held)
         release = _Release(held.session, held.owner, held.tokens)
+        if fast is not None:
+            release.adopt(fast)
         try:
             await release.attempt()
         except (asyncio.CancelledError, Indeterminate, *RETRYABLE) as error:
@@ -216,6 +255,14 @@ class Locks(SessionPool):
         self._released(held)
         if release.refusal is not None:
             raise held.lost_before(release.refusal) from release.refusal
+
+    def release_in_background(self, held: Held, fast: FastRelease) -> None:
+        """Finish a release whose caller was cancelled on the fast path."""
+        self.owners.leaves(held)
+        self.owners.detach(held.owner)
+        release = _Release(held.session, held.owner, held.tokens)
+        release.adopt(fast)
+        self._run_in_background(self._finish(release, held))
 
     async def _finish(self, release: _Release, held: Held) -> None:
         try:
@@ -269,7 +316,13 @@ class _Release:
         self._open = {
             name: {"name": name, "token": token, "owner": owner} for name, token in tokens.items()
         }
+        self._first: FirstAttempt | None = None
         self.refusal: Conflict | None = None
+
+    def adopt(self, fast: FastRelease) -> None:
+        """Continue a release that the fast path has started."""
+        self._open[fast.args["name"]] = fast.args
+        self._first = None if fast.outcome is None else fast.first_attempt()
 
     def attempt(self) -> Coroutine[Any, Any, None]:
         """Send the releases that no node has confirmed yet. Retry for RELEASE_S, and then raise."""
@@ -282,8 +335,9 @@ class _Release:
                 raise result
 
     async def _one(self, name: str) -> None:
+        first, self._first = self._first, None
         try:
-            await self._session.do("release", self._open[name], clock_s() + RELEASE_S)
+            await self._session.do("release", self._open[name], now_s() + RELEASE_S, None, first)
         except Conflict as error:
             self.refusal = self.refusal or error
         del self._open[name]

@@ -35,10 +35,10 @@ class Owners:
     """
 
     def __init__(self) -> None:
-        self._names = (f"~{number}" for number in itertools.count(1))
+        self._names = map("~{}".format, itertools.count(1))
         """Generates owner names. The `~` prefix sets them apart from names that users pass."""
         self._of_caller: WeakKeyDictionary[object, str] = WeakKeyDictionary()
-        self._taken: dict[tuple[str, str], Held | None] = {}
+        self.taken: dict[tuple[str, str], Held | None] = {}
         """Maps (owner, lock name) to the held lock, or to None during its acquire or release."""
 
     def pick(self, caller: object, request: LockRequest, previous: str) -> str:
@@ -56,13 +56,13 @@ class Owners:
             DeadlockError: the caller would wait for a lock that it holds. See `fails_early` for
                 when this is checked.
         """
-        owner = previous if caller is None else self._of(caller)
+        owner = previous if caller is None else self.name_of(caller)
         keys = [(owner, name) for name in request.names]
-        if not owner or not self._taken.keys().isdisjoint(keys):
+        if not owner or not self.taken.keys().isdisjoint(keys):
             if fails_early(caller, request):
                 self.refuse_own(caller, request)
             return next(self._names)
-        self._taken.update(dict.fromkeys(keys))
+        self.taken.update(dict.fromkeys(keys))
         return owner
 
     def outer_hold(self, caller: object, request: LockRequest) -> Held | None:
@@ -72,9 +72,12 @@ class Owners:
         """
         if caller is None or request.mode == "exclusive" or not request.wait_s:
             return None
-        return self._taken.get((self._of(caller), request.names[0]))
+        return self.taken.get((self.name_of(caller), request.names[0]))
 
-    def _of(self, caller: object) -> str:
+    def name_of(self, caller: object) -> str:
+        """Return the caller's owner name, or a new name if `caller` is None. Thread-safe."""
+        if caller is None:
+            return next(self._names)
         owner = self._of_caller.get(caller)
         if owner is None:
             owner = self._of_caller[caller] = next(self._names)
@@ -83,8 +86,8 @@ class Owners:
     def holds(self, held: Held) -> None:
         """Record that the locks in `held` were granted to their owner."""
         for name in held.tokens:
-            if (held.owner, name) in self._taken:
-                self._taken[held.owner, name] = held
+            if (held.owner, name) in self.taken:
+                self.taken[held.owner, name] = held
 
     def leaves(self, held: Held) -> None:
         """Record that a lock is being released.
@@ -92,8 +95,8 @@ class Owners:
         From now on, the holder can request the lock again without getting a DeadlockError.
         """
         for name in held.tokens:
-            if (held.owner, name) in self._taken:
-                self._taken[held.owner, name] = None
+            if (held.owner, name) in self.taken:
+                self.taken[held.owner, name] = None
 
     def detach(self, owner: str) -> None:
         """Retire the name `owner`: its task or thread gets a new one for later lock requests.
@@ -101,20 +104,21 @@ class Owners:
         Call this when a lock release is being retried in the background. The nodes may still list
         that lock under the old name, so reusing the name could make them report a false deadlock.
         """
-        for caller, its in list(self._of_caller.items()):
-            if its == owner:
+        for reference in self._of_caller.keyrefs():  # a copy, because other threads add callers
+            caller = reference()
+            if caller is not None and self._of_caller.get(caller) == owner:
                 del self._of_caller[caller]
 
     def free(self, owner: str, names: Iterable[str]) -> None:
         """Record that `owner` no longer holds or waits for the locks in `names`."""
         for name in names:
-            self._taken.pop((owner, name), None)
+            self.taken.pop((owner, name), None)
 
     def refuse_own(self, caller: object, request: LockRequest) -> None:
         """Raise DeadlockError if the caller itself holds the lock that it waits for."""
-        owner = self._of(caller)
+        owner = self.name_of(caller)
         for name in request.names:
-            held = self._taken.get((owner, name))
+            held = self.taken.get((owner, name))
             # Only a hold that is certainly valid and conflicts with the request is a deadlock.
             if held is None or not held.is_safe or not request.wait_s:
                 continue

@@ -25,6 +25,8 @@ from dss.client.locks.wait_slots import ClientSlots
 
 CLOSE_S: Final = 5.0
 """How long `close` waits for background cleanup. Ending the sessions releases all locks anyway."""
+REVOKED_MAX: Final = 64
+"""How many notifications of revoked locks a session keeps for grants that have yet to arrive."""
 
 
 class SessionPool:
@@ -47,10 +49,6 @@ class SessionPool:
         self._opening: dict[int, asyncio.Task[Session]] = {}
         self._retired: set[Session] = set()
         """Sessions that take no new locks, and end when their last lock is released."""
-        self._uses: dict[Session, dict[str, int]] = {}
-        """Maps each session and owner name to the number of locks that the owner holds or
-        awaits.
-        """
         self._background_tasks: set[asyncio.Task[None]] = set()
         in_child(self._forked)
 
@@ -78,7 +76,11 @@ class SessionPool:
             session.lose(f"its session has ended ({reason})")
             self._forget(session)
         elif body.get("event") == "lock_lost":
-            holder = session.holders.pop((str(body["name"]), int(body["token"])), None)
+            key = str(body["name"]), int(body["token"])
+            session.revoked[key] = reason
+            if len(session.revoked) > REVOKED_MAX:
+                del session.revoked[next(iter(session.revoked))]
+            holder = session.holders.pop(key, None)
             if holder is not None:
                 holder.lose(reason)
 
@@ -149,12 +151,17 @@ class SessionPool:
             return None
         if len(sessions) > 1:
             for session in sessions:
-                if owner in self._uses.get(session, ()) and not session.lost:
+                if owner in session.uses and not session.lost:
                     return session
         if sessions[0].lost:
             self._forget(sessions[0])
             return self._known_session(ttl_ms, owner)
         return sessions[0]
+
+    def only_session(self, ttl_ms: int) -> Session | None:
+        """Return the shared session with this TTL if there is exactly one. Thread-safe."""
+        sessions = self._shared.get(ttl_ms, [])[:2]
+        return sessions[0] if len(sessions) == 1 else None
 
     async def _shared_session(self, ttl_ms: int, *, with_slot: bool = False) -> Session:
         """Return a session with this TTL for the client's locks to share. Open one if necessary.
@@ -210,30 +217,38 @@ class SessionPool:
 
         Returns True if that number is now 1.
         """
-        owners = self._uses.setdefault(session, {})
+        owners = session.uses
         uses = owners[owner] = owners.get(owner, 0) + 1
         return uses == 1
 
     def _remove_use(self, session: Session, owner: str) -> None:
-        """Decrement the number of locks that `owner` holds or awaits in the session.
+        """Decrement the number of locks that `owner` holds or awaits in the session."""
+        owners = session.uses
+        if owners[owner] > 1:
+            owners[owner] -= 1
+        else:
+            del owners[owner]
+            self._end_unused(session)
 
-        This may end two kinds of session once they have no locks: a session that was taken out of
-        use after a failed request, and an overflow session that was opened because another session
-        had too many waiting requests.
+    def remove_only_use(self, session: Session, owner: str) -> None:
+        """Record that the one lock of `owner` in the session is gone. Thread-safe, idempotent."""
+        session.uses.pop(owner, None)
+        if self._retired or len(self._shared.get(session.ttl_ms, ())) > 1:
+            self.affinity.post(self._end_unused, session)
+
+    def _end_unused(self, session: Session) -> None:
+        """End the sessions that are no longer needed, after an owner has left `session`.
+
+        Two kinds of session end once they have no locks: a session that was taken out of use after
+        a failed request, and an overflow session that was opened because another session had too
+        many waiting requests.
         """
-        owners = self._uses[session]
-        owners[owner] -= 1
-        if owners[owner]:
-            return
-        del owners[owner]
-        if not owners:
-            del self._uses[session]
-            if session in self._retired:
-                self._retired.discard(session)
-                self._run_in_background(self.end_session(session))
+        if session in self._retired and not session.uses:
+            self._retired.discard(session)
+            self._run_in_background(self.end_session(session))
         sessions = self._shared.get(session.ttl_ms, ())
         if len(sessions) > 1 and sessions[0].slots.are_half_free:
             for spare in sessions[1:]:
-                if spare not in self._uses:
+                if not spare.uses:
                     self._forget(spare)
                     self._run_in_background(self.end_session(spare))

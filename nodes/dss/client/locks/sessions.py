@@ -15,6 +15,7 @@ from dss.client.errors import RETRYABLE
 from dss.client.locks.channel import BACKOFF, LockChannel
 from dss.client.locks.wait_slots import ClientSlots, SessionSlots
 from dss.client.locks.window import Window
+from dss.client.transport.channel import FirstAttempt
 
 KEEPALIVES_PER_TTL: Final = 3
 """How many keepalives a session sends per TTL, so that a lost one does not end the session."""
@@ -82,6 +83,10 @@ class Session:
         self.lost = False
         self.holders: dict[tuple[str, int], Holder] = {}
         """Maps (lock name, fencing token) to the object to notify if that lock is lost."""
+        self.revoked: dict[tuple[str, int], str] = {}
+        """Maps the latest revoked locks to the reason. A notification may overtake its grant."""
+        self.uses: dict[str, int] = {}
+        """Maps each owner name to the number of locks that it holds or awaits in this session."""
         self.slots = SessionSlots(client_slots or ClientSlots())
         self._channel = channel
         self._window = Window()
@@ -108,6 +113,7 @@ class Session:
         args: dict[str, Any],
         until_s: float,
         ask_again: Callable[[], None] | None = None,
+        first: FirstAttempt | None = None,
     ) -> Any:
         """Execute a command exactly once, and return the response's body. For the SDK's own use.
 
@@ -120,6 +126,7 @@ class Session:
                 number extends it.
             ask_again: for a command that may wait for a lock, a callback that resends it under a
                 new sequence number. It is called if the old number holds up later commands.
+            first: the command's first attempt, if the fast path has made it.
 
         Raises:
             Indeterminate: the outcome is still unknown 5 s after `until_s`.
@@ -127,13 +134,15 @@ class Session:
         """
         window = self._window
         if "seq" not in args:
-            first = op in RELEASE_OPS
-            seq = window.take(first, ask_again)
+            is_release = op in RELEASE_OPS
+            seq = window.take(is_release, ask_again)
             if not seq:
                 queued_s = clock_s()
-                seq = await window.wait_for_number(first, ask_again, until_s)
+                seq = await window.wait_for_number(is_release, ask_again, until_s)
                 until_s += clock_s() - queued_s
             args["seq"], args["session"], args["ack"] = seq, self.id, window.floor
+        elif first is not None and ask_again is not None:
+            window.add_wait(args["seq"], ask_again)
 
         def should_retry(error: DssError, _: float, retry_at_s: float) -> bool:
             args["ack"] = window.floor  # each retry lets the nodes drop more stored results
@@ -141,7 +150,7 @@ class Session:
             return not self.lost and retry_at_s <= until_s + extra_s
 
         try:
-            _, body = await self._channel.call_unchecked(op, args, should_retry)
+            _, body = await self._channel.call_unchecked(op, args, should_retry, (), None, first)
         except (*RETRYABLE, Indeterminate):
             raise
         except Exception:  # the command is not retried, even if it could not be sent

@@ -23,6 +23,7 @@ from dss.client.errors import RETRYABLE, LockTimeout
 from dss.client.locks.channel import LockChannel
 from dss.client.locks.sessions import Session
 from dss.client.locks.wait_slots import size_of
+from dss.client.transport.channel import FirstAttempt
 
 RENEW_AFTER_S: Final = 20.0
 """The age at which a waiting lock request is replaced by a new one. A node keeps a request waiting
@@ -128,6 +129,17 @@ class LockWait:
         many locks counts as more than one request.
         """
 
+    def count_as_waiting(self) -> None:
+        """Reserve a slot for a request that the fast path has sent to wait at a node."""
+        self._size = size_of(self._names)
+        self._session.slots.add(self._size)
+
+    def adopt(self, args: dict[str, Any], first: FirstAttempt) -> None:
+        """Continue a request that the fast path has sent."""
+        if not self._open and self._until_s - first.started_s > WAIT_MS_MAX / 1_000:
+            self._renew_at_s = first.started_s + RENEW_AFTER_S
+        self._start_request(args, self._until_s, first)
+
     async def result(self) -> Any:
         """Wait until the lock is granted, and return the response's body.
 
@@ -138,7 +150,9 @@ class LockWait:
         """
         left_s = self._until_s - clock_s()
         try:
-            if left_s <= WAIT_MS_MAX / 1_000:
+            if self._open:
+                pass  # see `adopt`
+            elif left_s <= WAIT_MS_MAX / 1_000:
                 # The usual case: one request, without a task.
                 args = self._arguments(left_s)
                 try:
@@ -216,7 +230,7 @@ class LockWait:
         """Send a lock request that joins the wait queue, or replaces the one already waiting."""
         self._start_request(self._next_arguments(), self._until_s)
 
-    def _renumber(self) -> None:
+    def renumber(self) -> None:
         """Resend the waiting lock request under a new sequence number.
 
         A session may use only a limited range of numbers after its oldest unfinished command, so a
@@ -226,7 +240,7 @@ class LockWait:
         if self._abandoned or self._granted is not None:
             return
         args = self._next_arguments()
-        self._session.follow(args, self._renumber)
+        self._session.follow(args, self.renumber)
         self._start_request(args, self._until_s)
 
     def _next_arguments(self) -> dict[str, Any]:
@@ -254,13 +268,18 @@ class LockWait:
             self._session.slots.leave(self._size)
             self._size = 0
 
-    def _start_request(self, args: dict[str, Any], until_s: float) -> None:
-        work = self._execute(args, until_s)
+    def _start_request(
+        self, args: dict[str, Any], until_s: float, first: FirstAttempt | None = None
+    ) -> None:
+        work = self._execute(args, until_s, first)
         self._open[asyncio.create_task(work, name=f"dss-{self._op}")] = args
 
-    def _execute(self, args: dict[str, Any], until_s: float) -> Coroutine[Any, Any, Any]:
-        renumber = self._renumber if "wait_ms" in args else None
-        return self._session.do(self._op, args, until_s, renumber)
+    def _execute(
+        self, args: dict[str, Any], until_s: float, first: FirstAttempt | None = None
+    ) -> Coroutine[Any, Any, Any]:
+        is_replaced = first is not None and bool(self._open)
+        renumber = self.renumber if "wait_ms" in args and not is_replaced else None
+        return self._session.do(self._op, args, until_s, renumber, first)
 
     def _result_of(self, task: asyncio.Task[Any]) -> Any:
         """Return a finished request's response body, or raise its error.
@@ -273,7 +292,8 @@ class LockWait:
         except Indeterminate as error:
             raise _UnknownOutcome(error) from error
         except RETRYABLE as error:
-            if not _may_be_queued(args):
+            # During `undo`, this may be the retry of a request that was granted.
+            if not (_may_be_queued(args) or self._abandoned):
                 del self._open[task]
                 self._session.skip(args)
             raise _UnknownOutcome(error) from error
@@ -303,6 +323,7 @@ class LockWait:
 
     async def undo(self) -> None:
         """Cancel the lock wait. If the lock is granted anyway, call `on_surplus_grant`."""
+        self._abandoned = True
         cancel = {
             "session": self._session.id, "name": self._names[0], "owner": self._args["owner"],
         }  # fmt: skip

@@ -94,9 +94,13 @@ class SessionSlots:
         most = MOVABLE_WAITS if movable else SESSION_WAITS
         if self._queue or self._taken >= most or self._client_slots.size >= CLIENT_WAITS:
             return False
+        self.add(size)
+        return True
+
+    def add(self, size: int) -> None:
+        """Reserve `size` slots even beyond the limits, for a request that is already waiting."""
         self._taken += size
         self._client_slots.size += size
-        return True
 
     @property
     def _has_any(self) -> bool:
@@ -108,8 +112,7 @@ class SessionSlots:
         self._client_slots.size -= size
         while self._queue and self._has_any:
             future, needs = self._queue.popleft()
-            self._taken += needs
-            self._client_slots.size += needs
+            self.add(needs)
             future.set_result(None)
 
     async def wait_for_slots(self, size: int, within_s: float) -> bool:

@@ -14,9 +14,10 @@ the client, and lock releases leave that queue first.
 from __future__ import annotations
 
 import asyncio
+from _thread import RLock
 from collections import deque
 from collections.abc import Callable
-from typing import Final
+from typing import Any, Final
 
 from dss.base.errors import Unavailable
 from dss.base.limits import SEQUENCE_WINDOW
@@ -45,6 +46,8 @@ _QueuedCommand = tuple["asyncio.Future[int]", Callable[[], None] | None]
 class Window:
     """Assigns the sequence numbers by which the nodes deduplicate a lock session's commands.
 
+    Any thread may use `settle`, `has_queue`, and `try_number` without `renumber`.
+
     Attributes:
         floor: the client has the results of all commands up to this number.
         newest: the last number assigned.
@@ -65,6 +68,8 @@ class Window:
         self._releases: deque[_QueuedCommand] = deque()
         self._others: deque[_QueuedCommand] = deque()
         self._closed = False
+        self._mutex = RLock()
+        """Guards the numbers. It is reentrant for signal handlers, and gevent does not patch it."""
 
     def take(self, is_release: bool, renumber: Callable[[], None] | None) -> int:
         """Return the next sequence number, or 0 if the session has too many unfinished commands.
@@ -82,10 +87,41 @@ class Window:
 
     def follow(self, renumber: Callable[[], None] | None) -> int:
         """Return the next sequence number, without the limit on unfinished commands in `take`."""
-        self.newest += 1
+        with self._mutex:
+            seq = self.newest = self.newest + 1
         if renumber is not None:
-            self._waits[self.newest] = renumber
-        return self.newest
+            self._waits[seq] = renumber
+        return seq
+
+    def try_number(self, args: dict[str, Any], renumber: Callable[[], None] | None = None) -> bool:
+        """Store the next sequence number in `args`, or return False where `take` would return 0.
+
+        A signal handler cannot run between taking the number and storing it, so none is lost.
+        """
+        with self._mutex:
+            if self.newest - self.floor >= COMMANDS_MAX or self._releases or self._others:
+                return False
+            seq = args["seq"] = self.newest = self.newest + 1
+        if renumber is not None:
+            self._waits[seq] = renumber
+        return True
+
+    def add_wait(self, seq: int, renumber: Callable[[], None]) -> None:
+        """Register the `renumber` callback (see `take`) of a command that already has a number."""
+        is_newest = seq >= next(reversed(self._waits), 0)
+        self._waits[seq] = renumber
+        if not is_newest:
+            self._waits = dict(sorted(self._waits.items()))
+        self.serve()
+
+    def forget_wait(self, seq: int) -> None:
+        """Remove the `renumber` callback of a command."""
+        self._waits.pop(seq, None)
+
+    @property
+    def has_queue(self) -> bool:
+        """True if commands are waiting for a sequence number."""
+        return bool(self._releases or self._others)
 
     async def wait_for_number(
         self, is_release: bool, renumber: Callable[[], None] | None, until_s: float
@@ -98,7 +134,7 @@ class Window:
         """
         future: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         (self._releases if is_release else self._others).append((future, renumber))
-        self._serve()
+        self.serve()
         try:
             while not future.done():
                 floor = self.floor
@@ -119,20 +155,26 @@ class Window:
 
         Commands that are waiting for a sequence number may then get one.
         """
-        if seq <= self.floor:
-            return
         self._waits.pop(seq, None)
-        if seq > self._latest:
-            self._latest = seq
-        if seq != self.floor + 1:
-            self._completed.add(seq)
-        else:
-            self.floor = seq
+        if self.settle(seq):
+            self.serve()
+
+    def settle(self, seq: int) -> bool:
+        """Advance the window past a completed command. After an interruption, call this again.
+
+        Returns True if commands are waiting for a number, so that `serve` must be called.
+        """
+        with self._mutex:
+            if seq > self._latest:
+                self._latest = seq
+            if seq == self.floor + 1:
+                self.floor = seq
+            elif seq > self.floor:
+                self._completed.add(seq)
             while self.floor + 1 in self._completed:
                 self.floor += 1
                 self._completed.remove(self.floor)
-        if self._releases or self._others:
-            self._serve()
+        return bool(self._releases or self._others)
 
     def close(self) -> None:
         """Unblock the commands that wait for a sequence number, because the session has ended.
@@ -141,9 +183,9 @@ class Window:
         session.
         """
         self._closed = True
-        self._serve()
+        self.serve()
 
-    def _serve(self) -> None:
+    def serve(self) -> None:
         """Assign sequence numbers to queued commands, as far as the sliding window allows.
 
         The window is the range of numbers that the nodes accept. It starts at the oldest unfinished

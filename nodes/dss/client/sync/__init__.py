@@ -36,6 +36,7 @@ from dss.base.errors import (
 )
 from dss.client import client as aio
 from dss.client.cache.values import Entry
+from dss.client.checks import Duration
 from dss.client.client import DEFAULT_TTL_S
 from dss.client.context_managers import BlockingOnly
 from dss.client.errors import Closed, DeadlockError, LockTimeout
@@ -98,11 +99,11 @@ class Client(BlockingOnly):
         self,
         name: str,
         *,
-        ttl: float = DEFAULT_TTL_S,
-        wait: float | None = 5.0,
+        ttl: Duration = DEFAULT_TTL_S,
+        wait: Duration | None = 5.0,
         shared: bool = False,
         priority: int = 0,
-        confirm: float = 0.0,
+        confirm: Duration = 0.0,
         session: Session | None = None,
         owner: str = "",
     ) -> LockHandle:
@@ -125,8 +126,8 @@ class Client(BlockingOnly):
         self,
         names: Sequence[str],
         *,
-        ttl: float = DEFAULT_TTL_S,
-        wait: float | None = 5.0,
+        ttl: Duration = DEFAULT_TTL_S,
+        wait: Duration | None = 5.0,
         priority: int = 0,
         session: Session | None = None,
         owner: str = "",
@@ -143,8 +144,8 @@ class Client(BlockingOnly):
         self,
         name: str,
         *,
-        ttl: float = DEFAULT_TTL_S,
-        wait: float | None = 5.0,
+        ttl: Duration = DEFAULT_TTL_S,
+        wait: Duration | None = 5.0,
         priority: int = 0,
         session: Session | None = None,
         owner: str = "",
@@ -163,8 +164,8 @@ class Client(BlockingOnly):
         *,
         limit: int,
         permits: int = 1,
-        ttl: float = DEFAULT_TTL_S,
-        wait: float | None = 5.0,
+        ttl: Duration = DEFAULT_TTL_S,
+        wait: Duration | None = 5.0,
         priority: int = 0,
         session: Session | None = None,
         owner: str = "",
@@ -185,7 +186,12 @@ class Client(BlockingOnly):
         )
 
     def election(
-        self, name: str, *, ttl: float = DEFAULT_TTL_S, wait: float | None = None, priority: int = 0
+        self,
+        name: str,
+        *,
+        ttl: Duration = DEFAULT_TTL_S,
+        wait: Duration | None = None,
+        priority: int = 0,
     ) -> Election:
         """Return a leader election among the clients that campaign under `name`."""
         return Election(
@@ -194,7 +200,7 @@ class Client(BlockingOnly):
         )
 
     @contextmanager
-    def session(self, ttl: float = DEFAULT_TTL_S) -> Iterator[Session]:
+    def session(self, ttl: Duration = DEFAULT_TTL_S) -> Iterator[Session]:
         """Open a dedicated lock session for the block, keep it alive, and end it afterwards.
 
         Pass it as `session=` to `lock`. Ending the session releases all of its locks.
@@ -228,7 +234,7 @@ def connect(
     token: str | None = None,
     name: str = "",
     headers: Mapping[str, str] | None = None,
-    cache_wait: float | None = None,
+    cache_wait: Duration | None = None,
     cache_on_error: str = "raise",
     near_cache: str | int | None = None,
     ca_file: str | os.PathLike[str] | None = None,

@@ -1,7 +1,7 @@
 """A blocking WebSocket connection, which carries one request at a time for the calling thread.
 
-It uses the stream's protocol, framing and handshake headers. Its socket is non-blocking and of the
-standard library's C type, which gevent does not patch, so any thread or greenlet can use it.
+It uses the stream's protocol, framing and handshake headers. Its socket is non-blocking and comes
+from `_socket`, which gevent does not patch, so any thread or greenlet can use it.
 
 A signal handler may raise any exception during a request, including a TimeoutError. An OSError
 therefore counts as the connection's failure only if it has an `errno`.
@@ -9,6 +9,7 @@ therefore counts as the connection's failure only if it has an `errno`.
 
 from __future__ import annotations
 
+import _socket
 import socket
 import ssl
 from collections.abc import Callable
@@ -34,6 +35,10 @@ from dss.client.transport.websocket_handshake import (
 
 REQUEST_ID: Final = 1
 """The id of every request. A connection is never reused while a response is outstanding."""
+POLL_S: Final = 0.1
+"""How often a waiting request polls its `should_stop` callback."""
+_FRESH_S: Final = 0.001
+"""A connection that delivered data this recently is reused without checking that it is open."""
 _READ_BYTES: Final = 64 * KIB
 _HEAD_BYTES_MAX: Final = 64 * KIB
 
@@ -64,7 +69,7 @@ class BlockingConnection(FrameParser):
     """
 
     def __init__(self, target: Target, on_push: Callable[[Any, Any], None]) -> None:
-        self._socket = socket.SocketType(target.family, socket.SOCK_STREAM)
+        self._socket = _socket.socket(target.family, socket.SOCK_STREAM)
         self._messages: list[bytes] = []
         self._next_mask = masks().__next__
         super().__init__(self._messages.append, self._next_mask, STREAM_OUTBOX_BYTES_MAX)
@@ -75,6 +80,7 @@ class BlockingConnection(FrameParser):
         self._tls: ssl.SSLObject | None = None
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._deadline_s = now_s() + CONNECT_S
+        self._should_stop: Callable[[], bool] | None = None
         self._close_code = 0
         self.used_s = now_s()
 
@@ -129,22 +135,27 @@ class BlockingConnection(FrameParser):
 
     def is_quiet(self) -> bool:
         """Return False if the idle connection has received anything, such as its end."""
+        if self._close_code or now_s() - self.used_s < _FRESH_S:
+            return not self._close_code
         try:
             self._socket.recv(1, socket.MSG_PEEK)
         except BlockingIOError:
-            return not self._close_code
+            return True
         except OSError as error:
             if error.errno is None:
                 raise
         return False
 
-    def request(self, item: bytes, deadline_s: float) -> Response:
+    def request(
+        self, item: bytes, deadline_s: float, should_stop: Callable[[], bool] | None
+    ) -> Response:
         """Send an encoded request with the id REQUEST_ID, and return the response.
 
         Raises:
-            BrokenError: the connection ended, the node is silent, or `deadline_s` has passed.
+            BrokenError: the connection ended, the node is silent, `deadline_s` has passed, or
+                `should_stop` has returned True.
         """
-        self._deadline_s = deadline_s
+        self._deadline_s, self._should_stop = deadline_s, should_stop
         try:
             self._send(frame(BINARY, ONE_ITEM + item, self._next_mask()))
             while True:
@@ -179,14 +190,17 @@ class BlockingConnection(FrameParser):
 
     # --- the socket ---------------------------------------------------------------------------
 
-    def _wait(self, wait: Callable[[float], object], timeout_s: float) -> object:
-        """Return a true value once the socket is ready, or a false one after `timeout_s`."""
-        left_s = self._deadline_s - now_s()
-        if left_s > timeout_s:
-            return wait(timeout_s)
-        if left_s > 0 and wait(left_s):
-            return True
-        raise BrokenError("the time limit has passed")
+    def _wait(self, wait: Callable[[float], object], timeout_s: float) -> bool:
+        """Return True once the socket is ready, or False after `timeout_s`."""
+        interval_s = timeout_s if self._should_stop is None else POLL_S
+        while timeout_s > 0:
+            left_s = self._deadline_s - now_s()
+            if left_s > 0 and wait(min(left_s, interval_s)):
+                return True
+            if left_s <= interval_s or (self._should_stop is not None and self._should_stop()):
+                raise BrokenError("the time limit has passed")
+            timeout_s -= interval_s
+        return False
 
     def _send(self, data: bytes | memoryview) -> None:
         if self._tls is not None:

@@ -8,20 +8,23 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from functools import partial
+from functools import partial, wraps
 from types import TracebackType
-from typing import TypeVar
+from typing import ParamSpec, TypeVar
 
 from dss.base.errors import DssError
+from dss.client.checks import Duration
 from dss.client.context_managers import BlockingOnly
-from dss.client.errors import Closed
 from dss.client.forks import detect_fork
 from dss.client.locks import election, handles, held, sessions
+from dss.client.locks.decorators import check_decorated
 from dss.client.locks.election import Leader
+from dss.client.locks.fast_path import FastAcquire, FastRelease
 from dss.client.locks.held import LockLost
 from dss.client.sync.concurrency import in_background
 from dss.client.sync.loop_thread import LoopThread, Wrapper
 
+P = ParamSpec("P")
 T = TypeVar("T")
 _log = logging.getLogger("dss.client")
 
@@ -140,7 +143,7 @@ class Held:
             self._loop.run(stop(task))
         self.check()
 
-    def upgrade(self, *, wait: float = 5.0) -> int:
+    def upgrade(self, *, wait: Duration = 5.0) -> int:
         """Make a shared lock exclusive once the other readers have left. Return the new token."""
         return self._loop.run(self._inner.upgrade(wait=wait))
 
@@ -178,7 +181,7 @@ class _Holding(Wrapper[T], BlockingOnly):
 
     A KeyboardInterrupt between acquiring the lock and entering the caller's `with` block would leak
     the lock. Python runs signal handlers when it enters a function, but not when it returns from
-    one. So once `LoopThread.run` has returned the lock, the methods of this class must return it
+    one. So once `run_direct` has returned the lock, the methods of this class must return it
     without calling any other function.
     """
 
@@ -195,11 +198,21 @@ class _Holding(Wrapper[T], BlockingOnly):
 
     def _acquire(self, caller: object) -> Held:
         handle = self._handle
+        fast = FastAcquire(handle._locks)
 
         async def acquire() -> Held:
-            return Held(self._loop, await handle.acquire_as(caller))
+            return Held(self._loop, await handle.acquire_as(caller, fast))
 
-        return self._loop.run(acquire(), undo=lambda held: handle._discard(held._inner))
+        async def undo() -> None:
+            if (granted := fast.undo()) is not None:
+                await handle._discard(granted)
+
+        try:
+            return self._loop.run_direct(acquire(), lambda held: handle._discard(held._inner))
+        except BaseException:
+            if fast.abandon():
+                self._loop.spawn(undo)
+            raise
 
     def __enter__(self) -> Held:
         return self._acquire(self._caller())
@@ -208,22 +221,24 @@ class _Holding(Wrapper[T], BlockingOnly):
         self, kind: type[BaseException] | None, error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:  # fmt: skip
-        started = False
-
-        async def release_once(handle: handles.LockHandle, caller: object) -> None:
-            nonlocal started
-            if not started:
-                started = True
-                await (handle.release() if caller is None else handle.release_as(caller))
-
+        fast = None
         try:
-            self._loop.run(release_once(self._handle, self._caller()))
+            handle = self._handle
+            fast = FastRelease(handle._locks)
+            self._loop.run_direct(handle.release_as(self._caller(), fast))
         except BaseException as failure:
-            if not started and not isinstance(failure, Closed):
-                self._loop.spawn(partial(release_once, self._handle, self._caller()))
+            if fast is not None and fast.is_selected:
+                self._finish_release(fast)
+            elif not isinstance(failure, DssError):
+                self._loop.spawn(partial(self._handle.release_as, self._caller()))
             # The body's own exception takes precedence over a failed release.
             if error is None or not isinstance(failure, DssError):
                 raise
+
+    def _finish_release(self, fast: FastRelease) -> None:
+        """Let the I/O thread finish a release that an exception has interrupted."""
+        if fast.held is not None and fast.abandon():
+            self._loop.spawn(partial(self._handle._finish_release, fast.held, fast))
 
 
 class LockHandle(_Holding[handles.LockHandle]):
@@ -240,7 +255,24 @@ class LockHandle(_Holding[handles.LockHandle]):
 
     def release(self) -> None:
         """Release the lock that `acquire` took."""
-        self._loop.run(self._inner.release())
+        handle = self._inner
+        fast = FastRelease(handle._locks)
+        try:
+            self._loop.run_direct(handle.release_as(None, fast))
+        except BaseException:
+            self._finish_release(fast)
+            raise
+
+    def __call__(self, function: Callable[P, T]) -> Callable[P, T]:
+        """Decorate a function, so that each call runs while it holds the lock."""
+        check_decorated(function, blocking=True)
+
+        @wraps(function)
+        def locked(*args: P.args, **kwargs: P.kwargs) -> T:
+            with self:
+                return function(*args, **kwargs)
+
+        return locked
 
     @property
     def _handle(self) -> handles.LockHandle:
@@ -271,7 +303,7 @@ class Election(_Holding[election.Election]):
         """Return the current leader, or None if there is none."""
         return self._loop.run(self._inner.leader())
 
-    def observe(self, *, every: float = 0.5) -> Iterator[Leader | None]:
+    def observe(self, *, every: Duration = 0.5) -> Iterator[Leader | None]:
         """Yield the current leader and then every change, without end. None means no leader."""
         yield from self._loop.iterate(self._inner.observe(every=every))
 

@@ -58,7 +58,12 @@ class ConnectionPools:
         """The pools of ended streams that still have a request in flight."""
 
     def request(
-        self, stream: Stream, op: str, args: dict[str, Any], deadline_s: float
+        self,
+        stream: Stream,
+        op: str,
+        args: dict[str, Any],
+        deadline_s: float,
+        should_stop: Callable[[], bool] | None,
     ) -> Response | Indeterminate | None:
         """Send one request over a free connection. See `DirectTransport.request`."""
         opened = stream.opened
@@ -77,7 +82,7 @@ class ConnectionPools:
             pool.idle.append(connection)
             raise
         try:
-            response = connection.request(item, deadline_s)
+            response = connection.request(item, deadline_s, should_stop)
         except BaseException as error:
             pool.discard(connection)
             if not isinstance(error, BrokenError):

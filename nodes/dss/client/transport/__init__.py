@@ -10,4 +10,6 @@ A caller makes a request with `Channel.call`. The request then passes through th
 
 3. A `Transport` (base.py) makes one attempt: `Stream` over a WebSocket, or `HttpTransport` if no
    WebSocket can be opened. Both transports get the node addresses from `Nodes` (discovery.py).
+
+The blocking client may make the first attempt with its `DirectTransport` instead (sync/pool.py).
 """

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Container, Coroutine
+from collections.abc import Callable, Container, Coroutine
 from contextlib import suppress
 from typing import Any, Final, NamedTuple, Protocol
 
@@ -49,23 +49,35 @@ class DirectTransport(Protocol):
     """Sends a request once over a blocking connection, in the calling thread."""
 
     def request(
-        self, stream: Stream, op: str, args: dict[str, Any], deadline_s: float
+        self,
+        stream: Stream,
+        op: str,
+        args: dict[str, Any],
+        deadline_s: float,
+        should_stop: Callable[[], bool] | None,
     ) -> Response | Indeterminate | None:
         """Send the request to the node of `stream`, and wait for the response until `deadline_s`.
+
+        The wait also ends if `should_stop`, which is polled, returns True.
 
         Returns the response, Indeterminate if none arrived, or None if the request was certainly
         not executed, for example because no connection is free.
         """
 
 
-class DirectAttempt(NamedTuple):
-    """An attempt that a direct call has made. As a `Transport`, it returns the same outcome."""
+class FirstAttempt(NamedTuple):
+    """An attempt that was made outside the retry loop. As a `Transport`, it repeats the outcome."""
 
-    outcome: Response | Indeterminate
+    outcome: Response | DssError
     started_s: float
 
+    @staticmethod
+    def interruption() -> Indeterminate:
+        """Return the outcome of an attempt whose caller stopped waiting for the response."""
+        return Indeterminate("the call was interrupted")
+
     async def request(self, *_: Any, **__: Any) -> Response:
-        if isinstance(self.outcome, Indeterminate):
+        if isinstance(self.outcome, DssError):
             raise self.outcome
         return self.outcome
 
@@ -136,7 +148,12 @@ class Channel:
             outcome = self.request_directly(op, args, deadline_s)
             if isinstance(outcome, tuple) and (outcome[0] < 400 or outcome[0] in accept):
                 return outcome
-            first = None if outcome is None else DirectAttempt(outcome, started_s)
+            if isinstance(outcome, Indeterminate):
+                if now_s() >= deadline_s:
+                    raise CallTimeoutError
+                if not OPERATIONS[self._role][op].is_idempotent(args):
+                    raise outcome  # the caller must learn this even if the client is closing
+            first = None if outcome is None else FirstAttempt(outcome, started_s)
         await to_io_thread()
         if timeout_s == math.inf:
             return await self.call_unchecked(
@@ -152,13 +169,17 @@ class Channel:
         raise CallTimeoutError
 
     def request_directly(
-        self, op: str, args: dict[str, Any], deadline_s: float
+        self,
+        op: str,
+        args: dict[str, Any],
+        deadline_s: float,
+        should_stop: Callable[[], bool] | None = None,
     ) -> Response | Indeterminate | None:
         """Make one attempt in the calling thread, if possible. See `DirectTransport.request`."""
         stream = self.interceptor.stream_for(op, args)
         if stream is None or self.direct is None:
             return None
-        return self.direct.request(stream, op, args, deadline_s)
+        return self.direct.request(stream, op, args, deadline_s, should_stop)
 
     async def call_unchecked(
         self,
@@ -167,12 +188,12 @@ class Channel:
         should_retry: ShouldRetry | None = None,
         accept: Container[int] = (),
         on_late_response: LateResponseHandler | None = None,
-        first: DirectAttempt | None = None,
+        first: FirstAttempt | None = None,
     ) -> Response:
         """Send a request like `call`, without checking that this is the client's event loop.
 
         Args:
-            first: the request's first attempt, if a direct call has already made it.
+            first: the request's first attempt, if it has already been made.
         """
         transport: Transport
         if first is None:

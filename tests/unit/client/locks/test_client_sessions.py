@@ -33,6 +33,10 @@ def test_command_that_cannot_be_encoded__its_sequence_number_is_acknowledged() -
     run_with_fake_cluster(scenario)
 
 
+def sessions_in_use(client: Client) -> list[Session]:
+    return [session for session in client._locks._live.values() if session.uses]
+
+
 def test_acquire_that_cannot_be_sent__holds_nothing_and_its_owner_is_free(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -45,8 +49,8 @@ def test_acquire_that_cannot_be_sent__holds_nothing_and_its_owner_is_free(
             with pytest.raises(Invalid, match="cannot be encoded"):
                 async with client.lock("a", priority=3):
                     raise AssertionError("not reached")
-        assert not locks._uses
-        assert not locks.owners._taken
+        assert not sessions_in_use(client)
+        assert not locks.owners.taken
         async with client.lock("a", wait=0):
             pass
 
@@ -65,8 +69,8 @@ def test_acquire_fails_unexpectedly__its_session_is_ended_to_release_the_lock(
                 await client.lock("a").acquire()
         # The lock was granted, but its token was lost. It is free once the old session has ended.
         async with client.lock("a", wait=2):
-            assert client._locks._uses
-        assert not client._locks._uses
+            assert sessions_in_use(client)
+        assert not sessions_in_use(client)
         assert fake.ops.count("session.create") == 2
 
     run_with_fake_cluster(scenario)

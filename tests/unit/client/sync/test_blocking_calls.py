@@ -8,13 +8,12 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from types import FrameType
 from typing import Any
 
 import pytest
+from blocking_calls import TimeLimitError, interrupted_at
 from cache_client import run_blocking
 from fake_cluster import FakeCluster, in_thread, run_with_fake_cluster
 from waiting import until, wait_until
@@ -131,35 +130,6 @@ def test_asyncio_client_is_closed__observer_raises_closed() -> None:
             await observer
 
     run_with_fake_cluster(scenario)
-
-
-class TimeLimitError(Exception):
-    """An exception raised by a signal handler."""
-
-
-@contextmanager
-def interrupted_at(step: int) -> Iterator[None]:
-    """Raise at the `step`th place in the SDK where Python could run a signal handler.
-
-    These are the entry of a function, and the return from a C function. The entry of `__exit__` is
-    left out: no Python code can handle an exception there.
-    """
-
-    def profile(frame: FrameType, event: str, _: object) -> None:
-        nonlocal step
-        is_sdk = frame.f_globals["__name__"].startswith("dss.client")
-        if is_sdk and event in ("call", "c_return") and frame.f_code.co_name != "__exit__":
-            step -= 1
-            if step == 0:
-                raise TimeLimitError
-
-    gc.disable()  # an exception in a finalizer would not reach the caller
-    sys.setprofile(profile)
-    try:
-        yield
-    finally:
-        sys.setprofile(None)
-        gc.enable()
 
 
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
