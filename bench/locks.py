@@ -23,7 +23,7 @@ from rich.console import Console
 from bench import capacity, failover, goals, report
 from bench.cluster import Http, HttpLocks, SdkLocks, StreamLocks
 from bench.lock_nodes import LockNodes, metric
-from bench.measure import Cycle, Workload, measure
+from bench.measure import Cycle, Workload, measure, measured_elsewhere
 from dss.client import connect
 
 PARTS = ("rates", "handoff", "fsync", "failover", "memory", "keepalive", "recovery")
@@ -208,7 +208,7 @@ class Run:
             report.skipped(console, "PySyncObj is not installed", ".venv/bin/pip install pysyncobj")
             return []
         title = "PySyncObj tuned, no fsync"
-        return [Workload(f"pysync-{n}", title, "", n, _measured_elsewhere) for n in IN_FLIGHT]
+        return [Workload(f"pysync-{n}", title, "", n, measured_elsewhere) for n in IN_FLIGHT]
 
     async def _pysync_round(self, workloads: list[Workload]) -> None:
         """Measure each PySyncObj workload once, on a new cluster.
@@ -304,10 +304,6 @@ def _handoff(key: str, title: str, cycle: Cycle) -> Workload:
 def _failovers(results: failover.Failovers) -> dict[str, Any]:
     trials = [round(each, 4) for each in results.trials_s]
     return {"median_s": results.median_s, "p99_s": results.p99_s, "trials_s": trials}
-
-
-async def _measured_elsewhere(worker: int, n: int) -> int:
-    raise AssertionError("measured inside PySyncObj's leader")
 
 
 if __name__ == "__main__":

@@ -44,6 +44,11 @@ class Workload:
         )
 
 
+async def measured_elsewhere(worker: int, n: int) -> int:
+    """Stand in for the `cycle` of a workload whose rounds `measure` does not run."""
+    raise AssertionError("this workload is measured elsewhere")
+
+
 async def measure(workload: Workload, seconds: float) -> None:
     """Warm up, run the workload for `seconds`, and append the result to `workload.rounds`.
 

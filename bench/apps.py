@@ -1,0 +1,171 @@
+"""Benchmark blocking applications on DSS beside the same applications on one Redis.
+
+The applications use Django's cache, a lock, Dramatiq and Celery through their public APIs, with
+400-byte values. Redis runs with `appendfsync always`, and is also the backing store of DSS's cache.
+DSS has three lock nodes, three queue nodes and two cache nodes. A missed performance goal does not
+change the exit code, because the results depend on the machine's load.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import secrets
+import shutil
+import sys
+import tempfile
+import time
+from collections.abc import Sequence
+from contextlib import ExitStack
+from pathlib import Path
+from statistics import median
+
+from rich.console import Console
+from rich.table import Table
+
+from bench import goals, queue_redis, report
+from bench.app_workloads import APPLICATIONS, AppWorkload, Servers
+from bench.cluster import CACHE_OFFSETS, LOCK_OFFSETS, PEER_OFFSET, QUEUE_OFFSETS
+from bench.goals import Goal
+from bench.measure import WARM_UP_S, Workload
+from bench.processes import ChildProcess, cpu_s, free_base_port, start_node, wait_ready
+from dss.topology.model import cluster_of
+from dss.topology.render_local import render_local
+
+RESULTS = Path(__file__).parent / "results" / "apps.json"
+RATIOS = (
+    ("Django cache.get, 1 thread", "dss-get-1", "redis-get-1", 1.3, 0.9),
+    ("Django cache.get, 8 threads", "dss-get-8", "redis-get-8", 1.5, 1.0),
+    ("Django cache.get, near cache", "near-get-1", "redis-get-1", 15.0, 5.0),
+    ("Django cache.get_many of 20", "dss-get-many-1", "redis-get-many-1", 1.2, 0.8),
+    ("Django cache.set", "dss-set-1", "redis-set-1", 0.7, 0.4),
+    ("lock, acquire and release", "dss-lock-1", "redis-lock-1", 0.7, 0.5),
+    ("Dramatiq, send", "dss-send-1", "redis-send-1", 0.6, 0.4),
+    ("Dramatiq, tasks processed", "dss-dramatiq-8", "redis-dramatiq-8", 1.5, 1.0),
+    ("Celery prefork, tasks processed", "dss-celery-2", "redis-celery-2", 1.3, 0.9),
+)
+"""The throughput ratios of DSS to Redis, as (title, key of the numerator's workload, key of the
+denominator's workload, ratio to reach, lowest acceptable ratio).
+"""
+
+console = Console()
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m bench.apps", description=__doc__)
+    known = ",".join(APPLICATIONS)
+    parser.add_argument("--only", default=known, help=f"applications to run, from {known}")
+    parser.add_argument("--seconds", type=float, default=1.5, help="duration of each measurement")
+    parser.add_argument("--rounds", type=int, default=5, help="measurements per workload")
+    parser.add_argument("--output", type=Path, default=RESULTS, help="the JSON result file")
+    arguments = parser.parse_args()
+    if min(arguments.seconds, arguments.rounds) <= 0:
+        parser.error("--seconds and --rounds must be positive")
+    only = report.parse_choices(parser, "only", arguments.only, APPLICATIONS)
+    run = Run(arguments.seconds, arguments.rounds)
+    try:
+        with ExitStack() as stack:
+            run.measure(only, stack)
+    finally:  # report partial results after a failure
+        run.report(arguments.output)
+    return 0
+
+
+class Run:
+    """One run of the benchmark, and its results so far."""
+
+    def __init__(self, seconds: float, rounds: int) -> None:
+        self._seconds = seconds
+        self._rounds = rounds
+        self._load_before = report.warn_if_busy(console)
+        self._processes: list[ChildProcess] = []
+        self._workloads: list[Workload] = []
+        self._cpu_us: dict[str, list[tuple[float, float]]] = {}
+        """By workload, the (application's, servers') CPU time per operation in each round."""
+
+    def measure(self, applications: Sequence[str], stack: ExitStack) -> None:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="dss-bench-")))
+        with console.status("starting the servers"):
+            roles = {role for name in applications for role in APPLICATIONS[name].roles}
+            servers = self._start_servers(folder, roles, stack)
+        for name in applications:
+            with ExitStack() as resources:
+                try:
+                    workloads = APPLICATIONS[name].workloads(servers, resources)
+                except ImportError as error:
+                    report.skipped(console, str(error), ".venv/bin/pip install -e '.[dev]'")
+                    continue
+                self._workloads += [each.results for each in workloads]
+                for number in range(self._rounds):
+                    for each in workloads if number % 2 else reversed(workloads):
+                        with console.status(f"round {number + 1}: {each.results.title}"):
+                            self._measure_round(each)
+
+    def _start_servers(self, folder: Path, roles: set[str], stack: ExitStack) -> Servers:
+        """Start Redis, and the DSS nodes that have one of `roles`."""
+        binary = shutil.which("redis-server")
+        if binary is None:
+            sys.exit("redis-server is not installed: apt-get install redis-server")
+        redis = queue_redis.Servers(binary, folder)
+        stack.callback(redis.stop)
+        asyncio.run(redis.ready())
+        self._processes += redis.nodes
+        offsets = (*LOCK_OFFSETS, *QUEUE_OFFSETS, *CACHE_OFFSETS)
+        base_port = free_base_port([*offsets, *(offset + PEER_OFFSET for offset in offsets)])
+        nodes = render_local(
+            cluster_of(3, 3, 2), folder, base_port=base_port, cluster_secret=secrets.token_hex(32)
+        )
+        urls = []
+        for node in nodes:
+            if node.role in roles:
+                store = {"MEMORY_URL": redis.address} if node.role == "cache" else {}
+                self._processes.append(start_node(node.id, {**node.env, **store}, folder))
+                stack.callback(self._processes[-1].stop)
+                urls.append(node.url)
+        asyncio.run(wait_ready([f"{url}/readyz" for url in urls], self._processes[-1]))
+        return Servers(urls, redis.address, folder)
+
+    def _measure_round(self, workload: AppWorkload) -> None:
+        workload.prepare(WARM_UP_S)
+        workload.run(WARM_UP_S)
+        workload.prepare(self._seconds)
+        before = self._cpu_s(workload)
+        operations, result = workload.run(self._seconds)
+        own_s, servers_s = (a - b for a, b in zip(self._cpu_s(workload), before, strict=True))
+        workload.results.rounds.append(result)
+        cpu_us = 1e6 * own_s / operations, 1e6 * servers_s / operations
+        self._cpu_us.setdefault(workload.results.key, []).append(cpu_us)
+
+    def _cpu_s(self, workload: AppWorkload) -> tuple[float, float]:
+        own_s = time.process_time() + sum(map(cpu_s, workload.pids()))
+        return own_s, sum(cpu_s(process.pid) for process in self._processes)
+
+    def report(self, output: Path) -> None:
+        evaluated = [
+            Goal(f"{title}, DSS / Redis", value, goal, "x", floor=floor)
+            for title, numerator, denominator, goal, floor in RATIOS
+            if (value := report.ratio(self._workloads, numerator, denominator)) is not None
+        ]
+        cpu_us = {
+            key: [round(median(column), 1) for column in zip(*rounds, strict=True)]
+            for key, rounds in self._cpu_us.items()
+        }
+        table = Table(title="CPU time per operation, in µs", title_justify="left")
+        table.add_column("workload")
+        for column in ("in flight", "application", "servers"):
+            table.add_column(column, justify="right")
+        for each in self._workloads:
+            if each.key in cpu_us:
+                figures = [f"{us:,.0f}" for us in cpu_us[each.key]]
+                table.add_row(each.title, str(each.in_flight), *figures)
+        console.print(table)
+        goals.show(console, self._workloads, evaluated)
+        settings = {
+            "seconds": self._seconds, "rounds": self._rounds, "load_before": self._load_before,
+        }  # fmt: skip
+        goals.write(output, self._workloads, evaluated, {"cpu_us": cpu_us}, settings)
+        console.print(f"Results written to {output}")
+
+
+if __name__ == "__main__":
+    sys.exit(main())
