@@ -19,6 +19,7 @@ import re
 import time
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from datetime import timedelta
 from functools import lru_cache
 from typing import Any, Final
 from urllib.parse import quote
@@ -43,6 +44,7 @@ from dss.base.errors import Conflict, Invalid, TooLarge
 from dss.base.limits import CACHE_TTL_MS_MAX, CACHE_TTL_MS_MIN
 from dss.client.cache.requests import OUTAGE_ERRORS
 from dss.client.cache.values import fitting_key
+from dss.client.checks import Duration
 from dss.client.sync import Cache, Client, connect
 from dss.client.transport.older_nodes import OlderNode
 
@@ -151,13 +153,15 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
             super().validate_key(key)
 
     @staticmethod
-    def _seconds(timeout: float | None) -> float | None:
+    def _seconds(timeout: Duration | None) -> float | None:
         """Convert a Django timeout to a TTL within the range that DSS allows.
 
         Return 0 (delete the key) for a timeout of 0 or less, and None (never expire) for None.
         """
         if timeout is None:
             return None
+        if isinstance(timeout, timedelta):
+            timeout = timeout.total_seconds()
         return min(max(timeout, _TTL_S_MIN), CACHE_TTL_MS_MAX / 1_000) if timeout > 0 else 0
 
     def _ttl(self, timeout: Any) -> float | None:

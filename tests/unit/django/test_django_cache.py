@@ -9,6 +9,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
 from decimal import Decimal
 from functools import partial
 from pathlib import Path
@@ -175,6 +176,10 @@ def test_signature__is_the_one_that_earlier_releases_stored() -> None:
     assert [dss_django._signature("secret", "k", b"data") for _ in range(2)] == [
         signed.digest()
     ] * 2
+
+
+def test_timeout__may_be_a_timedelta() -> None:
+    assert [DssCache._seconds(timedelta(minutes=each)) for each in (2, 0, -1)] == [120, 0, 0]
 
 
 def test_secret_key_changes__fallback_keys_are_still_accepted(tmp_path: Path) -> None:
