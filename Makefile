@@ -16,7 +16,7 @@ PARALLEL := -n $(JOBS) --dist loadgroup
 OWN_TARGET := sim or fuzz or faults or compose or kube or ui or lowest or celery_suites
 
 .DEFAULT_GOAL := help
-.PHONY: help up install test test-slow test-lowest test-celery test-all lint generate docs lock-files images sbom sim sim-long zoo fuzz faults bench bench-locks bench-queues bench-cache e2e-ui e2e-compose e2e-kube e2e-kube-full clean
+.PHONY: help up install test test-slow test-lowest test-celery test-all lint generate docs lock-files images sbom sim sim-long zoo fuzz faults bench bench-apps bench-locks bench-queues bench-cache e2e-ui e2e-compose e2e-kube e2e-kube-full clean
 
 help:
 	@echo "make up            start a cluster on this machine: 3 lock, 3 queue, 2 cache nodes"
@@ -37,6 +37,7 @@ help:
 	@echo "make sbom          write an SBOM of each built image to build/sbom; needs syft"
 	@echo "make sim           run the deterministic simulation with many seeds"
 	@echo "make bench         benchmark DSS against etcd"
+	@echo "make bench-apps    benchmark Django, locks, Dramatiq and Celery on DSS against Redis"
 	@echo "make bench-locks   benchmark the locks against etcd and PySyncObj"
 	@echo "make bench-queues  benchmark the queues against NATS, RabbitMQ and Redis"
 	@echo "make bench-cache   benchmark the cache against redis-py, memcached and cachebox"
@@ -128,6 +129,10 @@ zoo: $(VENV)/.installed-dev
 
 bench: $(VENV)/.installed-bench
 	$(BIN)/python -m bench $(ARGS)
+
+# ARGS='--only django,lock' selects applications.
+bench-apps: $(VENV)/.installed-bench
+	$(BIN)/python -m bench.apps $(ARGS)
 
 # Takes about six minutes, or one with ARGS=--quick.
 bench-locks: $(VENV)/.installed-bench
