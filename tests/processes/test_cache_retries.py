@@ -15,6 +15,9 @@ from dss.core.ring.ring import Ring
 
 pytestmark = pytest.mark.slow
 
+COUNTER_TYPES = ("application/json", "text/plain; charset=utf-8")
+"""A home of the released version stores every counter as text. Neither type has a write log."""
+
 
 @pytest.mark.parametrize("home", ["cache-1", "cache-2"], ids=["the client's node", "another node"])
 def test_home_is_killed__every_increment_counts_once(caches, home):
@@ -66,6 +69,6 @@ def test_released_nodes__still_increment_and_add(released, tmp_path, old):
                 assert [client.cache.add(key, 1), client.cache.add(key, 2)] == [True, False]
                 assert client.cache.incr(key) == 2
                 reply = request("GET", f"{caches.url('cache-2')}/v1/cache/{key}")
-                assert reply.headers["content-type"] == "application/json"
+                assert reply.headers["content-type"] in COUNTER_TYPES
     finally:
         caches.stop()
