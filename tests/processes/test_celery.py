@@ -37,6 +37,9 @@ def test_pool__runs_tasks_workflows_and_commands(lab, pool):
     assert chord(header, lab.task("total"), app=lab.app).delay().get(TIMEOUT_S) == 435
     with pytest.raises(ValueError, match="broken"):
         lab.task("fail", "broken").delay().get(TIMEOUT_S)
+    never_sent = group(lab.task("add", 1), lab.task("add", 2), app=lab.app)
+    with pytest.raises(ValueError, match="earlier"):
+        (lab.task("fail", "earlier") | never_sent).delay().get(TIMEOUT_S)
     with pytest.raises(EncodeError, match="DSS stores at most"):
         lab.task("large", 2**20).delay().get(TIMEOUT_S)
     ping = lambda: lab.app.control.ping(timeout=5, limit=1)  # noqa: E731
@@ -173,7 +176,8 @@ def test_tls_and_a_scoped_token__work_and_the_token_is_never_printed(tmp_path):
     allow = [{"actions": ["queue.*", "cache.write", "lock.acquire"], "prefixes": ["shop/"]}]
     digest = hashlib.sha256(token.encode()).hexdigest()
     entry = {"name": "shop", "role": "client", "sha256": digest, "allow": allow}
-    cluster = Cluster(tmp_path / "data", (1, 1, 1), {"AUTH_TOKENS": json.dumps([entry])})
+    env = {"AUTH_TOKENS": json.dumps([entry]), "DSS_TOKEN": token}
+    cluster = Cluster(tmp_path / "data", (1, 1, 1), env)
     cluster.tls = True
     lab = Lab(cluster, tmp_path)
     try:

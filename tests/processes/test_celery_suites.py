@@ -35,9 +35,16 @@ PLUGINS = [
 ]  # fmt: skip
 ADDITIONS = Path(__file__).parent / "celery_suite"
 CELERY_FILES = ("canvas", "tasks", "group_chains", "beat", "loader", "security")
+CELERY_SINGLE_TESTS = ["test_redis_backend.py::test_concurrent_result_gets_on_shared_pubsub"]
+"""The only test of its file that does not use the internals of the Redis backend."""
 CELERY_PASSES_MIN = 353
 KOMBU_PASSES_MIN = 30
-EXPECTED_FAILURES = {}
+_REDIS_BACKEND = "test_tasks.py::test_task_redis_result_backend"
+EXPECTED_FAILURES = {
+    "test_canvas.py::test_chord::test_chord_on_error": "It reads the chord's keys from Redis.",
+    f"{_REDIS_BACKEND}::test_asyncresult_forget_cancels_subscription": "It lists Redis's channels.",
+    f"{_REDIS_BACKEND}::test_asyncresult_get_cancels_subscription": "It lists Redis's channels.",
+}
 
 
 def pip(*arguments):
@@ -96,6 +103,7 @@ def test_kombus_own_tests__pass(cluster, sources, tmp_path):
 def test_celerys_own_tests__pass(cluster, sources, tmp_path):
     selection = os.environ.get("CELERY_TESTS", "")
     files = [f"t/integration/test_{name}.py" for name in CELERY_FILES]
+    files += [f"t/integration/{name}" for name in CELERY_SINGLE_TESTS]
     url = url_of(cluster, "suite")
     with redis_server(tmp_path, "--save", "") as port:
         env = {

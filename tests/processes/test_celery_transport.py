@@ -47,7 +47,7 @@ def test_message__keeps_its_body_headers_and_properties(connection):
     sent_at = datetime(2030, 1, 2, tzinfo=UTC)
     connection.Producer().publish(
         b"\n\xff" * 450_000, routing_key="q", headers={"at": sent_at}, correlation_id="7",
-        content_type="application/data",
+        content_type="application/data", ignored=object(),
     )  # fmt: skip
     message = consume(connection, Queue("q"))()
     assert message.body == b"\n\xff" * 450_000

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Callable, Iterable, Iterator
 from functools import cached_property
 from typing import Any, Final, TypeVar
@@ -10,6 +11,7 @@ from typing import Any, Final, TypeVar
 from celery import states
 from celery.backends.base import KeyValueStoreBackend
 from celery.exceptions import TimeoutError as ResultTimeout
+from celery.result import AsyncResult
 from kombu.exceptions import EncodeError
 from kombu.utils.encoding import bytes_to_str, ensure_bytes
 from kombu.utils.functional import retry_over_time
@@ -31,6 +33,10 @@ Meta = dict[str, Any]
 T = TypeVar("T")
 
 _log = logging.getLogger("dss.client")
+
+
+class _ParentFailed(Exception):
+    """Ends the wait for a group. Its argument is the state of the failed task before the group."""
 
 
 class Backend(KeyValueStoreBackend):  # type: ignore[misc]
@@ -179,6 +185,34 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
             result._maybe_set_cache(meta)
         return result.maybe_throw(propagate=propagate, callback=callback)
 
+    def iter_native(
+        self, result: Any, on_interval: Callable[[], object] | None = None, **options: Any
+    ) -> Iterator[tuple[str, Any]]:
+        """Yield the results of a group as they become ready.
+
+        If an earlier task of the group's chain has failed, the group is never sent. Its tasks then
+        yield that failure, where Celery's own backends would wait forever.
+        """
+        parent = getattr(result, "parent", None)
+
+        def check_parents() -> None:
+            earlier = parent
+            while earlier is not None:
+                if isinstance(earlier, AsyncResult) and earlier.state in states.PROPAGATE_STATES:
+                    raise _ParentFailed(earlier._get_task_meta())
+                earlier = earlier.parent
+            if on_interval is not None:
+                on_interval()
+
+        waiting = {one.id for one in result.results}
+        check = on_interval if parent is None else check_parents
+        try:
+            for task_id, meta in super().iter_native(result, on_interval=check, **options):
+                waiting.discard(task_id)
+                yield task_id, meta
+        except _ParentFailed as failed:
+            yield from ((task_id, failed.args[0]) for task_id in waiting)
+
     def get_many(
         self,
         task_ids: Iterable[str],
@@ -194,10 +228,11 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
 
         `on_message` gets each new state that the wait observes.
         """
-        deadline_s = float("inf") if timeout is None else clock_s() + timeout
+        deadline_s = math.inf if timeout is None else clock_s() + timeout
         ids = {self.cache_key(self.get_key_for_task(one)): one for one in task_ids}
         versions = dict.fromkeys(ids, "")
-        interval_at_s = clock_s() + ON_INTERVAL_S
+        interval_s = math.inf if on_interval is None else ON_INTERVAL_S
+        interval_at_s = clock_s() + interval_s
         iterations = 0
         while versions:
             wait_s = max(0.0, min(deadline_s, interval_at_s) - clock_s())
@@ -219,7 +254,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
             if not versions or iterations == max_iterations:
                 return
             if clock_s() >= min(deadline_s, interval_at_s):
-                interval_at_s = clock_s() + ON_INTERVAL_S
+                interval_at_s = clock_s() + interval_s
                 if on_interval is not None:
                     on_interval()
                 if clock_s() >= deadline_s:

@@ -44,7 +44,8 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
     """Celery's beat scheduler with failover. Select it with `beat_scheduler = "dss"`.
 
     It runs the entries of `beat_schedule`. The instances of an application with the same name
-    (`app.main`) and namespace elect one leader.
+    (`app.main`) and namespace elect one leader. The scheduler uses the result backend's cluster if
+    that is DSS, and otherwise the broker's.
     """
 
     max_interval = LEADER_TTL_S
@@ -52,9 +53,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
 
     def __init__(self, app: Any, *args: Any, **options: Any) -> None:
         backend = str(app.conf.result_backend or "")
-        with app.connection_for_write() as connection:
-            on_dss = connection.transport.driver_type == DRIVER
-        self._cluster = app_cluster(app, backend if backend[:4] == "dss:" and not on_dss else None)
+        self._cluster = app_cluster(app, backend if backend.startswith(f"{DRIVER}://") else None)
         self._name = f"{self._cluster.prefix}beat/{app.main or 'default'}"
         self._held: Held | None = None
         self._loaded: set[str] = set()

@@ -105,7 +105,7 @@ class Channel(base.StdChannel):  # type: ignore[misc]
     def queue_bind(self, queue: str, exchange: str, routing_key: str = "", **_: Any) -> None:
         """Route the exchange's messages with a matching routing key to the queue."""
         connection = self._connection
-        declared = connection.queues.declared.get(queue, Declaration())
+        declared = connection.queues.declaration(queue)
         binding = Binding(
             exchange, connection.exchange_types.get(exchange, "direct"), routing_key or "", queue,
             declared.expires_s is not None, declared.message_ttl_s,

@@ -55,7 +55,13 @@ def encode(envelope: Envelope) -> Outgoing:
     # kombu passes the same properties when it retries a publish, so the retry keeps its id. The id
     # is not sent along, or a consumer that republishes the message would have it dropped.
     dedup_id = envelope.properties.setdefault("dedup_id", uuid4().hex)
-    properties = {name: value for name, value in envelope.properties.items() if name != "dedup_id"}
+    # Celery passes unknown options on as properties. RabbitMQ ignores those, so applications may
+    # pass objects that have no JSON form.
+    properties = {
+        name: value
+        for name, value in envelope.properties.items()
+        if name != "dedup_id" and _has_json_form(value)
+    }
     head = json.dumps(envelope._replace(properties=properties)[:-1])
     priority = min(max(int(properties.get("priority") or 0), 0), MESSAGE_PRIORITY_MAX)
     at = ttl = headers = None
@@ -68,6 +74,15 @@ def encode(envelope: Envelope) -> Outgoing:
     return Outgoing(
         b"%b\n%b" % (head.encode(), envelope.body), at, ttl, priority, dedup_id, headers
     )
+
+
+def _has_json_form(value: object) -> bool:
+    if not isinstance(value, str | int | None):
+        try:
+            json.dumps(value)
+        except TypeError:
+            return False
+    return True
 
 
 def message_ttl(seconds: float) -> float:

@@ -190,6 +190,9 @@ class Inbox:
     async def _receive_forever(self, subscription: Subscription) -> None:
         passed_over = subscription.window.passed_over
         queue = self._queues[subscription.queue]
+        # A temporary queue expires unless it is used, so it gets a receive even without capacity.
+        expires_s = self._queues.declaration(subscription.queue).expires_s
+        keepalive_s = None if expires_s is None else expires_s / 3
 
         def may_receive() -> bool:
             is_next = not passed_over or passed_over[0] is subscription or subscription.no_ack
@@ -197,10 +200,13 @@ class Inbox:
 
         try:
             while True:
-                await self._until(may_receive)
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(keepalive_s):
+                        await self._until(may_receive)
                 # A queue that others are waiting for must not wait for messages itself.
-                wait = 0 if subscription in passed_over else None
-                receive = partial(self._receive, subscription, self._capacity(subscription), wait)
+                wait = None if may_receive() and subscription not in passed_over else 0
+                count = max(1, self._capacity(subscription))
+                receive = partial(self._receive, subscription, count, wait)
                 admitted_all = await self._admit(await retry_during_outage(queue, receive))
                 if subscription in passed_over:
                     if admitted_all:

@@ -48,6 +48,10 @@ class Queues:
     def __getitem__(self, name: str) -> Queue:
         return self._client.queue(self._prefix + name)
 
+    def declaration(self, name: str) -> Declaration:
+        """Return how this connection declared the queue, or else the defaults."""
+        return self.declared.get(name, Declaration())
+
     async def declare(self, name: str, declaration: Declaration) -> int:
         """Create the queue unless it exists, and return the number of messages that are ready."""
         is_new = name not in self.declared
@@ -65,7 +69,7 @@ class Queues:
 
     async def create(self, name: str) -> None:
         """Create the queue. Default settings need no right to manage it."""
-        expires_s = self.declared.get(name, Declaration()).expires_s
+        expires_s = self.declaration(name).expires_s
         await self[name].create(**({} if expires_s is None else {"expires": expires_s}))
 
     async def creating(self, name: str, request: Callable[[], Awaitable[T]]) -> T:
@@ -88,7 +92,7 @@ class Outbox:
 
     async def send(self, name: str, message: Outgoing, *, create: bool) -> None:
         """Send a message to one queue. If that is missing, `create` it or else drop the message."""
-        ttl = _shortest(message.ttl, self._queues.declared.get(name, Declaration()).message_ttl_s)
+        ttl = _shortest(message.ttl, self._queues.declaration(name).message_ttl_s)
         send = partial(self._queues[name].send, **message._replace(ttl=ttl)._asdict())
         if create:
             await self._queues.creating(name, send)
