@@ -1,0 +1,23 @@
+"""The settings of Django and Celery. Everything finds the cluster through DSS_ENDPOINTS."""
+
+import os
+
+SECRET_KEY = os.environ.get("SECRET_KEY", "for trying the example only")
+ALLOWED_HOSTS = ["127.0.0.1", "localhost"]
+ROOT_URLCONF = "examples.shop.views"
+# A site for browsers also needs Django's CSRF middleware.
+MIDDLEWARE = ["django.contrib.sessions.middleware.SessionMiddleware"]
+
+CACHES = {"default": {"BACKEND": "dss.django.DssCache", "KEY_PREFIX": "shop"}}
+SESSION_ENGINE = "dss.django"
+
+CELERY_BROKER_TRANSPORT = "dss.celery:Transport"
+CELERY_BROKER_URL = "dss:///shop"
+CELERY_RESULT_BACKEND = "dss://"
+CELERY_BEAT_SCHEDULER = "dss"
+CELERY_BEAT_SCHEDULE = {
+    "restock": {"task": "restock", "schedule": float(os.environ.get("RESTOCK_S", "30"))},
+}
+# With these two settings, a task runs again if its worker dies.
+CELERY_TASK_ACKS_LATE = True
+CELERY_TASK_REJECT_ON_WORKER_LOST = True
