@@ -48,11 +48,13 @@ nav:
       - guides/locks.md
       - guides/queues.md
       - guides/workers.md
+      - guides/celery.md
       - guides/cache.md
       - guides/http.md
       - guides/console.md
       - guides/tracing.md
       - guides/testing.md
+      - guides/migrating-from-redis.md
       - guides/guarantees.md
   - Running a cluster:
       - operations/production.md

@@ -16,7 +16,9 @@ from tools.generate.render_python import INTERNAL, render_python_page
 from tools.mkdocs_hooks import on_page_markdown
 
 
-@pytest.mark.parametrize("module", ["client", "client.sync", "guards", "dramatiq", "django"])
+@pytest.mark.parametrize(
+    "module", ["client", "client.sync", "guards", "celery", "dramatiq", "django"]
+)
 def test_python_page__has_every_export(module: str) -> None:
     page = render_python_page()
     for name in importlib.import_module(f"dss.{module}").__all__:
