@@ -68,7 +68,7 @@ class BlockingConnection(FrameParser):
         used_s: when the connection last received data, on `clock_s()`.
     """
 
-    def __init__(self, target: Target, on_push: Callable[[Any, Any], None]) -> None:
+    def __init__(self, target: Target, on_push: Callable[[Any, Any], object]) -> None:
         self._socket = _socket.socket(target.family, socket.SOCK_STREAM)
         self._messages: list[bytes] = []
         self._next_mask = masks().__next__

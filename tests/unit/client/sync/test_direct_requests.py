@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import itertools
+import math
 import signal
 import ssl
 import subprocess
@@ -108,6 +109,8 @@ def test_cache_calls__need_no_io_thread(tmp_path: Path) -> None:
     def scenario(client: sync.Client) -> None:
         cache, large = client.cache, bytes(range(256)) * (VALUE_BYTES_MAX // 256)
         warm_up(client, partial(cache.get, "k"))
+        # A node that has just started refuses request ids, and the I/O thread handles refusals.
+        cache._inner._writes._paused_until_s = dict.fromkeys(("set", "incr"), math.inf)
         with io_thread_stopped(client):
             cache.set("large", large)
             assert cache.get("large") == large
