@@ -17,7 +17,7 @@ from typing import Any, Final
 import msgspec
 
 from dss.base.errors import DssError, Indeterminate
-from dss.base.limits import WAIT_MS_MAX
+from dss.base.limits import WAIT_MS_MAX as WAIT_MS_MAX  # fast_path.py uses the same limit
 from dss.client.clock import clock_s
 from dss.client.errors import RETRYABLE, LockTimeout
 from dss.client.locks.channel import LockChannel
