@@ -70,7 +70,7 @@ class _Call(Generic[T]):
 @types.coroutine
 def _resumed(work: Coroutine[Any, Any, T]) -> Generator[Any, None, T]:
     """Await a coroutine that may have been started already, which a plain `await` refuses."""
-    return (yield from work)  # type: ignore[misc]
+    return (yield from work)  # type: ignore[no-any-return]
 
 
 class _IoThread:
