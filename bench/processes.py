@@ -112,7 +112,7 @@ def free_ports(count: int) -> list[int]:
 
 def free_base_port(offsets: Sequence[int]) -> int:
     """Return a base port below the ephemeral range for which every `base + offset` is free."""
-    for base in range(18_000, 31_000, 200):
+    for base in range(20_000, 31_000, 200):
         with contextlib.ExitStack() as stack:
             try:
                 for offset in offsets:
@@ -121,7 +121,7 @@ def free_base_port(offsets: Sequence[int]) -> int:
             except OSError:
                 continue
             return base
-    raise RuntimeError("no free range of ports between 18000 and 31000")
+    raise RuntimeError("no free range of ports between 20000 and 31000")
 
 
 async def wait_ready(urls: Sequence[str], process: ChildProcess) -> None:
