@@ -5,7 +5,8 @@ by name. They reach only the cluster and the Redis server that this module start
 use that Redis to record their calls. The other test files are left out: they either do not use the
 configured broker, or name fixed addresses.
 
-CELERY_TESTS selects some of Celery's tests with a pytest `-k` expression.
+CELERY_TESTS selects some of Celery's tests with a pytest `-k` expression. The complete output of
+each suite is kept in build/celery-suites.
 """
 
 import json
@@ -33,8 +34,11 @@ PLUGINS = [
     "dss_plugin", "celery.contrib.pytest", "pytest_order.plugin", "pytest_rerunfailures",
     "pytest_timeout",
 ]  # fmt: skip
+LOGS = Path(__file__).parents[2] / "build" / "celery-suites"
 ADDITIONS = Path(__file__).parent / "celery_suite"
-CELERY_FILES = ("canvas", "tasks", "group_chains", "beat", "loader", "security")
+CELERY_FILES = ("canvas", "tasks", "group_chains", "beat", "loader", "security", "inspect")
+CELERY_DESELECTED = "t/integration/test_inspect.py::test_Inspect::test_report"
+"""The prefix of the two tests of `bugreport`, which only check how Celery prints its settings."""
 CELERY_SINGLE_TESTS = ["test_redis_backend.py::test_concurrent_result_gets_on_shared_pubsub"]
 """The only test of its file that does not use the internals of the Redis backend."""
 CELERY_PASSES_MIN = 353
@@ -44,7 +48,10 @@ EXPECTED_FAILURES = {
     "test_canvas.py::test_chord::test_chord_on_error": "It reads the chord's keys from Redis.",
     f"{_REDIS_BACKEND}::test_asyncresult_forget_cancels_subscription": "It lists Redis's channels.",
     f"{_REDIS_BACKEND}::test_asyncresult_get_cancels_subscription": "It lists Redis's channels.",
+    "test_inspect.py::test_Inspect::test_scheduled": "A task waits for its ETA in the queue, so no "
+    "worker lists it.",
 }
+"""The tests that fail on DSS, each with the reason."""
 
 
 def pip(*arguments):
@@ -77,14 +84,26 @@ def run_suite(tree, arguments, env, tmp_path):
     env["PYTEST_PLUGINS"] = ",".join(PLUGINS)
     # A test that creates an application of its own must not fall back to a default broker.
     env["CELERY_BROKER_URL"] = env["TEST_BROKER"]
-    done = subprocess.run(
-        [sys.executable, "-m", "pytest", "-v", "--tb=short", "--show-capture=no",
-         "--disable-warnings", *arguments],
-        cwd=tree, env=env,
-    )  # fmt: skip
-    assert done.returncode in (pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED)
+    env["PYTHONUNBUFFERED"] = "1"
+    command = [
+        sys.executable, "-m", "pytest", "-v", "-ra", "--tb=short", "--show-capture=log",
+        "--disable-warnings", *arguments,
+    ]  # fmt: skip
+    LOGS.mkdir(parents=True, exist_ok=True)
+    path = LOGS / f"{tree.name}.log"
+    pipe = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
+    with (
+        path.open("w", buffering=1) as log,
+        subprocess.Popen(command, cwd=tree, env=env, errors="replace", **pipe) as suite,
+    ):
+        for line in suite.stdout:
+            log.write(line)
+            print(line, end="", flush=True)
+    assert suite.returncode in (pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED), f"see {path}"
     outcomes = json.loads((tmp_path / "outcomes.json").read_text())
-    print(dict(Counter(outcomes.values())))
+    print(f"{dict(Counter(outcomes.values()))}; the log is {path}")
+    for name in sorted(having("failed", outcomes)):
+        print(f"failed: {name}: {EXPECTED_FAILURES.get(name, 'This failure is not expected.')}")
     return outcomes
 
 
@@ -113,8 +132,7 @@ def test_celerys_own_tests__pass(cluster, sources, tmp_path):
             "REDIS_PORT": str(port),
             "WORKER_LOGLEVEL": "INFO",
         }
-        outcomes = run_suite(
-            sources / f"celery-{VERSION}", [*files, "-k", selection], env, tmp_path
-        )
+        arguments = [*files, "--deselect", CELERY_DESELECTED, "-k", selection]
+        outcomes = run_suite(sources / f"celery-{VERSION}", arguments, env, tmp_path)
     assert having("failed", outcomes) == EXPECTED_FAILURES.keys() & outcomes.keys()
     assert selection or len(having("passed", outcomes)) >= CELERY_PASSES_MIN
