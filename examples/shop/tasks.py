@@ -1,5 +1,7 @@
 """The Celery application and its tasks."""
 
+# mypy: allow-untyped-decorators
+
 import os
 
 from celery import Celery

@@ -1,5 +1,7 @@
 """The shop's JSON API."""
 
+# mypy: allow-untyped-decorators
+
 from uuid import UUID
 
 from django.http import HttpRequest, JsonResponse
