@@ -2,6 +2,7 @@
 
 import json
 import os
+import signal
 import time
 
 from celery import Celery
@@ -35,6 +36,11 @@ def create_app(settings):
         time.sleep(seconds)
         record(f"{name} done")
         return name
+
+    @app.task(name="stop", shared=False)
+    def stop():
+        os.kill(os.getpid(), signal.SIGTERM)
+        time.sleep(0.1)
 
     @app.task(name="tick", bind=True, shared=False)
     def tick(self):

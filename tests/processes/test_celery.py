@@ -66,6 +66,16 @@ def test_long_task_and_far_eta__outlast_the_lease_and_a_shutdown_and_run_once(la
 
 
 @slow
+def test_solo_pool__starts_no_prefetched_task_after_a_shutdown_signal(lab):
+    lab.task("stop").delay()
+    lab.task("note", "prefetched").delay()
+    worker = lab.start("worker", "-P", "solo")
+    assert worker.wait(TIMEOUT_S) == 0, lab.output(worker)
+    assert not lab.runs()
+    assert [one.tries for one in lab.queue().receive(10)] == [1]
+
+
+@slow
 def test_revocation__needs_no_running_worker(lab):
     lab.stop(lab.worker())
     waiting = lab.task("note", "waiting").delay()

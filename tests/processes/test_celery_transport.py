@@ -1,6 +1,8 @@
 """The kombu transport and the result backend, against a real cluster and without a worker."""
 
+import os
 import time
+import traceback
 from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 
@@ -83,6 +85,29 @@ def test_closing_a_connection__releases_its_messages_without_using_an_attempt(la
     next_message()
     connection.close()
     assert [one.tries for one in lab.queue("q").receive(10)] == [1, 1]
+
+
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+def test_forked_child__publishes_on_its_own_connection_and_settles_nothing(lab, connection):
+    producer = connection.Producer()
+    lab.task("add", 1, 2).delay()
+    producer.publish("parent", routing_key="q")
+    message = consume(connection, Queue("q"), prefetch_count=1)()
+    if not (pid := os.fork()):
+        try:
+            message.ack()
+            lab.task("add", 3, 4).delay()
+            producer.publish("child", routing_key="q", retry=True)
+            connection.close()
+            os._exit(0)
+        except BaseException:
+            traceback.print_exc()
+        finally:
+            os._exit(1)
+    assert os.waitpid(pid, 0)[1] == 0
+    assert lab.queue().stats()["ready"] == 2
+    stats = lab.queue("q").stats()
+    assert (stats["ready"], stats["leased"]) == (1, 1)
 
 
 def test_rejected_and_foreign_messages__become_dead_letters(lab, connection):

@@ -48,6 +48,7 @@ class Channel(base.StdChannel):  # type: ignore[misc]
         connection.channels.add(self)
 
     def _run(self, work: Callable[..., Coroutine[Any, Any, T]], *args: Any, **options: Any) -> T:
+        self._connection.check_process()
         return self._connection.dss.run(lambda _: work(*args, **options))
 
     def close(self) -> None:
@@ -162,6 +163,7 @@ class Channel(base.StdChannel):  # type: ignore[misc]
     ) -> None:
         """Publish a message. Unless it is an event, return once its queues have it on disk."""
         connection, outbox = self._connection, self._connection.outbox
+        connection.check_process()
         exchange, routing_key = exchange or "", routing_key or ""
         route = {"exchange": exchange, "routing_key": routing_key}
         outgoing = encode(message._replace(delivery_info=route))

@@ -12,7 +12,7 @@ from typing import Any, Final
 from kombu.exceptions import ChannelError
 from kombu.transport import base
 
-from dss.base.errors import DssError, Forbidden, NotFound
+from dss.base.errors import DssError, Forbidden, NotFound, Unavailable
 from dss.client.cache.values import check_ttl
 from dss.client.celery import revocations
 from dss.client.celery.bindings import Bindings
@@ -26,6 +26,10 @@ from dss.client.queues.leases import lease_seconds
 
 CLOSE_S: Final = 5.0
 """How long closing a connection waits for the nodes. Leases and temporary queues expire anyway."""
+DELIVER_S: Final = 0.01
+"""How long messages are delivered without returning to the worker's event loop. The solo pool runs
+each task during its delivery, and only that loop acknowledges tasks and notices a shutdown.
+"""
 
 
 class Connection:
@@ -67,8 +71,17 @@ class Connection:
         """False after `close`, and in a forked child, where the messages belong to the parent."""
         return not self._closed and self._pid == os.getpid()
 
+    def check_process(self) -> None:
+        """In a forked child, raise a connection error, after which kombu connects again."""
+        if self._pid != os.getpid():
+            raise Unavailable(
+                f"this broker connection belongs to process {self._pid}, which forked this one: "
+                "connect again, or publish with retry=True"
+            )
+
     def drain_events(self, timeout: float | None) -> None:
         """Pass messages to their consumers. Raise TimeoutError if none arrives in time."""
+        self.check_process()
         reader = self._reader()
         deadline_s = None if timeout is None else clock_s() + timeout
         while not self._deliver():
@@ -80,14 +93,14 @@ class Connection:
 
     def _deliver(self) -> bool:
         """Pass the ready messages to their consumers. Return False if there were none."""
-        delivered = False
+        delivered, until_s = False, clock_s() + DELIVER_S
         for _ in range(len(self.inbox.ready)):
             if (delivery := self.inbox.take()) is None:
                 break
             delivered = True
             delivery.subscription.deliver(delivery)
             # kombu counts the replies to a control command by counting calls of `drain_events`.
-            if delivery.subscription.no_ack:
+            if delivery.subscription.no_ack or clock_s() >= until_s:
                 break
         return delivered
 
