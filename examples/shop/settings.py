@@ -7,6 +7,12 @@ ALLOWED_HOSTS = ["127.0.0.1", "localhost"]
 ROOT_URLCONF = "examples.shop.views"
 # A site for browsers also needs Django's CSRF middleware.
 MIDDLEWARE = ["django.contrib.sessions.middleware.SessionMiddleware"]
+LOGGING = {
+    "version": 1,
+    "disable_existing_loggers": False,
+    "handlers": {"stderr": {"class": "logging.StreamHandler"}},
+    "root": {"handlers": ["stderr"]},
+}
 
 CACHES = {"default": {"BACKEND": "dss.django.DssCache", "KEY_PREFIX": "shop"}}
 SESSION_ENGINE = "dss.django"

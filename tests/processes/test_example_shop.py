@@ -96,6 +96,7 @@ def test_shop__keeps_serving_while_each_node_is_killed(own_cluster):
 
         wait_for_service(customers[0])
         for name in cluster.all_names():
+            print(f"killing {name}", flush=True)
             killed = cluster.kill(name)
             for customer in customers:
                 wait_for_service(customer)
