@@ -138,6 +138,33 @@ def test_prefetch_limit__covers_all_queues_and_starves_none(lab, connection, mon
     assert set(seen[:2]) == {"a", "b"}
 
 
+@pytest.mark.parametrize("prefetch", [1, 4])
+def test_acknowledgements__free_the_prefetch_window_without_a_timer(
+    lab, connection, monkeypatch, prefetch
+):
+    monkeypatch.setattr(inbox, "LINGER_S", 3_600)
+    for number in range(12):
+        connection.Producer().publish(number, routing_key="q")
+    next_message = consume(connection, Queue("q"), prefetch_count=prefetch)
+    for number in range(12):
+        message = next_message()
+        assert message.payload == number
+        message.ack()
+    connection.close()
+    stats = lab.queue("q").stats()
+    assert (stats["ready"], stats["leased"]) == (0, 0)
+
+
+def test_acknowledgement__is_sent_while_a_receive_is_pending(lab, connection):
+    next_message = consume(connection, Queue("q"), prefetch_count=4)
+    for number in range(2):
+        connection.Producer().publish(number, routing_key="q")
+        message = next_message()
+        assert lab.queue("q").stats()["leased"] == 1
+        message.ack()
+        wait_until("the message is gone", lambda: not lab.queue("q").stats()["leased"], 10)
+
+
 def test_deleted_queue__is_created_again(lab, connection):
     next_message = consume(connection, Queue("q"))
     lab.queue("q").delete()

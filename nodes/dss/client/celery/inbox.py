@@ -9,6 +9,9 @@ A prefetch limit covers all queues of a channel, and each of them has a receive 
 they can return more messages than the limit allows. The excess waits briefly for capacity, and is
 then released to other workers. Its queue receives first when there is capacity again, or a queue
 with a faster node would starve the others.
+
+While every subscription has a receive pending, acknowledgements wait for the next receive. They
+then travel in one request, which shares a log write with that receive.
 """
 
 from __future__ import annotations
@@ -31,6 +34,8 @@ READY_MAX: Final = 256
 """The most messages that wait for Celery's thread, whatever the prefetch limit."""
 EXCESS_S: Final = 0.5
 """How long messages beyond the prefetch limit wait for capacity before they are released."""
+LINGER_S: Final = 0.01
+"""The longest time for which an acknowledgement waits for the next receive."""
 
 Outcome = Literal["ack", "nack", "reject", "release"]
 
@@ -94,6 +99,10 @@ class Inbox:
         self._capacity_changed = asyncio.Event()
         self._outcomes: deque[tuple[Delivery, Outcome]] = deque()
         self._flush_scheduled = False
+        self._lingering = False
+        self._linger_timer: asyncio.TimerHandle | None = None
+        self._blocked = 0
+        """The number of subscriptions that are waiting for capacity."""
         self._settling: set[asyncio.Task[None]] = set()
 
     # --- in any thread ----------------------------------------------------------------------
@@ -113,19 +122,33 @@ class Inbox:
     def settle(self, delivery: Delivery, outcome: Outcome) -> None:
         """Settle a message in the background, and free its place in the prefetch window."""
         self._outcomes.append((delivery, outcome))
-        self.schedule_flush()
+        if self._blocked:
+            self.schedule_flush()
+        elif not self._lingering:
+            self._lingering = True
+            self._post(self._linger)
 
     def schedule_flush(self) -> None:
         """Have the I/O thread send the pending outcomes, and check for capacity."""
         if not self._flush_scheduled:
             self._flush_scheduled = True
-            with suppress(RuntimeError):  # The process is exiting, and has closed its client.
-                self._loop.call_soon_threadsafe(self._flush)
+            self._post(self._flush)
+
+    def _post(self, callback: Callable[[], None]) -> None:
+        with suppress(RuntimeError):  # The process is exiting, and has closed its client.
+            self._loop.call_soon_threadsafe(callback)
 
     # --- settling ---------------------------------------------------------------------------
 
+    def _linger(self) -> None:
+        if self._linger_timer is None:
+            self._linger_timer = self._loop.call_later(LINGER_S, self._flush)
+
     def _flush(self) -> None:
-        self._flush_scheduled = False
+        self._flush_scheduled = self._lingering = False
+        if self._linger_timer is not None:
+            self._linger_timer.cancel()
+            self._linger_timer = None
         batches = defaultdict(list)
         while self._outcomes:
             delivery, outcome = self._outcomes.popleft()
@@ -271,8 +294,16 @@ class Inbox:
         return capacity
 
     async def _until(self, condition: Callable[[], bool]) -> None:
-        while not condition():
-            await self._capacity_changed.wait()
+        """Send the pending outcomes, and wait for a condition on the capacity."""
+        self._blocked += 1
+        try:
+            if self._outcomes:
+                self._flush()
+                await asyncio.sleep(0)  # The node expects the acknowledgement before the receive.
+            while not condition():
+                await self._capacity_changed.wait()
+        finally:
+            self._blocked -= 1
 
     def _notify(self) -> None:
         self._capacity_changed.set()
