@@ -105,7 +105,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
                 self._election.resign()
 
     def _load(self) -> None:
-        """Read the last run of each new entry. An entry that has never run counts from now."""
+        """Read the last run of each new entry, or store this instance's start as its first."""
         for name in self.schedule.keys() - self._loaded:
             entry, key = self.schedule[name], self._key(name)
             cache = self._cluster.client().cache
