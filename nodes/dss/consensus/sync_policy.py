@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import time
+from collections.abc import Callable
 from typing import Final
 
 SYNC_WINDOW: Final = 128
@@ -10,6 +12,10 @@ SYNC_SLOW_NS: Final = 1_000_000
 """An fsync that takes longer than this counts as slow: it is worth moving to a thread."""
 SYNC_STALL_MEAN_NS: Final = 4_000_000
 """If the mean sync time exceeds this, syncs move to a thread even if most of them are fast."""
+SATURATED_SHARE: Final = 0.8
+"""The share of its time that the event loop must spend on computing and syncing for slow fsyncs to
+move to a thread. A loop with more idle time has no work that the thread would let it do sooner.
+"""
 THREADED_WINDOWS: Final = 16
 """Fsyncs return to the event loop after a thread has run THREADED_WINDOWS * SYNC_WINDOW of them.
 
@@ -20,20 +26,37 @@ That tests whether the disk has become fast again.
 class SyncPolicy:
     """Chooses where fdatasync runs: normally on the event loop, but in a thread on a slow disk.
 
-    The disk counts as slow if most syncs are slow, or if some take very long.
+    The disk counts as slow if some syncs take very long, or if most syncs are slow and the event
+    loop is saturated.
 
     A few moderately slow syncs deliberately do not cause a switch to a thread. On a busy machine,
     about one sync in twenty takes several milliseconds only because the process waits for a CPU. A
     thread would make that worse, because both the thread and the event loop would wait for a CPU
     (docs/internals/decisions.md#inline-fsync). Only syncs on the event loop are timed, because the
     time in a thread includes waiting for the GIL.
+
+    Args:
+        wall_ns: a monotonic clock.
+        cpu_ns: the CPU time of the event loop's thread.
     """
 
-    def __init__(self) -> None:
+    def __init__(
+        self,
+        wall_ns: Callable[[], int] = time.monotonic_ns,
+        cpu_ns: Callable[[], int] = time.thread_time_ns,
+    ) -> None:
         self.threaded = False
-        self._seen = 0
-        self._slow = 0
-        self._sum_ns = 0
+        self._wall_ns = wall_ns
+        self._cpu_ns = cpu_ns
+        self._start_window()
+
+    def _start_window(self) -> None:
+        self._seen = self._slow = self._sum_ns = 0
+        self._started_ns, self._started_cpu_ns = self._wall_ns(), self._cpu_ns()
+
+    def _is_saturated(self) -> bool:
+        busy_ns = self._cpu_ns() - self._started_cpu_ns + self._sum_ns
+        return busy_ns >= SATURATED_SHARE * (self._wall_ns() - self._started_ns)
 
     def record(self, ns: int) -> None:
         """Record the duration of one fsync, and periodically decide if fsyncs run in a thread."""
@@ -41,11 +64,11 @@ class SyncPolicy:
         if self.threaded:
             if self._seen == SYNC_WINDOW * THREADED_WINDOWS:
                 self.threaded = False
-                self._seen = self._slow = self._sum_ns = 0
+                self._start_window()
             return
         self._sum_ns += ns
         self._slow += ns > SYNC_SLOW_NS
         if self._seen == SYNC_WINDOW:
             stalls = self._sum_ns > SYNC_WINDOW * SYNC_STALL_MEAN_NS
-            self.threaded = stalls or self._slow > SYNC_WINDOW // 2
-            self._seen = self._slow = self._sum_ns = 0
+            self.threaded = stalls or (self._slow > SYNC_WINDOW // 2 and self._is_saturated())
+            self._start_window()

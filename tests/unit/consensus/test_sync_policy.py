@@ -9,11 +9,17 @@ from dss.consensus.sync_policy import SYNC_WINDOW, THREADED_WINDOWS, SyncPolicy
 MS = 1_000_000
 
 
-def after(*syncs: tuple[int, int]) -> SyncPolicy:
-    """Return a policy that has recorded the given (count, duration in ns) syncs."""
-    policy = SyncPolicy()
+def after(*syncs: tuple[int, int], cpu_ns=MS, idle_ns=0) -> SyncPolicy:
+    """Return a policy that has recorded the given (count, duration in ns) syncs.
+
+    Before each sync, the event loop computes for `cpu_ns` and waits for `idle_ns`.
+    """
+    wall = cpu = 0
+    policy = SyncPolicy(lambda: wall, lambda: cpu)
     for count, ns in syncs:
         for _ in range(count):
+            wall += cpu_ns + idle_ns + ns
+            cpu += cpu_ns
             policy.record(ns)
     return policy
 
@@ -38,6 +44,12 @@ def test_sync_durations__decide_between_inline_and_thread(
 ):
     assert sum(count for count, _ in syncs) == SYNC_WINDOW
     assert after(*syncs).threaded is threaded, disk
+
+
+def test_loop_with_idle_time__only_stalls_move_to_a_thread():
+    assert not after((SYNC_WINDOW, 2 * MS), idle_ns=2 * MS).threaded
+    assert after((SYNC_WINDOW, 2 * MS), cpu_ns=10 * MS, idle_ns=2 * MS).threaded
+    assert after((SYNC_WINDOW, 5 * MS), idle_ns=100 * MS).threaded
 
 
 def test_slow_disk__is_measured_inline_again_later():
