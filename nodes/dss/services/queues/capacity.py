@@ -55,6 +55,11 @@ temporary buffer is not mistaken for fragmentation.
 """
 MEASUREMENT_TTL_S: Final = 0.01
 """How long a measurement of this node's usage is cached."""
+AMPLE_BYTES: Final = 128 * MIB
+AMPLE_MEASUREMENT_TTL_S: Final = 0.1
+"""How long a measurement is cached if it found AMPLE_BYTES free, which is more than a node can
+store in this time. A measurement visits every partition, and costs more than a send.
+"""
 HOUSEKEEPING_EVERY_S: Final = 1.0
 CAPACITY_BYTES_MIN: Final = 8 * MIB
 """The minimum capacity for messages, used when the node's memory limit is too small to cover the
@@ -128,7 +133,7 @@ class Capacity:
         self._queue_nodes = queue_nodes
         self._loop = asyncio.get_running_loop()
         self._own: Report | None = None
-        self._measured_s = 0.0
+        self._measure_at_s = 0.0
         self.largest_copy = 0
         """The memory that a snapshot of the largest partition needed, at the last measurement."""
         self._unexplained = 0
@@ -156,8 +161,11 @@ class Capacity:
     def own(self) -> Report:
         """Return this node's memory and disk usage."""
         now_s = self._loop.time()
-        if self._own is None or now_s - self._measured_s >= MEASUREMENT_TTL_S:
-            self._own, self._measured_s = self._measure(), now_s
+        if self._own is None or now_s >= self._measure_at_s:
+            self._own = self._measure()
+            is_ample = self._own.free >= AMPLE_BYTES
+            ttl_s = AMPLE_MEASUREMENT_TTL_S if is_ample else MEASUREMENT_TTL_S
+            self._measure_at_s = now_s + ttl_s
         return self._own
 
     def of(self, node_id: str) -> Report | None:
