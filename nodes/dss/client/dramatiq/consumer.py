@@ -17,7 +17,7 @@ from dramatiq.errors import DecodeError
 
 from dss.base.limits import DELAY_MS_MAX
 from dss.client.clock import clock_s
-from dss.client.dramatiq.acks import LINGER_S, SHARED_WAIT_S, AckBatch
+from dss.client.dramatiq.acks import BACKLOG_LINGER_S, LINGER_S, SHARED_WAIT_S, AckBatch
 from dss.client.queues import messages as dss_messages
 from dss.client.queues import poison
 from dss.client.queues.consumer import reason_of
@@ -155,6 +155,11 @@ class DssConsumer(Consumer):
         """The messages that occupy a prefetch slot."""
         self._acks: AckBatch | None = None
         """The batch that takes further acks. `InFlight.changed` guards it."""
+        self._unconfirmed: set[asyncio.Task[None]] = set()
+        """The requests of acks whose threads may have continued without the response."""
+        self._has_backlog = False
+        """True if the last receive returned as many messages as it requested."""
+        self._is_fetching = False
 
     def __next__(self) -> MessageProxy | None:
         if not self._waiting:
@@ -184,7 +189,12 @@ class DssConsumer(Consumer):
         return 2 * len(self._unsettled) <= self._prefetch
 
     def _fetch(self, count: int, acks: AckBatch | None) -> None:
-        batch, self._alone, crashed = self._run(lambda _: self._receive(count, acks))
+        self._is_fetching = True
+        try:
+            batch, self._alone, crashed = self._run(lambda _: self._receive(count, acks))
+        finally:
+            self._is_fetching = False
+        self._has_backlog = len(batch) == count
         for received in batch:
             message = self._decode(received)
             if message is None or self._delay_until_eta(message) or self._defer_unknown(message):
@@ -206,8 +216,9 @@ class DssConsumer(Consumer):
         worker may have crashed recently.
         """
         if acks is not None:
-            acks.start()
-            await asyncio.sleep(0)  # lets the ack go first
+            request = await acks.start_before_receive()
+            self._unconfirmed.add(request)
+            request.add_done_callback(self._unconfirmed.discard)
         batch = await self._leases.receive(count, self._timeout_s)
         if all(one.tries == 1 for one in batch):
             return batch, False, False
@@ -287,7 +298,7 @@ class DssConsumer(Consumer):
             self._settle(message, partial(self._queue.nack, delay=delay_s, reason=reason))
 
     def _acknowledge(self, message: MessageProxy) -> None:
-        """Add the message to the open batch of acks, and wait until that batch is confirmed."""
+        """Add the message to the open batch of acks, and wait until that batch is sent."""
         with self._in_flight.changed:
             acks = self._acks = self._acks or AckBatch(self._leases)
             acks.messages.append(message.received)
@@ -299,24 +310,27 @@ class DssConsumer(Consumer):
             if is_first:
                 self._send_acks(acks)
             acks.ended.wait(SHARED_WAIT_S)
-            if not acks.is_confirmed:
+            if not acks.is_sent:
                 self._run(lambda _: self._leases.settle(self._queue.ack, message.received))
         finally:
             self._forget([message])
 
     def _send_acks(self, acks: AckBatch) -> None:
-        """Wait up to LINGER_S for more acks or for the next receive, and then send the batch."""
+        """Wait briefly for more acks or for the next receive, and then send the batch."""
         changed = self._in_flight.changed
         try:
             with changed:
                 try:
-                    changed.wait_for(
-                        lambda: self._acks is not acks or not self._unsettled, LINGER_S
-                    )
+                    if self._is_fetching and self._has_backlog:
+                        changed.wait_for(lambda: self._acks is not acks, BACKLOG_LINGER_S)
+                    else:
+                        changed.wait_for(
+                            lambda: self._acks is not acks or not self._unsettled, LINGER_S
+                        )
                 finally:
                     if self._acks is acks:
                         self._acks = None
-            self._run(lambda _: acks.confirm())
+            self._run(lambda _: acks.send())
         finally:
             acks.ended.set()
 
@@ -350,6 +364,11 @@ class DssConsumer(Consumer):
             self._in_flight.remove(deliveries)
 
     def close(self) -> None:
-        """Requeue the prefetched messages that were not yet given to Dramatiq's worker."""
+        """Requeue the messages that Dramatiq's worker has not got, and wait for pending acks."""
         waiting, self._waiting = self._waiting, deque()
         self.requeue(waiting)
+        self._run(lambda _: self._wait_for_acks())
+
+    async def _wait_for_acks(self) -> None:
+        if self._unconfirmed:
+            await asyncio.wait(self._unconfirmed, timeout=SHARED_WAIT_S)

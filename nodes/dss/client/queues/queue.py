@@ -390,6 +390,11 @@ class Queue:
         args = {"queue": self.name, **args}
         return (await self._channel.call(op, args, on_late_response=on_late_response))[1]
 
+    def _is_flushed(self) -> bool:
+        """Return True if the queue's stream is connected and has written all requests."""
+        stream = self._channel.interceptor.stream_for("ack", {"queue": self.name})
+        return stream is not None and stream.is_flushed
+
 
 def _given(**args: Any) -> dict[str, Any]:
     """Return the arguments that are not None. An older node refuses an unknown field."""

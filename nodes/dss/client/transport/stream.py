@@ -154,6 +154,12 @@ class Stream:
         """The stream's event loop while it is connected, and None otherwise."""
         return None if self._end is None else self._end.loop
 
+    @property
+    def is_flushed(self) -> bool:
+        """True if the stream is connected, and the kernel has all requests that were submitted."""
+        end = self._end
+        return end is not None and end.is_open and not self._waiting and not end.unsent_bytes
+
     def request(
         self, op: str, args: dict[str, Any], on_late_response: LateResponseHandler | None = None
     ) -> Awaitable[Response]:

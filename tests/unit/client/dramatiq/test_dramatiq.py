@@ -263,6 +263,35 @@ def test_worker_killed__another_one_gets_its_messages() -> None:
     run_with_queue_servers(lambda setting: asyncio.to_thread(scenario, setting.urls))
 
 
+DYING_IN_A_BACKLOG = """
+import os, signal, sys, dramatiq
+from dss.client import sync
+from dss.dramatiq import DssBroker
+
+broker = DssBroker(sync.connect(sys.argv[1:]), lease=60)
+
+@dramatiq.actor(broker=broker)
+def work(number):
+    if number == 30:
+        os.kill(os.getpid(), signal.SIGKILL)
+
+for number in range(40):
+    work.send(number)
+dramatiq.Worker(broker, worker_threads=1).start()
+signal.pause()
+"""
+
+
+def test_worker_killed_by_a_task__the_earlier_tasks_are_acknowledged() -> None:
+    def scenario(urls: list[str]) -> None:
+        died = subprocess.run([sys.executable, "-c", DYING_IN_A_BACKLOG, *urls], timeout=50)
+        assert died.returncode == -signal.SIGKILL
+        with sync.connect(urls) as client:
+            wait_until(lambda: client.queue("default").stats()["acked"] == 30)
+
+    run_with_queue_servers(lambda setting: asyncio.to_thread(scenario, setting.urls))
+
+
 def test_consume_an_undeclared_queue__refused() -> None:
     def scenario(broker: DssBroker) -> None:
         with pytest.raises(QueueNotFound):
