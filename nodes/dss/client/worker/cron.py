@@ -1,17 +1,26 @@
 """Computes the run times of a cron expression in a time zone, as Unix times.
 
-cronsim parses the expression, and treats daylight saving time as Debian's cron does.
+cronsim parses the expression, and treats daylight saving time as Debian's cron does: a fixed time
+runs once on the day of a change, and other expressions follow the clock. For the latter, cronsim
+gets only local times without a zone. With a zone whose clock does not change by one hour on the
+hour, or changes at 23:00, its search can lose runs or never end.
 """
 
 from __future__ import annotations
 
 import math
 import time
+from bisect import bisect_left
 from collections.abc import Iterator
-from datetime import UTC, datetime, tzinfo
+from datetime import UTC, datetime, timedelta, tzinfo
+from typing import Final
 from zoneinfo import ZoneInfo
 
 from dss.base.errors import Invalid
+
+DAY_S: Final = 86_400
+CHANGES_MAX: Final = 100
+"""How many clock changes a search crosses. An expression may match only times that are skipped."""
 
 
 class Cron:
@@ -33,6 +42,10 @@ class Cron:
                 'hour, day of the month, month and day of the week, as in "30 8 * * mon-fri"'
             ) from None
 
+    def __str__(self) -> str:
+        """Return the expression and the zone's name, in a form that is equal in every process."""
+        return " ".join([*self._expression.lower().split(), getattr(self._zone, "key", "")]).strip()
+
     def after(self, time_s: float) -> float:
         """Return the first run time after `time_s`, or infinity if there is none."""
         # When the clock is set back, cronsim can return a time from the first pass of that hour.
@@ -50,11 +63,50 @@ class Cron:
     def _times(self, start_s: float, *, reverse: bool = False) -> Iterator[float]:
         from cronsim import CronSim
 
-        start = datetime.fromtimestamp(start_s, self._zone)
-        return (run.timestamp() for run in CronSim(self._expression, start, reverse=reverse))
+        fields = self._expression.split()
+        if len(fields) == 5 and "*" not in (fields[0][0], fields[1][0]):
+            start = datetime.fromtimestamp(start_s, self._zone)
+            return (run.timestamp() for run in CronSim(self._expression, start, reverse=reverse))
+        return self._clock_times(math.floor(start_s), -1 if reverse else 1)
+
+    def _clock_times(self, at_s: int, step: int) -> Iterator[float]:
+        """Yield the times beyond `at_s` at which the clock shows a match. `step` is 1 or -1."""
+        from cronsim import CronSim
+
+        changes = 0
+        while changes < CHANGES_MAX:
+            offset = self._offset(at_s + step)
+            start = datetime.fromtimestamp(at_s, UTC).replace(tzinfo=None) + offset
+            run = next(CronSim(self._expression, start, reverse=step < 0), None)
+            if run is None:
+                return
+            run_s = at_s + int((run - start).total_seconds())
+            change_s = self._first_change(range(at_s + step, run_s + step, step))
+            if change_s is None:
+                yield run_s
+                at_s = run_s
+            else:  # the match assumed an offset that ends before it
+                at_s, changes = change_s - step, changes + 1
+
+    def _first_change(self, seconds: range) -> int | None:
+        """Return the first of these times whose UTC offset differs from that of the first one."""
+        offset = self._offset(seconds[0])
+
+        def differs(time_s: int) -> bool:
+            return self._offset(time_s) != offset
+
+        probe_s = next(filter(differs, (*seconds[::DAY_S], seconds[-1])), None)
+        if probe_s is None:
+            return None
+        return seconds[bisect_left(seconds, True, hi=seconds.index(probe_s), key=differs)]
+
+    def _offset(self, time_s: int) -> timedelta:
+        return datetime.fromtimestamp(time_s, self._zone).utcoffset() or timedelta()
 
 
 def _zone_of(timezone: str | tzinfo) -> tzinfo:
+    # A pytz zone keeps its UTC offset in date arithmetic, so only its name is used.
+    timezone = getattr(timezone, "zone", None) or timezone
     if isinstance(timezone, tzinfo):
         return timezone
     try:

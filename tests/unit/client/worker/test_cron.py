@@ -27,9 +27,32 @@ def at(text: str) -> float:
     ids=["skipped", "repeated", "hourly, skipped", "hourly, repeated", "weekend"],
 )
 def test_clock_change__every_worker_computes_the_same_runs_whenever_it_asks(expression, runs):
-    cron = Cron(expression, "Europe/Berlin")
+    check_runs(Cron(expression, "Europe/Berlin"), runs)
+
+
+@pytest.mark.parametrize(
+    ("zone", "expression", "runs"),
+    [
+        ("America/Nuuk", "*/40 23 * * sat", ["2027-03-20 23:40-02", "2027-04-03 23:00-01"]),
+        ("Pacific/Chatham", "0 */2 * * *", ["2027-04-04 02:00+13:45", "2027-04-04 04:00+12:45"]),
+        ("Pacific/Chatham", "0 */2 * * *", ["2027-09-26 02:00+12:45", "2027-09-26 04:00+13:45"]),
+        ("Australia/Lord_Howe", "0 */2 * * *", ["2027-04-04 00:00+11", "2027-04-04 02:00+10:30"]),
+    ],
+    ids=["before midnight", "back within an hour", "forward within an hour", "by half an hour"],
+)
+def test_unusual_clock_change__no_run_is_lost_and_the_search_ends(zone, expression, runs):
+    check_runs(Cron(expression, zone), runs)
+
+
+def test_pytz_zone__has_the_runs_of_the_zone_with_its_name():
+    zone = pytest.importorskip("pytz").timezone("Europe/Berlin")
+    check_runs(Cron("0 8 * * *", zone), ["2027-10-30 08:00+02", "2027-10-31 08:00+01"])
+
+
+def check_runs(cron: Cron, runs: list[str]) -> None:
     for run_s, next_s in pairwise(map(at, runs)):
-        for now_s in (*range(int(run_s), int(next_s), 1_200), run_s + 0.5, next_s - 0.5):
+        step_s = max(1_200, int(next_s - run_s) // 250)
+        for now_s in (*range(int(run_s), int(next_s), step_s), run_s + 0.5, next_s - 0.5):
             assert (cron.latest(now_s), cron.after(now_s)) == (run_s, next_s), now_s
 
 
@@ -39,6 +62,7 @@ def test_clock_change__every_worker_computes_the_same_runs_whenever_it_asks(expr
         ({"cron": "61 * * * *"}, "Bad minute.*30 8"),
         ({"cron": "daily"}, "Wrong number of fields"),
         ({"cron": "0 0 30 2 *"}, "not a valid cron"),
+        ({"cron": "* 2 * 3 0L", "timezone": "Europe/Berlin"}, "matches no date"),
         ({"cron": 60}, "not a string"),
         ({"timezone": "Berlin"}, "Europe/Berlin"),
         ({"timezone": None}, "time zone None"),
