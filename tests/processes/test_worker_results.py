@@ -14,6 +14,7 @@ from waiting import run, until
 
 from dss.client import Invalid, TaskFailed, Unavailable, Worker, connect
 from dss.client.worker.schedules import Scheduler
+from dss.client.worker.shared_leases import LeaseKeeper, Receipt, TimeLimit
 
 HOUR = 3_600
 
@@ -78,6 +79,45 @@ def test_result__is_the_value_or_the_failure_of_the_last_attempt(cluster):
     with_worker(cluster, scenario)
 
 
+def test_ids_from_send_in_a_def_task__can_be_nested_in_arguments_and_results(cluster):
+    async def scenario(worker, queue):
+        echo = worker.task("echo", result_ttl=HOUR)(lambda value: value)
+
+        @worker.task("fan out", result_ttl=HOUR, retries=0)
+        def fan_out():
+            parts = [echo.send(number) for number in range(2)]
+            return {"parts": parts, "summary": echo.send({"parts": parts})}
+
+        working = asyncio.create_task(worker.run(signals=False))
+        ids = await fan_out.result(await fan_out.send())
+        assert [await echo.result(each) for each in ids["parts"]] == [0, 1]
+        assert await echo.result(ids["summary"]) == {"parts": ids["parts"]}
+        worker.stop()
+        await working
+
+    with_worker(cluster, scenario)
+
+
+def test_worker_lost_in_the_last_delivery_that_the_queue_allows__the_failure_is_stored(cluster):
+    async def scenario(worker, queue):
+        await queue.create(max_deliveries=1)
+        task = worker.task("work", retries=0, result_ttl=HOUR)(lambda: None)
+        working = asyncio.create_task(worker.run(signals=False))
+        await task.result(await task.send())
+        worker.stop()
+        await working
+        sent = await task.send()
+        await queue.receive(wait=None, visibility=0.1)  # a worker that crashes
+        working = asyncio.create_task(worker.run(signals=False))
+        await counts(queue, dead=1)
+        with pytest.raises(TaskFailed, match="its worker crashed"):
+            await task.result(sent, wait=0)
+        worker.stop()
+        await working
+
+    with_worker(cluster, scenario)
+
+
 def failing(method, failures):
     """Return a cache method that raises Unavailable for as long as the list has items."""
 
@@ -101,6 +141,26 @@ def test_cache_outage__the_result_is_stored_later_and_the_task_runs_once(cluster
         await counts(queue, acked=1, nacked=0)
         worker.stop()
         await working
+
+    with_worker(cluster, scenario)
+
+
+def test_cache_outage__the_failure_of_a_killed_task_is_stored_later(cluster):
+    async def scenario(worker, queue):
+        cache = worker.client.cache
+        cache.add = failing(cache.add, ["down"])
+        task = worker.task("work", retries=0, result_ttl=HOUR)(lambda: None)
+        sent = await task.send()
+        [message] = await queue.receive(wait=None, visibility=HOUR)
+        limit = TimeLimit(Receipt(0, message.receipt), sent, 0.0, 1.0, None, HOUR)
+        keeper = LeaseKeeper(worker.client, [queue.name], HOUR, list)
+        await keeper.settle_killed([limit], [limit.receipt])
+        working = asyncio.create_task(worker.run(signals=False))
+        await counts(queue, dead=1)
+        with pytest.raises(TaskFailed):
+            await task.result(sent, wait=0)
+        worker.stop()
+        await asyncio.gather(working, keeper.end([], ""))
 
     with_worker(cluster, scenario)
 

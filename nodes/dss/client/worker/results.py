@@ -14,6 +14,7 @@ import msgspec
 from dss.base.limits import REASON_CHARS_MAX
 from dss.client.cache.cache import Cache
 from dss.client.cache.values import fitting_key
+from dss.client.worker.thread_sends import with_plain_ids
 
 PREFIX: Final = "dss/results/"
 
@@ -36,8 +37,11 @@ def result_key(queue: str, message_id: str) -> str:
 
 async def store_value(cache: Cache, queue: str, message_id: str, value: Any, ttl_s: float) -> None:
     """Store a task's return value. Raise TypeError or ValueError if it has no JSON form."""
-    outcome = {"finished_s": time.time(), "value": value}
-    await cache.set(result_key(queue, message_id), outcome, ttl=ttl_s)
+    key, outcome = result_key(queue, message_id), {"finished_s": time.time(), "value": value}
+    try:
+        await cache.set(key, outcome, ttl=ttl_s)
+    except TypeError:  # searching every value for message ids would be slow
+        await cache.set(key, outcome | {"value": with_plain_ids(value)}, ttl=ttl_s)
 
 
 async def store_error(cache: Cache, queue: str, message_id: str, reason: str, ttl_s: float) -> None:

@@ -20,6 +20,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from dss.base.errors import DssError, Indeterminate, Invalid
+from dss.base.limits import QUEUE_DELIVERIES_MAX
 from dss.client.cache.cache import Cache
 from dss.client.clock import clock_s
 from dss.client.errors import RETRYABLE
@@ -65,6 +66,15 @@ def _call_of(message: Message) -> _Call | None:
     if isinstance(name, str) and isinstance(args, list) and isinstance(kwargs, dict):
         return _Call(name, args, kwargs)
     return None
+
+
+def _deliveries_for(task: AnyTask) -> int:
+    """Return the `max_deliveries` that a task needs.
+
+    A task with results needs one more than its attempts. If its worker dies in the last attempt,
+    another worker must receive the message to store the failure.
+    """
+    return min(1 + task.rules.retries + (task.rules.result_ttl is not None), QUEUE_DELIVERIES_MAX)
 
 
 def cut_off_reason(grace: float) -> str:
@@ -157,7 +167,7 @@ class Run:
     async def _prepare(self) -> None:
         """Create the queue if necessary, and increase its `max_deliveries` to allow all retries."""
         await self._queue.create()
-        needed = 1 + max((task.rules.retries for task in self._tasks.values()), default=0)
+        needed = max(map(_deliveries_for, self._tasks.values()), default=1)
         if (await self._queue.settings())["max_deliveries"] < needed:
             await self._queue.create(max_deliveries=needed)
             _log.info("queue %r: max_deliveries is %d now, for retries", self._queue.name, needed)

@@ -217,17 +217,23 @@ class LeaseKeeper:
             )  # fmt: skip
             await queue.nack(receipt, delay=limit.backoff_s, reason=reason, check=False)
             return
-        _log.error(
-            "message %s is a dead letter of queue %r now: %s", limit.message_id, queue.name, reason
-        )
-        await queue.reject(receipt, reason=reason, check=False)
         if limit.result_ttl_s is not None:
             try:
                 await store_error(
                     self._cache, queue.name, limit.message_id, reason, limit.result_ttl_s
                 )
             except DssError as error:
-                _log.error("the failure of message %s was not stored: %s", limit.message_id, error)
+                # The message has no attempt left, so the worker that receives it does not run the
+                # task. It waits for the cache, stores a failure, and rejects the message.
+                _log.warning(
+                    "message %s failed: %s; not stored: %s", limit.message_id, reason, error
+                )
+                await queue.nack(receipt, reason=reason, check=False)
+                return
+        _log.error(
+            "message %s is a dead letter of queue %r now: %s", limit.message_id, queue.name, reason
+        )
+        await queue.reject(receipt, reason=reason, check=False)
 
     async def end(self, unfinished: list[Receipt], reason: str) -> None:
         """Stop extending leases, and nack the messages that child processes did not finish.

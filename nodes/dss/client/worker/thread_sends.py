@@ -6,10 +6,13 @@ import asyncio
 import os
 from collections.abc import Callable, Coroutine, Generator
 from functools import partial, update_wrapper
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, Final, NamedTuple, NoReturn
 
 from dss.base.errors import Invalid
 from dss.client.worker.attempts import current_attempt
+
+ID_DEPTH_MAX: Final = 4
+"""How many levels of containers are searched for message ids. A value may contain itself."""
 
 
 class WorkerLoop(NamedTuple):
@@ -48,7 +51,7 @@ class BlockingInThreads(partial[Coroutine[Any, Any, Any]]):
         loop = self._loop_for_thread()
         if loop is None:
             return self.func(*args, **kwargs)
-        call = self.func(*map(_plain, args), **{name: _plain(kwargs[name]) for name in kwargs})
+        call = self.func(*with_plain_ids(args), **with_plain_ids(kwargs))
         result = asyncio.run_coroutine_threadsafe(call, loop).result()
         return _SentId(result) if self._returns_id else result
 
@@ -75,9 +78,16 @@ class BlockingInThreads(partial[Coroutine[Any, Any, Any]]):
         return where.loop if attempt is not None or where.loop.is_running() else None
 
 
-def _plain(argument: Any) -> Any:
-    """Convert a message id from `Task.send` to plain str: the JSON encoder refuses subclasses."""
-    return str(argument) if isinstance(argument, _SentId) else argument
+def with_plain_ids(value: Any, depth: int = ID_DEPTH_MAX) -> Any:
+    """Convert the message ids from `Task.send` to str: the JSON encoder refuses subclasses."""
+    kind = type(value)
+    if kind is _SentId:
+        return str(value)
+    if depth and kind in (list, tuple, set):
+        return kind(with_plain_ids(each, depth - 1) for each in value)
+    if depth and kind is dict:
+        return {with_plain_ids(key, 0): with_plain_ids(value[key], depth - 1) for key in value}
+    return value
 
 
 class _SentId(str, Coroutine[Any, Any, str]):
