@@ -17,6 +17,7 @@ from dss.client.worker.schedules import Scheduler
 from dss.client.worker.shared_leases import LeaseKeeper, Receipt, TimeLimit
 
 HOUR = 3_600
+DAY = 24 * HOUR
 
 
 def with_worker(cluster, scenario):
@@ -223,6 +224,50 @@ def test_schedule__downtime_clock_skew_and_restarts_send_each_run_once(cluster):
         assert await sent(1, 0, started=-600) == 0, "nor does a slow clock"
         assert await sent(5, 2_000, started=2_000) == 0, "too late for catch_up"
         assert await sent(7, 1_000, started=1_000) == 1
+
+    with_worker(cluster, scenario)
+
+
+async def handle_latest(worker, cron, timezone, now_s):
+    """Act as a worker that starts at `now_s` with this schedule. Return how many runs it sends."""
+    other = Worker(worker.client, queue=worker.queue)
+    other.schedule(other.task("bill")(print), cron, timezone=timezone)
+    [schedule] = other._schedules.values()
+    await Scheduler(worker.client, schedule, now_s).handle(schedule.cron.latest(now_s), now_s)
+    return await worker.client.queue(worker.queue).purge()
+
+
+@pytest.mark.parametrize("changed", [("0 6 * * *", "UTC"), ("0 0 * * *", "America/Lima")])
+def test_schedule_moved_to_a_later_hour__does_not_run_again_on_that_day(cluster, changed):
+    async def scenario(worker, queue):
+        noon_s = (time.time() // DAY - 10) * DAY + 12 * HOUR
+        assert await handle_latest(worker, "0 0 * * *", "UTC", noon_s) == 0
+        assert await handle_latest(worker, "0 0 * * *", "UTC", noon_s + DAY) == 1
+        assert await handle_latest(worker, *changed, noon_s + DAY) == 0
+        assert await handle_latest(worker, *changed, noon_s + 2 * DAY) == 1
+
+    with_worker(cluster, scenario)
+
+
+def test_worker_with_a_fast_clock__the_others_log_why_they_send_nothing(cluster, caplog):
+    async def scenario(worker, queue):
+        for now_s in (time.time() + DAY, time.time()):
+            assert "clocks" not in caplog.text
+            assert await handle_latest(worker, "0 * * * *", "UTC", now_s) == 0
+        assert "check the workers' clocks" in caplog.text
+
+    with_worker(cluster, scenario)
+
+
+def test_cache_write_hangs__the_scheduler_does_not_wait_for_it(cluster, monkeypatch):
+    monkeypatch.setattr("dss.client.worker.schedules.MARKER_WAIT_S", 0.01)
+
+    async def scenario(worker, queue):
+        cache = worker.client.cache
+        cache.entry = lambda *args, **kwargs: asyncio.sleep(0)
+        cache.add = lambda *args: asyncio.Event().wait()
+        with pytest.raises(Unavailable, match="did not respond"):
+            await handle_latest(worker, "0 * * * *", "UTC", time.time())
 
     with_worker(cluster, scenario)
 

@@ -14,8 +14,8 @@ import asyncio
 import hashlib
 import logging
 import time
-from collections.abc import Iterable
-from contextlib import suppress
+from collections.abc import AsyncIterator, Iterable
+from contextlib import asynccontextmanager, suppress
 from datetime import UTC, datetime
 from typing import Any, Final, NamedTuple
 
@@ -33,8 +33,8 @@ from dss.client.worker.sending import SendableTask
 PREFIX: Final = "dss/schedules/"
 ON_TIME_S: Final = 60.0
 """A run is on time for this long. This is well within a queue's default `dedup_window`."""
-MARKER_READ_S: Final = 2.0
-"""How long an unavailable cache can delay a run."""
+MARKER_WAIT_S: Final = 2.0
+"""How long a read or write of the marker may take, because it delays the next run."""
 SLEEP_S_MAX: Final = 30.0
 """The longest sleep. After it, the scheduler notices a change of the system's clock."""
 BACKOFF: Final = Backoff(1.0, SLEEP_S_MAX, jitter=True)
@@ -58,6 +58,8 @@ class _Marker(msgspec.Struct, frozen=True):
     """The time of the schedule's last run."""
     handled: bool
     """False if no worker has handled that run, because it preceded the schedule's first start."""
+    cron: str
+    """The schedule's expression and time zone when the marker was written."""
 
 
 class Scheduler:
@@ -101,13 +103,20 @@ class Scheduler:
             if not missed and now_s - run_s <= ON_TIME_S:
                 await self._send(run_s, now_s)
             raise
-        if entry is None and missed:  # the schedule is new, so it has not missed anything
-            await self._write_marker(_Marker(run_s, handled=False), None)
-            return
-        last = _Marker(0.0, handled=False) if entry is None else entry.value
-        if last.run_s < run_s or (last.run_s == run_s and not last.handled and not missed):
+        cron = str(self._schedule.cron)
+        last = _Marker(0.0, False, "") if entry is None else entry.value
+        if last.run_s > now_s + ON_TIME_S:
+            _log.warning(
+                "schedule %r sends nothing until %s, a run that another worker has already "
+                "handled: check the workers' clocks, then delete the cache key %r",
+                self._schedule.name, _text(last.run_s), self._key,
+            )  # fmt: skip
+        elif missed and last.cron != cron:  # a new or changed schedule has not missed anything
+            latest = max((last.run_s, last.handled), (run_s, False))
+            await self._write_marker(_Marker(*latest, cron), entry)
+        elif last.run_s < run_s or (last.run_s == run_s and not last.handled and not missed):
             await self._send(run_s, now_s)
-            await self._write_marker(_Marker(run_s, handled=True), entry)
+            await self._write_marker(_Marker(run_s, True, cron), entry)
 
     async def _send(self, run_s: float, now_s: float) -> None:
         schedule = self._schedule
@@ -123,26 +132,33 @@ class Scheduler:
         self._sent_s = run_s
 
     async def _read_marker(self) -> Entry | None:
-        try:
-            async with asyncio.timeout(MARKER_READ_S):
-                return await self._client.cache.entry(self._key, type=_Marker)
-        except TimeoutError:
-            raise Unavailable(f"the cache did not respond in {MARKER_READ_S:g} s") from None
+        async with _marker_timeout():
+            return await self._client.cache.entry(self._key, type=_Marker)
 
     async def _write_marker(self, marker: _Marker, previous: Entry | None) -> None:
         """Replace the marker with compare-and-swap, so that a slow worker cannot set it back."""
         cache = self._client.cache
-        while previous is not None or not await cache.add(self._key, marker):
-            if previous is not None:
-                with suppress(Conflict):
-                    await cache.set(self._key, marker, if_version=previous.version)
+        async with _marker_timeout():
+            while previous is not None or not await cache.add(self._key, marker):
+                if previous is not None:
+                    with suppress(Conflict):
+                        await cache.set(self._key, marker, if_version=previous.version)
+                        return
+                previous = await cache.entry(self._key, type=_Marker)
+                if previous is None:  # the key was deleted, or does not hold a marker
+                    await cache.set(self._key, marker)
                     return
-            previous = await self._read_marker()
-            if previous is None:  # the key was deleted, or does not hold a marker
-                await cache.set(self._key, marker)
-                return
-            if (previous.value.run_s, previous.value.handled) >= (marker.run_s, marker.handled):
-                return
+                if (previous.value.run_s, previous.value.handled) >= (marker.run_s, marker.handled):
+                    return
+
+
+@asynccontextmanager
+async def _marker_timeout() -> AsyncIterator[None]:
+    try:
+        async with asyncio.timeout(MARKER_WAIT_S):
+            yield
+    except TimeoutError:
+        raise Unavailable(f"the cache did not respond in {MARKER_WAIT_S:g} s") from None
 
 
 class Schedulers:
