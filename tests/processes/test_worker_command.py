@@ -41,6 +41,16 @@ def hang():
     pathlib.Path(f"sleep-{subprocess.Popen(['sleep', '600']).pid}").touch()
     ctypes.PyDLL(None).sleep(600)  # holds the GIL
 
+@worker.task("hold", timeout=3, retries=0)
+def hold():
+    libc = ctypes.PyDLL(None)  # its calls hold the GIL
+    libc.mkdir(b"holding", 0o700)
+    libc.sleep(600)
+
+@worker.task("tries", retries=0, result_ttl=600, queue=worker.queue + "-other")
+def tries():
+    return worker.message.tries
+
 @worker.task("bystander", retries=0, result_ttl=600)
 def bystander():
     while not pathlib.Path("gate").exists():
@@ -110,6 +120,16 @@ def test_timeout__kills_and_retries_the_task_and_costs_others_no_attempt(cluster
         assert len(sleeps) == 2
         if sys.platform == "linux":
             wait_until("the subprocesses have ended", lambda: not any(map(alive, sleeps)), 60)
+
+
+@pytest.mark.slow
+def test_task_holds_the_gil__its_process_receives_nothing_from_other_queues(cluster, tmp_path):
+    with worker_process(cluster, tmp_path, "blocking") as (task, _):
+        tries = task("tries", "-other")
+        assert tries.result(tries.send()) == 1
+        task("hold").send()
+        wait_until("the task holds the GIL", (tmp_path / "holding").exists, 60)
+        assert tries.result(tries.send()) == 1
 
 
 @pytest.mark.slow

@@ -81,13 +81,18 @@ class WorkerBase(Generic[C]):
         self._stop: Callable[[], object] | None = None
 
     def configure(self, **options: Any) -> None:
-        """Change the constructor's options, except `client` and `queue`, before a run."""
+        """Change the constructor's options, except `client` and `queue`, before a run.
+
+        `processes=None` also removes `max_tasks` and `max_memory_mib`, which need processes.
+        """
         self._check_idle()
         if unknown := options.keys() - WorkerOptions._fields:
             raise Invalid(
                 f"a worker has no option {min(unknown)!r}; it has: "
                 f"{', '.join(WorkerOptions._fields)}"
             )
+        if "processes" in options and options["processes"] is None:
+            options = {"max_tasks": None, "max_memory_mib": None} | options
         self._options = self._options._replace(**options).checked()
 
     @property

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 
 from dss.base.limits import MIB
 from dss.client.worker.options import WorkerOptions
@@ -22,12 +22,17 @@ class Capacity:
     def __init__(self, options: WorkerOptions, recycle: Callable[[str], None]) -> None:
         self.jobs: set[asyncio.Task[None]] = set()
         """The asyncio tasks that process a message. Each of them occupies a slot."""
+        self.is_recycled = False
+        """True once `recycle` was called. A task that started now would get only the grace period.
+        """
         self._options = options
         self._recycle = recycle
         self._attempts = 0
         self._recycle_reason = ""
         self._mutex = asyncio.Lock()
         self._freed = asyncio.Event()
+        self._waits: dict[asyncio.Timeout, asyncio.Event] = {}
+        """Maps each `until_full` block to an event that is set when the block has ended."""
 
     @asynccontextmanager
     async def reserve(self) -> AsyncIterator[int]:
@@ -40,6 +45,30 @@ class Capacity:
                 self._freed.clear()
                 await self._freed.wait()
             yield free
+
+    @asynccontextmanager
+    async def until_full(self) -> AsyncIterator[None]:
+        """Run a block that receives without a reservation. `prepare_to_start` can cancel it."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(None) as limit:
+                self._waits[limit] = asyncio.Event()
+                try:
+                    yield
+                finally:
+                    self._waits.pop(limit).set()
+
+    async def prepare_to_start(self, tasks: int) -> None:
+        """End the `until_full` blocks, if this many more tasks fill a child process.
+
+        A task may hold the GIL for long, or be killed. The process would then never read a message
+        that arrives meanwhile, so its lease would expire and use up an attempt.
+        """
+        if self._waits and self._options.processes and tasks >= self._free():
+            for limit in self._waits:
+                if not limit.expired():
+                    limit.reschedule(0)
+            for ended in list(self._waits.values()):
+                await ended.wait()
 
     def occupy(self, job: asyncio.Task[None]) -> None:
         """Occupy a slot until `job` ends."""
@@ -65,6 +94,7 @@ class Capacity:
         self.jobs.remove(job)
         self._freed.set()
         if self._recycle_reason and not self.jobs:
+            self.is_recycled = True
             self._recycle(self._recycle_reason)
 
 

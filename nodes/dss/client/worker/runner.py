@@ -5,7 +5,8 @@ long task while other workers are idle.
 
 A worker has one `Run` for each of its queues, and they share the task slots of the process. They
 take turns to receive from queues that have a backlog. The `Run` of an empty queue waits for one
-message without reserving a slot, and requeues that message if no slot becomes free soon.
+message without reserving a slot, and requeues that message if no slot becomes free soon. A child
+process cancels these receives before it fills its last slot.
 """
 
 from __future__ import annotations
@@ -47,6 +48,10 @@ THREAD_POLL_S: Final = 0.05
 """How often the worker checks whether the threads of a cancelled task have ended."""
 SLOT_WAIT_S: Final = 0.25
 """How long a message from a previously empty queue waits for a free slot before it is requeued."""
+PROBE_INTERVAL_S: Final = 0.05
+"""The delay before an empty queue is probed again after its receive was cancelled. Without it, each
+short task would cost a request to every empty queue.
+"""
 
 AnyTask = TaskBase[..., Any]
 
@@ -194,7 +199,12 @@ class Run:
 
     async def _wait_for_message(self) -> None:
         """Wait for one message without reserving a slot. Requeue it if all slots stay busy."""
-        messages = deque(await self._leases.receive(1, None))
+        messages: deque[Message] = deque()
+        async with self._capacity.until_full():
+            messages += await self._leases.receive(1, None)
+        if not messages:
+            await asyncio.sleep(PROBE_INTERVAL_S)
+            return
         # Without a token, the nodes are too old for releases: each would count as an attempt.
         wait_s = None if messages[0].token is None else SLOT_WAIT_S
         try:
@@ -211,17 +221,18 @@ class Run:
         Yielding lets the acks of finished tasks be sent even if the task functions block the loop.
         """
         try:
+            await self._capacity.prepare_to_start(len(messages))
             suspect = None
             if self._concurrency > 1:
                 suspect = await self._poison.select(messages, self._attempts_of)
             if suspect is not None:
                 await self._run_alone(suspect, messages)
-            while messages:
+            while messages and not self._capacity.is_recycled:
                 message = messages.popleft()
                 self._start(message, self._process_message(message))
                 await asyncio.sleep(0)
         finally:
-            unstarted = list(messages)  # there are some only if the worker has stopped
+            unstarted = list(messages)  # there are some only if the process is stopping
             messages.clear()
             await self._leases.release(*unstarted)
 
@@ -251,6 +262,8 @@ class Run:
         messages.append(suspect)  # the caller releases it if the worker stops now
         if self._capacity.jobs:
             await asyncio.wait(self._capacity.jobs, timeout=poison.DRAIN_S)
+        if self._capacity.is_recycled:
+            return
         messages.clear()
         await asyncio.wait(
             [self._start(suspect, self._process_message(suspect))], timeout=poison.ALONE_S
