@@ -135,13 +135,13 @@ for unknown in ("0" * 32, "../x", ""):
 wait(pathlib.Path("ticked").exists)
 """
 ASYNC_WORKER = """
-import asyncio, os
+import asyncio, os, threading
 import django
 
 django.setup()
 from asgiref.sync import sync_to_async
 from django.db import connection
-from dss.client import Worker, connect
+from dss.client import TaskFailed, Worker, connect
 
 worker = Worker(queue=os.environ["NAME"])
 
@@ -155,17 +155,28 @@ def query():
 async def query_async():
     await sync_to_async(query)()
 
+@worker.task("stuck", retries=0, timeout=0.1, result_ttl=60)
+async def stuck():
+    await sync_to_async(gate.wait)()
+
 async def main():
     async with connect() as worker.client:
         working = asyncio.create_task(worker.run())
         for _ in range(2):
             await query_async.result(await query_async.send())
+        try:
+            await stuck.result(await stuck.send(), wait=30)
+        except TaskFailed as failure:
+            failures.append(str(failure))
+        finally:
+            gate.set()
         worker.stop()
         await working
 
-used = []
+used, failures, gate = [], [], threading.Event()
 asyncio.run(main())
 assert used[0] is not used[1]
+assert "longer than its timeout" in failures[0]
 """
 
 
@@ -215,6 +226,6 @@ def test_site__enqueues_tasks_and_reads_their_results(project, package):
 
 
 @pytest.mark.slow
-def test_async_task_breaks_its_connection__the_next_task_gets_a_new_one(project):
+def test_async_tasks__get_new_connections_and_time_out_during_a_query(project):
     done = subprocess.run([sys.executable, "-c", ASYNC_WORKER], timeout=120, **project)
     assert done.returncode == 0

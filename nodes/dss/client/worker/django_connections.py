@@ -36,14 +36,18 @@ async def own_connections() -> AsyncIterator[None]:
     Django's ASGI handler does the same for each request. By default, all tasks would share one
     thread, and closing its connection would break the queries of the other tasks.
     """
-    from asgiref.sync import ThreadSensitiveContext, sync_to_async
+    from asgiref.sync import SyncToAsync, ThreadSensitiveContext
     from django.db import connections
 
-    async with ThreadSensitiveContext():  # type: ignore[no-untyped-call,unused-ignore]
+    async with ThreadSensitiveContext() as context:  # type: ignore[no-untyped-call,unused-ignore]
         try:
             yield
         finally:
-            await sync_to_async(connections.close_all)()
+            # The thread exists only if the task has used it. It may still run the query of a task
+            # that has timed out, so neither this code nor the context's exit may wait for it.
+            if executor := SyncToAsync.context_to_thread_executor.pop(context, None):
+                executor.submit(connections.close_all)
+                executor.shutdown(wait=False)
 
 
 def close_before_fork() -> None:
