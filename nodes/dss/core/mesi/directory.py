@@ -267,7 +267,7 @@ class Directory:
     def on_slots_acquired(self, event: SlotsAcquired) -> None:
         self.slots_acquired = True
         self._sequences.update(event.sequences)
-        self._outcomes.on_slots_acquired(event.sequences)
+        self._outcomes.on_slots_acquired(event.sequences, event.unix_ms)
 
     def on_link_up(self, event: LinkUp) -> None:
         """Handle a new link. If the peer has restarted, forget what its old process had cached."""

@@ -121,10 +121,12 @@ class SlotsAcquired(msgspec.Struct, frozen=True, gc=False):
     """The backing store has recorded this process as the owner of this node's hash slots.
 
     `sequences` maps each slot to the starting point for new version numbers, which is higher than
-    every version that a key in that slot has ever had.
+    every version that a key in that slot has ever had. `unix_ms` is the time at which the store's
+    response arrived, so no earlier owner has written the slots since then.
     """
 
     sequences: dict[int, int]
+    unix_ms: int = 0
 
 
 class Leave(msgspec.Struct, frozen=True, gc=False):
@@ -140,6 +142,8 @@ class SlotsTakenOver(msgspec.Struct, frozen=True, gc=False):
     home: str
     home_boot: str
     sequences: dict[int, int]
+    unix_ms: int = 0
+    """The time at which the backing store's response arrived."""
 
 
 class SlotTakeoverFailed(msgspec.Struct, frozen=True, gc=False):
@@ -173,6 +177,8 @@ class ProbeResult(msgspec.Struct, frozen=True, gc=False):
     sent_ms: int = 0
     own_sequence: int = 0
     """The probed hash slot's sequence number if this process owns the slot, and 0 otherwise."""
+    unix_ms: int = 0
+    """The time at which the backing store's response arrived."""
 
 
 class MemoryRead(msgspec.Struct, frozen=True, gc=False):

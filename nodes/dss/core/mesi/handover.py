@@ -270,10 +270,9 @@ class Handover:
             self._end_failover(peer, event.boot)
             self._agent.on_serving(peer, now_ms)
 
-    def start_failover(self, home: str, boot: str, sequences: dict[int, int], now_ms: int) -> None:
+    def start_failover(self, home: str, boot: str, acquired: SlotsAcquired, now_ms: int) -> None:
         """Start serving keys in place of node `home`, and announce that to all peers.
 
-        `sequences` maps each hash slot to serve to the number above which its new versions start.
         The caller guarantees that no node can still read a cached copy that `home` granted.
         """
         if self.stage is not Stage.SERVING:
@@ -282,7 +281,7 @@ class Handover:
             return  # the home has already sent Serving, so nothing would end this failover
         if home not in self.failover_homes:
             self.failover_homes[home] = FailoverHome(self._own)
-        self.failover_homes[home].begin(boot, SlotsAcquired(sequences))
+        self.failover_homes[home].begin(boot, acquired)
         self._agent.on_failover(home, boot, self._own.me, now_ms)
         self._trace.append(f"{now_ms}: failover home for {home}")
         self._broadcast(FailoverStarted(self._own.epoch, home, boot))

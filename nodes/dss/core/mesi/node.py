@@ -333,7 +333,8 @@ class CacheNode:
             self.takeovers.on_probe_result(event, now_ms)
             sequences = self.takeovers.on_final_probe(event, now_ms)
             if sequences is not None:
-                self.handover.start_failover(event.home, event.home_boot, sequences, now_ms)
+                acquired = SlotsAcquired(sequences, event.unix_ms)
+                self.handover.start_failover(event.home, event.home_boot, acquired, now_ms)
         else:
             assert kind is SlotsAcquired, event
             self.directory.on_slots_acquired(event)
@@ -354,7 +355,8 @@ class CacheNode:
                 # The store would accept its operations now, before the safety wait is over.
                 earlier.suspend()
         elif event.sequences:
-            self.handover.start_failover(home, boot, event.sequences, now_ms)
+            acquired = SlotsAcquired(event.sequences, event.unix_ms)
+            self.handover.start_failover(home, boot, acquired, now_ms)
 
     def _collect(self, effects: list[Effect], now_ms: int) -> None:
         """Append all pending effects (I/O requests) to `effects`.

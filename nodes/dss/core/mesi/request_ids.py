@@ -34,7 +34,7 @@ from __future__ import annotations
 
 import base64
 from collections import OrderedDict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 import msgspec
@@ -122,11 +122,16 @@ class OutcomeTable:
         counters need this, because new writes soon push those outcomes out of the log.
         """
 
-    def on_slots_acquired(self, sequences: Mapping[int, int]) -> None:
-        """Start a period of ownership. A new sequence is at least the Unix time in microseconds."""
+    def on_slots_acquired(self, slots: Iterable[int], unix_ms: int) -> None:
+        """Start a period of ownership. No earlier owner has written the slots after `unix_ms`.
+
+        The time in a slot's sequence number cannot replace `unix_ms`. It is the time at which the
+        acquisition was sent, and the earlier owner keeps writing until the store has applied it.
+        """
         self._inherited_ms.clear()
-        for slot, sequence in sequences.items():
-            acquired_ms = self._acquired_ms[slot] = sequence // 1_000 + limits.CACHE_ID_MARGIN_MS
+        acquired_ms = unix_ms + limits.CACHE_ID_MARGIN_MS
+        for slot in slots:
+            self._acquired_ms[slot] = acquired_ms
             self._newest_ms[slot] = max(acquired_ms, self._newest_ms.get(slot, 0))
 
     def inherit(self, key: str, slot: int, log: WriteLog) -> None:

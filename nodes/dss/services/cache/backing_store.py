@@ -36,6 +36,7 @@ from dss.core.mesi.effects import (
 )
 from dss.core.mesi.messages import Record
 from dss.core.ring.ring import SLOTS, Ring
+from dss.memory.batching import unix_ms
 from dss.memory.ports import (
     Memory,
     MemoryUnavailable,
@@ -159,7 +160,7 @@ class BackingStoreDriver:
                 await asyncio.sleep(RETRY_DELAY_S)
                 continue
             self.problem = ""
-            self._emit(SlotsAcquired(sequences))
+            self._emit(SlotsAcquired(sequences, unix_ms()))
             for warning in self._memory.warnings():
                 log.warning("%s", warning)
             return
@@ -217,7 +218,7 @@ class BackingStoreDriver:
                 log.info(
                     "took over for %s: this node now serves %d of its slots", home, len(acquired)
                 )
-                self._emit(SlotsTakenOver(home, boot, acquired))
+                self._emit(SlotsTakenOver(home, boot, acquired, unix_ms()))
 
         slots, previous_owner = self._slots_of(home), _owner_name(home, boot)
         takeover = self._memory.acquire_slots(self._owner, self._epoch, slots, previous_owner)
@@ -262,7 +263,9 @@ class BackingStoreDriver:
             owner = future.result()
             sequence = owner.sequence if owner.name == _owner_name(home, boot) else 0
             own_sequence = owner.sequence if owner.name == self._owner else 0
-            self._emit(ProbeResult(home, boot, slots[0], sequence, effect.sent_ms, own_sequence))
+            self._emit(
+                ProbeResult(home, boot, slots[0], sequence, effect.sent_ms, own_sequence, unix_ms())
+            )
 
         self._memory.slot_owner(slots[0]).add_done_callback(done)
 

@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import time
 import uuid
 
 import pytest
 from cache_client import run_with_cache_clients
+from cache_cluster import cluster
 from stream_node import run_with_fake_node
+from waiting import run
 
 from dss.base import limits
 from dss.client import Cache, Conflict, Indeterminate, Invalid
 from dss.client.cache import request_ids
+from dss.core.mesi.messages import INCR
 
 
 @pytest.fixture(autouse=True)
@@ -128,6 +132,27 @@ def test_write_log__is_not_visible_to_clients(tmp_path):
 
     assert uuid.UUID(request_ids.new_request_id()).version == 7
     run_with_cache_clients(tmp_path, scenario)
+
+
+@pytest.mark.parametrize("is_graceful", [True, False])
+def test_failover__the_successor_refuses_an_id_that_it_cannot_check(
+    tmp_path, monkeypatch, is_graceful
+):
+    monkeypatch.setattr(limits, "CACHE_ID_MARGIN_MS", 0)
+
+    async def main():
+        async with cluster(tmp_path) as nodes:
+            key, service = nodes.key_at("cache-2"), nodes.nodes["cache-1"].service
+            request_id = (time.time_ns() // 1_000_000, 7)
+            if is_graceful:
+                await nodes.nodes["cache-2"].service.hand_over()
+            await nodes.stop("cache-2")
+            while (await service.read(key)).status != 404:  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
+            result = await service.write(key, INCR, delta=1, request_id=request_id)
+            assert result.code == "request_id_expired"
+
+    run(main())
 
 
 def test_older_node__gets_no_id_and_no_retry():

@@ -247,7 +247,7 @@ class SimNode:
         numbers = tables.acquire_slots(self.world.memory.database, self.boot, 1, slots, now * 1_000)
         assert numbers is not None
         self.ledger.on_acquired(self.boot, 1, numbers)
-        self.feed(fx.SlotsAcquired(numbers))
+        self.feed(fx.SlotsAcquired(numbers, now))
 
     def connect(self, other: SimNode) -> None:
         both = self.supports_failover and other.supports_failover
@@ -410,8 +410,9 @@ class SimNode:
                 number = row[1] if row and row[0] == effect.home_boot else 0
                 own_sequence = row[1] if row and row[0] == self.boot else 0
                 event = fx.ProbeResult(
-                    effect.home, effect.home_boot, slot, number, effect.sent_ms, own_sequence
-                )
+                    effect.home, effect.home_boot, slot, number, effect.sent_ms, own_sequence,
+                    world.now,
+                )  # fmt: skip
             if world.random.random() >= world.memory_faults:
                 wait = world.random.randint(0, 5)
                 world.after(wait, lambda: self.feed(event) if self.boots == boots else None)
@@ -436,7 +437,7 @@ class SimNode:
             numbers = world.memory.take_over_slots(owner, effect, sent_at, world)
             if not late and self.boots == boots and self.core is not None:
                 ledger.on_acquired(owner, 1, numbers, is_failover=True)
-                self.feed(fx.SlotsTakenOver(effect.home, effect.home_boot, numbers))
+                self.feed(fx.SlotsTakenOver(effect.home, effect.home_boot, numbers, world.now))
 
         def timed_out() -> None:
             if self.boots == boots:

@@ -19,6 +19,7 @@ from dss.core.mesi import directory
 from dss.core.mesi import effects as fx
 from dss.core.mesi.messages import ANY_VERSION, DELETE, INCR, PUT
 from dss.core.mesi.request_ids import OutcomeTable, WriteLog, split_log, with_log
+from dss.memory import tables
 
 BATCH = 4
 COUNTER, FLAG = "n", "a"
@@ -132,6 +133,18 @@ def test_faults__each_request_is_applied_once_or_reported_unknown(monkeypatch, f
 @pytest.mark.slow
 def test_failovers__retries_are_resolved_by_the_next_home():
     assert any(simulate_retries(seed)["resolved by another home"] for seed in range(30))
+
+
+@pytest.mark.slow
+def test_acquisition_reaches_the_store_late__no_request_is_applied_twice(monkeypatch):
+    """The previous owner keeps executing requests after the time that the acquisition carries."""
+    acquire = tables.acquire_slots
+
+    def acquire_late(database, owner, epoch, slots, sent_us, *predecessor):
+        return acquire(database, owner, epoch, slots, sent_us - 10_000_000, *predecessor)
+
+    monkeypatch.setattr(tables, "acquire_slots", acquire_late)
+    assert sum(map(simulate_retries, range(BATCH)), Counter())["resolved by a retry"]
 
 
 @pytest.mark.slow
