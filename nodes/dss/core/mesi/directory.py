@@ -550,7 +550,7 @@ class Directory:
         horizon_ms = table.horizon_ms(
             key, slot, None if is_tagged else txn.log, inherited=inherited
         )
-        found = [table.find(key, request, txn.log) for request in message.request_ids]
+        found = table.find(key, message.request_ids, txn.log)
         if not any(found) and min(message.request_ids)[0] > horizon_ms:
             return False
         version, total = (found[0] if len(found) == 1 else None) or (UNKNOWN, 0)

@@ -88,7 +88,7 @@ def with_log(content_type: str, log: WriteLog | None) -> str:
 
 def split_log(stored_type: str) -> tuple[str, WriteLog | None]:
     """Split the output of `with_log`. Any other content type is returned unchanged."""
-    plain, found, rest = stored_type.partition(WRITE_LOG)
+    plain, found, rest = stored_type.rpartition(WRITE_LOG)
     if not found:
         return stored_type, None
     text, mark, tags = rest.partition(TAGS)
@@ -142,12 +142,15 @@ class OutcomeTable:
             self._inherited_ms[key] = log.horizon_ms
             self.record(key, slot, log.outcomes)
 
-    def find(self, key: str, request: RequestId, log: WriteLog | None) -> Outcome | None:
-        """Return the recorded outcome of a request, or None if there is none."""
-        outcome = self._outcomes.get((key, request))
-        if outcome is None and log is not None and request[0] <= self._dropped_ms:
-            return dict(log.outcomes).get(request)
-        return outcome
+    def find(
+        self, key: str, requests: Iterable[RequestId], log: WriteLog | None
+    ) -> list[Outcome | None]:
+        """Return the recorded outcome of each request, or None for a request that has none.
+
+        The log is searched whatever the horizons say, because they depend on the nodes' clocks.
+        """
+        logged = {} if log is None else dict(log.outcomes)
+        return [self._outcomes.get((key, request)) or logged.get(request) for request in requests]
 
     def horizon_ms(self, key: str, slot: int, log: WriteLog | None, *, inherited: bool) -> int:
         """Return the time after which `find` knows every executed id of this key.

@@ -152,7 +152,7 @@ def test_acquisition_reaches_the_store_late__no_request_is_applied_twice(monkeyp
     ("owner", "name", "bug"),
     [
         (OutcomeTable, "horizon_ms", lambda *_, **__: 0),
-        (OutcomeTable, "inherit", lambda *_: None),
+        (OutcomeTable, "find", lambda *_: [None]),
         (directory.Directory, "_remember", lambda *_: None),
     ],
 )
@@ -162,7 +162,27 @@ def test_planted_bug__is_found(monkeypatch, owner, name, bug):
         list(map(simulate_retries, range(100)))
 
 
-@pytest.mark.parametrize("content_type", ["", "text/plain", "text/plain; dss-tags=gaF0AQ=="])
+def test_previous_home_had_a_fast_clock__its_logged_requests_are_still_found():
+    table, request = OutcomeTable(), (60_001, 7)
+    table.on_slots_acquired([0], 1_000)
+    log = WriteLog(60_000).extended([(request, (5, 1))])
+    table.inherit(COUNTER, 0, log)
+    assert table.find(COUNTER, [request, (60_001, 8)], log) == [(5, 1), None]
+
+
+def test_busy_counter__the_previous_homes_outcomes_outlive_the_log():
+    table, request = OutcomeTable(), (900, 7)
+    table.on_slots_acquired([0], 1_000)
+    log = WriteLog(500).extended([(request, (5, 1))])
+    table.inherit(COUNTER, 0, log)
+    log = log.extended([((1_100, n), (6 + n, 2 + n)) for n in range(limits.CACHE_WRITE_LOG_MAX)])
+    assert table.find(COUNTER, [request], log) == [(5, 1)]
+    assert table.horizon_ms(COUNTER, 0, log, inherited=True) == 500
+
+
+@pytest.mark.parametrize(
+    "content_type", ["", "text/plain", "text/plain; dss-tags=gaF0AQ==", "a/b; dss-writes=x"]
+)
 def test_write_log__is_separated_from_the_content_type(content_type):
     log = WriteLog(5).extended([((6, 2**64 - 1), (7, -8))])
     assert split_log(with_log(content_type, log)) == (content_type, log)
