@@ -75,7 +75,10 @@ async def wait(service: CacheService, versions: Mapping[str, int], wait_ms: int)
 
 async def _check_or_watch(service: CacheService, key: str, version: int) -> bool:
     """Return True if the key has a value with another version. Otherwise wait for a write."""
-    stored = service.read_local(key) or await service.read(key)
+    stored = service.read_local(key)
+    if stored is None:
+        async with service.waits.read_permit():
+            stored = await service.read(key)
     visible = await tags.verify(service, stored)
     if visible.status == 200 and visible.version != version:
         return True

@@ -10,7 +10,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Mapping
+from collections import deque
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import asynccontextmanager
 from typing import Final
 
 from dss.base import limits
@@ -23,6 +25,10 @@ POLL_STEP_S: Final = 0.02
 POLL_MAX_S: Final = 0.5
 """A watch that ends early is repeated after a growing delay, up to this long. That happens while
 the key's home is unavailable, or if the home runs an older release.
+"""
+READS_MAX: Final = 64
+"""The most reads of waited keys in flight. Thousands of watches can start or end together, and
+other requests would otherwise queue for seconds behind their reads.
 """
 
 Check = Callable[[str, int], Awaitable[bool]]
@@ -50,6 +56,8 @@ class KeyWaits:
         """The total number of keys in all pending requests."""
         self._requests: dict[_Target, dict[_Request, None]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
+        self._reads = 0
+        self._queued_reads: deque[asyncio.Future[None]] = deque()
         self._closed = False
 
     async def wait(self, versions: Mapping[str, int], wait_ms: int, check: Check) -> list[str]:
@@ -75,6 +83,25 @@ class KeyWaits:
             for requests in joined:
                 del requests[request]
         return request.ready
+
+    @asynccontextmanager
+    async def read_permit(self) -> AsyncIterator[None]:
+        """Hold one of READS_MAX permits. Only `close` may cancel the caller.
+
+        An asyncio.Semaphore would need quadratic time to cancel thousands of waiters.
+        """
+        if self._reads < READS_MAX:
+            self._reads += 1
+        else:
+            self._queued_reads.append(permit := asyncio.get_running_loop().create_future())
+            await permit
+        try:
+            yield
+        finally:
+            if self._queued_reads and not self._closed:
+                self._queued_reads.popleft().set_result(None)
+            else:
+                self._reads -= 1
 
     async def close(self) -> None:
         """Respond to all pending requests and reject new ones, so that clients use another node."""

@@ -17,6 +17,7 @@ from dss.base import limits
 from dss.base.errors import Invalid
 from dss.client import Closed, connect
 from dss.client.cache import waits
+from dss.services.cache import waits as node_waits
 
 
 @asynccontextmanager
@@ -94,6 +95,28 @@ def test_many_keys__each_is_reported_and_the_rest_are_not_read_again(tmp_path, m
                 assert list(await waiting) == [key]
                 waiting = asyncio.create_task(one.cache.wait_for_any(list(keys)))
             assert misses(nodes) < 150  # reading the rest in each round would add 250
+            waiting.cancel()
+
+    run(main())
+
+
+def test_many_keys__the_node_reads_only_a_few_at_a_time(tmp_path, monkeypatch):
+    monkeypatch.setattr(node_waits, "READS_MAX", 3)
+
+    async def main():
+        async with connected(tmp_path) as (nodes, one, _):
+            service, reads, in_flight = nodes.nodes["cache-1"].service, [], []
+            read = service.read
+
+            def counting_read(key):
+                reads.append(read(key))
+                in_flight.append(sum(not each.done() for each in reads))
+                return reads[-1]
+
+            service.read = counting_read
+            waiting = asyncio.create_task(one.cache.wait_for_any(map(str, range(30))))
+            await until(lambda: watches(nodes) == 30)
+            assert max(in_flight) == 3
             waiting.cancel()
 
     run(main())
