@@ -85,7 +85,7 @@ def convert(value: Any, kind: Any) -> Any:
 def check_type(kind: Any) -> None:
     """Raise TypeError unless JSON can be decoded to this type."""
     if pydantic_models.mentions_model(kind):
-        pydantic_models.adapter_of(kind)
+        pydantic_models.validator_of(kind)
     else:
         msgspec.json.schema(kind, schema_hook=_model_schema)
 

@@ -7,9 +7,10 @@ module only looks it up in `sys.modules`.
 from __future__ import annotations
 
 import sys
-from collections.abc import Hashable, Iterable, Mapping
+from collections.abc import Hashable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from functools import lru_cache
-from typing import Any, Final, get_args
+from typing import Any, Final, NamedTuple, get_args
 
 import msgspec
 
@@ -18,6 +19,13 @@ _BY_NAME_VERSION: Final = (2, 11)
 releases, models are stored under their aliases.
 """
 _SECRET_TYPES: Final = ("Secret", "SecretStr", "SecretBytes")
+
+
+class _Validator(NamedTuple):
+    """pydantic's TypeAdapter for a type, and the options with which it reads what `dump` wrote."""
+
+    adapter: Any
+    options: dict[str, bool]
 
 
 def is_model(kind: Any) -> bool:
@@ -55,9 +63,21 @@ def has_secret(value: Any) -> bool:
 
 def validate(data: bytes, annotation: Any) -> Any:
     """Decode JSON text with pydantic, or raise msgspec.ValidationError."""
-    options = {"by_name": True} if _validates_by_name() else {}
+    adapter, options = validator_of(annotation)
+    with _msgspec_errors():
+        return adapter.validate_json(data, **options)
+
+
+def validate_plain(value: str | bytes, annotation: Any) -> Any:
+    """Check a value that is not JSON against a type such as `Model | str`, like `validate`."""
+    with _msgspec_errors():
+        return validator_of(annotation).adapter.validate_python(value, strict=True)
+
+
+@contextmanager
+def _msgspec_errors() -> Iterator[None]:
     try:
-        return adapter_of(annotation).validate_json(data, **options)
+        yield
     except sys.modules["pydantic"].ValidationError as error:
         # pydantic's own message quotes the input, which must not reach a log.
         first = error.errors()[0]
@@ -65,23 +85,42 @@ def validate(data: bytes, annotation: Any) -> Any:
         raise msgspec.ValidationError(f"{first['msg']} - at `{place}`") from None
 
 
-def adapter_of(annotation: Any) -> Any:
-    """Return pydantic's TypeAdapter for a type. Raise TypeError if pydantic does not support it."""
+def validator_of(annotation: Any) -> _Validator:
+    """Return the validator for a type. Raise TypeError if pydantic does not support it."""
     key: Hashable = annotation
     try:
         hash(key)
     except TypeError:  # `Annotated` can hold any object
-        return _adapter.__wrapped__(key)
-    return _adapter(key)
+        return _validator.__wrapped__(key)
+    return _validator(key)
 
 
 @lru_cache(maxsize=1_024)
-def _adapter(annotation: Any) -> Any:
+def _validator(annotation: Any) -> _Validator:
     pydantic = sys.modules["pydantic"]
     try:
-        return pydantic.TypeAdapter(annotation)
+        adapter = pydantic.TypeAdapter(annotation)
     except pydantic.PydanticUserError as error:
         raise TypeError(error.message) from None
+    if not _validates_by_name():
+        return _Validator(adapter, {})
+    # pydantic tries aliases first, so a field could otherwise get another field's value.
+    by_alias = not _has_ambiguous_alias(annotation, set())
+    return _Validator(adapter, {"by_name": True, "by_alias": by_alias})
+
+
+def _has_ambiguous_alias(annotation: Any, seen: set[type]) -> bool:
+    """Return True if the type contains a model in which an alias is another field's name."""
+    parts = get_args(annotation)
+    if is_model(annotation) and annotation not in seen:
+        seen.add(annotation)
+        fields = annotation.model_fields
+        for name, field in fields.items():
+            aliases = getattr(field.validation_alias, "choices", [field.validation_alias])
+            if any(isinstance(each, str) and each != name and each in fields for each in aliases):
+                return True
+        parts = tuple(field.annotation for field in fields.values())
+    return any(_has_ambiguous_alias(part, seen) for part in parts)
 
 
 def _validates_by_name() -> bool:

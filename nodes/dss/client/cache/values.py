@@ -13,7 +13,7 @@ from dss.base.errors import Invalid
 from dss.base.limits import CACHE_TTL_MS_MAX, CACHE_TTL_MS_MIN, NAME_BYTES_MAX
 from dss.client.checks import Duration, seconds_of
 from dss.client.json_text import from_json, json_text
-from dss.client.pydantic_models import mentions_model
+from dss.client.pydantic_models import mentions_model, validate_plain
 from dss.client.transport.http_codecs import BYTES_TYPE, TEXT_TYPE
 
 _JSON: Final = "application/json"
@@ -76,7 +76,7 @@ def value_of(data: bytes, content_type: str, type: Any = None) -> Any:
         if kind == _JSON:
             return from_json(data, type)
         if mentions_model(type):
-            raise TypeMismatch(f"its content type is {kind}, not JSON")
+            return validate_plain(plain, type)
         # Not strict: a counter that `incr` created is text, and may be read as an int.
         return msgspec.convert(plain, type, strict=isinstance(plain, bytes))
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:

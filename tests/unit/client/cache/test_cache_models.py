@@ -38,6 +38,16 @@ class Login(BaseModel):
     passwords: list[SecretStr]
 
 
+class Row(BaseModel):
+    id: int = Field(alias="pk")
+    old_id: int = Field(alias="id")
+
+
+class Table(BaseModel):
+    rows: list[Row]
+    parent: Table | None = None
+
+
 @dataclass
 class Cart:
     items: list[Item]
@@ -54,11 +64,19 @@ ITEM = Item(**{"in": 7}, price=Decimal("1.10"), since=datetime(2026, 1, 1, tzinf
         (Reading(level=1), Item | Reading),
         (Cart([ITEM]), Cart),
         (RootModel[str]("text"), RootModel[str]),
+        ("sold out", Item | str),
+        (Table(rows=[Row(pk=1, id=2)]), Table | None),
     ],
 )
 def test_model__is_read_back_equal(value, kind):
     assert value_of(*stored(value), kind) == value
     assert convert(value_of(*stored(value)), kind) == value
+
+
+def test_value_from_another_producer__may_use_aliases():
+    plain = value_of(*stored(ITEM))
+    plain["in"] = plain.pop("item_id")
+    assert convert(plain, Item) == ITEM
 
 
 @pytest.mark.parametrize("kind", [Item, Cart, Item | Reading])
