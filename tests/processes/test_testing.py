@@ -75,6 +75,8 @@ def test_run_until_empty__includes_follow_up_tasks_and_retries(client):
 def test_run_until_empty__reports_failed_and_remaining_tasks(client):
     worker = sync.Worker(client)
     divide = worker.task("divide", retries=0)(lambda number: 1 / number)
+    with pytest.raises(sync.Invalid, match="takes a DSS Worker, not Task"):
+        run_until_empty(divide)
     divide.send(0)
     with pytest.raises(AssertionError, match=r"1 task.*ZeroDivisionError"):
         run_until_empty(worker)
@@ -163,6 +165,35 @@ def test_autouse__serves_an_application_that_connects_on_import(tmp_path, option
     files = {"pytest.ini": ini, "conftest.py": APPLICATION, "test_it.py": ISOLATED}
     assert_passes(start_pytest(tmp_path, files, "-Wignore::ResourceWarning", *options), 8)
     assert not list(tmp_path.glob("dss-test-*"))
+
+
+WIDER_FIXTURE = """
+import pytest
+from dss.client.sync import NotFound, connect
+
+def test_first(dss_client):
+    dss_client.queue("own").create()
+    dss_client.queue("shared").create(max_deliveries=2)
+
+@pytest.fixture(scope="module")
+def shared(dss_session_cluster):
+    with connect() as client:
+        client.queue("shared").create(max_deliveries=7)
+        yield client.queue("shared")
+
+@pytest.mark.parametrize("number", range(2))
+def test_later(shared, dss_client, number):
+    shared.send(number)
+    assert (shared.stats()["ready"], shared.settings()["max_deliveries"]) == (1, 7)
+    shared.create(max_deliveries=3)
+    with pytest.raises(NotFound):
+        dss_client.queue("own").stats()
+"""
+
+
+@pytest.mark.slow
+def test_wider_fixture_starts_after_the_first_test__its_queues_are_kept(tmp_path):
+    assert_passes(start_pytest(tmp_path, {"test_it.py": WIDER_FIXTURE}), 3)
 
 
 HANGS = """

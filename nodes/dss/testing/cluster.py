@@ -10,7 +10,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, contextmanager
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 from typing import Any, Final
@@ -92,6 +92,19 @@ class Cluster:
         while page["next"] is not None:
             body = {"prefix": "", "after": page["next"]}
             page = self._request(_CACHE, "POST", "/v1/cache:delete-prefix", body)
+
+    @contextmanager
+    def _for_test(self) -> Iterator[None]:
+        """Reset the cluster for one test, and afterwards undo the test's changes to the queues.
+
+        The queues that exist between tests were thus created by imports or by fixtures with a wider
+        scope. Each test gets those queues, whichever tests have run before it.
+        """
+        self._initial_queues = None
+        self.reset()
+        yield
+        if self.endpoints:  # the test may have stopped the cluster
+            self._reset_queues()
 
     def _reset_queues(self) -> None:
         names = [queue["name"] for queue in self._items(_QUEUE, "/v1/queues")]

@@ -15,7 +15,8 @@ if TYPE_CHECKING:
     from dss.testing.cluster import Cluster
 
 _AUTOUSE: Final = "dss_autouse"
-_CLUSTER: Final = pytest.StashKey["Cluster"]()
+_clusters: Final[dict[pytest.Config, Cluster]] = {}
+"""The running clusters. `Config.stash` would break every project that still uses pytest 6."""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -42,14 +43,14 @@ def pytest_configure(config: pytest.Config) -> None:
 
 def _cluster_of(config: pytest.Config) -> Cluster:
     """Return this process's cluster, and start it at the first call. Each xdist worker has one."""
-    if _CLUSTER not in config.stash:
+    if config not in _clusters:
         from dss.testing.cluster import Cluster
 
         cluster = Cluster()
         cluster.start()
-        config.add_cleanup(cluster.stop)
-        config.stash[_CLUSTER] = cluster
-    return config.stash[_CLUSTER]
+        _clusters[config] = cluster
+        config.add_cleanup(lambda: _clusters.pop(config).stop())
+    return _clusters[config]
 
 
 class _Autouse:
@@ -67,10 +68,10 @@ def dss_session_cluster(pytestconfig: pytest.Config) -> Cluster:
 
 
 @pytest.fixture
-def dss_cluster(dss_session_cluster: Cluster) -> Cluster:
+def dss_cluster(dss_session_cluster: Cluster) -> Iterator[Cluster]:
     """An empty DSS cluster, which `connect()` finds through DSS_ENDPOINTS."""
-    dss_session_cluster.reset()
-    return dss_session_cluster
+    with dss_session_cluster._for_test():
+        yield dss_session_cluster
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ from contextlib import suppress
 from threading import Event
 from typing import Any, Final, overload
 
-from dss.base.errors import NotFound
+from dss.base.errors import Invalid, NotFound
 from dss.client import Client, Worker, sync
 from dss.client.checks import Duration, check_seconds
 from dss.client.clock import clock_s
@@ -50,6 +50,11 @@ def run_until_empty(
         resize.send("a.png")
         run_until_empty(worker)
     """
+    if not isinstance(worker, Worker | sync.Worker):
+        raise Invalid(
+            f"run_until_empty takes a DSS Worker, not {type(worker).__name__}: for Celery or "
+            "Dramatiq, use that library's own test worker"
+        )
     monitor = _Monitor(worker.queues, check_seconds("timeout", timeout) / 1_000, delayed, check)
     if isinstance(worker, Worker):
         return _run(worker, monitor)
