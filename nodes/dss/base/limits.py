@@ -552,6 +552,10 @@ CACHE_WATCH_MS: Final = 10_000
 """A node renews its watch on a key this often. That bounds how long a watch outlives its clients,
 and the delay if a notification is lost.
 """
+CACHE_WAIT_READS_MAX: Final = 64
+"""The most reads of waited keys in flight. Thousands of watches can start or end together, and
+other requests would otherwise queue for seconds behind their reads.
+"""
 CACHE_OUTCOMES_MAX: Final = 65_536
 """How many outcomes of `incr` and `add` a cache node remembers, to deduplicate retries. Each takes
 about 400 bytes. A retry whose outcome was dropped gets an error, and is not executed again.

@@ -26,10 +26,6 @@ POLL_MAX_S: Final = 0.5
 """A watch that ends early is repeated after a growing delay, up to this long. That happens while
 the key's home is unavailable, or if the home runs an older release.
 """
-READS_MAX: Final = 64
-"""The most reads of waited keys in flight. Thousands of watches can start or end together, and
-other requests would otherwise queue for seconds behind their reads.
-"""
 
 Check = Callable[[str, int], Awaitable[bool]]
 """`check(key, version)` returns True if the key has a value with another version. Otherwise it
@@ -86,11 +82,11 @@ class KeyWaits:
 
     @asynccontextmanager
     async def read_permit(self) -> AsyncIterator[None]:
-        """Hold one of READS_MAX permits. Only `close` may cancel the caller.
+        """Hold one of CACHE_WAIT_READS_MAX permits. Only `close` may cancel the caller.
 
         An asyncio.Semaphore would need quadratic time to cancel thousands of waiters.
         """
-        if self._reads < READS_MAX:
+        if self._reads < limits.CACHE_WAIT_READS_MAX:
             self._reads += 1
         else:
             self._queued_reads.append(permit := asyncio.get_running_loop().create_future())

@@ -17,7 +17,6 @@ from dss.base import limits
 from dss.base.errors import Invalid
 from dss.client import Closed, connect
 from dss.client.cache import waits
-from dss.services.cache import waits as node_waits
 
 
 @asynccontextmanager
@@ -101,7 +100,7 @@ def test_many_keys__each_is_reported_and_the_rest_are_not_read_again(tmp_path, m
 
 
 def test_many_keys__the_node_reads_only_a_few_at_a_time(tmp_path, monkeypatch):
-    monkeypatch.setattr(node_waits, "READS_MAX", 3)
+    monkeypatch.setattr(limits, "CACHE_WAIT_READS_MAX", 3)
 
     async def main():
         async with connected(tmp_path) as (nodes, one, _):
