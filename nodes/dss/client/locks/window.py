@@ -195,8 +195,11 @@ class Window:
         while self._releases or self._others:
             used = 0 if self._closed else self.newest - self.floor
             oldest = next(iter(self._waits), self.newest)
+            # The last number is reserved for the command that holds up the window. That may be a
+            # calling thread's wait, which `add_wait` has yet to register.
+            used_max = SEQUENCE_WINDOW if oldest == self.floor + 1 else SEQUENCE_WINDOW - 1
             if (
-                COMMANDS_MAX <= used < SEQUENCE_WINDOW
+                COMMANDS_MAX <= used < used_max
                 and oldest < self._latest
                 and self.newest - oldest >= RENUMBER_AT
             ):

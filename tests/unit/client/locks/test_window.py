@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import deque
+from functools import partial
 
 import pytest
 
@@ -216,5 +217,32 @@ def test_freed_slot__goes_to_the_first_waiter(monkeypatch: pytest.MonkeyPatch) -
         assert not await slots.wait_for_slots(1, 0.01)  # times out, so the caller polls instead
         slots.leave(1)
         assert slots.take(1)
+
+    asyncio.run(scenario())
+
+
+def test_waits_of_calling_threads_are_registered_late__the_window_still_advances() -> None:
+    async def scenario() -> None:
+        def renumber(seq: int) -> None:
+            server.send(window.follow(None))
+            server.waiting.add(window.newest)
+            server.inbox.append(seq)  # superseded
+
+        server = Server()
+        window = server.window
+        direct = [window.follow(None) for _ in range(8)]
+        for _ in range(slots_module.MOVABLE_WAITS):
+            await server.acquire()
+        while seq := window.take(False, None):
+            window.done(seq)
+        release = asyncio.create_task(server.short(is_release=True))
+        await asyncio.sleep(0)
+        for seq in reversed(direct):
+            server.respond(SEQUENCE_WINDOW)
+            window.add_wait(seq, partial(renumber, seq))
+        while server.inbox:
+            server.respond(1)
+        assert not window.has_queue
+        await release
 
     asyncio.run(scenario())
