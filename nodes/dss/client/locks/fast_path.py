@@ -5,20 +5,24 @@ does not succeed, the general path (manager.py) *takes over*, and handles the ou
 any other attempt. Each command has a sequence number, so a retry is deduplicated. Both paths keep
 the same records, so either can release a lock that the other has acquired.
 
-The blocking client runs the fast path in the calling thread (`attempt_directly`), which adds two
+The blocking client runs the fast path in the calling thread (`attempt_directly`), which adds these
 rules:
 
-* That thread writes only its own owner's entries, with single dict operations. The structures that
-  owners share have a mutex.
+* That thread changes shared records with a single dict operation, or under a mutex. This includes
+  its own owner's records, because the I/O thread may still be undoing an interrupted call.
 * An exception from a signal handler may interrupt that thread at any function call. Each step is
   therefore idempotent, or is recorded before the next call, so that `abandon` can undo or complete
   the steps.
+* A critical section contains no call and no loop, so that Python runs no signal handler inside it.
+  A handler that uses the client could wait for the I/O thread, which would wait for the mutex.
+* The mutexes are `_thread.RLock`s, which gevent does not patch, and which know their thread.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from dss.base.errors import DssError
@@ -53,6 +57,8 @@ class _FastCommand:
     _key: tuple[str, str]
     """The lock's entry in `Owners.taken`."""
     _is_taken_over = False
+    _is_registered = False
+    """True while this command counts as a use in `Session.uses`."""
 
     def __init__(self, locks: Locks) -> None:
         self._locks = locks
@@ -82,10 +88,31 @@ class _FastCommand:
             self._locks.affinity.post(window.serve)
 
     def _unregister(self) -> None:
-        """Finish the command, and record that its owner has no lock in the session."""
+        """Finish the command, and record that its owner no longer holds or awaits the lock."""
         self._settle()
-        self._locks.owners.taken.pop(self._key, None)
-        self._locks.remove_only_use(self.session, self.owner)
+        locks, uses, owner = self._locks, self.session.uses, self.owner
+        with locks.mutex:
+            if self._is_registered:
+                self._is_registered = False
+                if self._key in locks.owners.taken:
+                    del locks.owners.taken[self._key]
+                if uses[owner] > 1:
+                    uses[owner] -= 1
+                else:
+                    del uses[owner]
+        locks.end_unused_soon(self.session)
+
+    def _release_mutexes(self) -> None:
+        """Release any mutex that an exception has left locked by this thread.
+
+        Python 3.14 can run a signal handler after `with` has taken a mutex, but before the block
+        has begun. The I/O thread would wait for that mutex forever, and send no more keepalives.
+        """
+        with suppress(RuntimeError):
+            self._locks.mutex.release()
+        if self._is_registered:
+            with suppress(RuntimeError):
+                self.session._window.mutex.release()
 
 
 class FastAcquire(_FastCommand):
@@ -110,8 +137,6 @@ class FastAcquire(_FastCommand):
             return False
         owner = locks.owners.name_of(caller)
         key = owner, request.names[0]
-        if owner in session.uses or key in locks.owners.taken:
-            return False
         args = {**request.args, "owner": owner, "session": session.id, "ack": session._window.floor}
         if request.wait_s > waits.WAIT_MS_MAX / 1_000:
             args["wait_ms"] = waits.WAIT_MS_MAX
@@ -120,9 +145,12 @@ class FastAcquire(_FastCommand):
         self.started_s = now_s()
         self.request, self._caller, self._holds = request, caller, holds
         self.session, self.owner, self._key, self.args = session, owner, key, args
-        self.is_pending = True
-        session.uses[owner] = 1
-        locks.owners.taken[key] = None
+        with locks.mutex:
+            if owner in session.uses or key in locks.owners.taken:
+                return False
+            self.is_pending = self._is_registered = True
+            session.uses[owner] = 1
+            locks.owners.taken[key] = None
         return True
 
     async def attempt(self, request: LockRequest, caller: object, holds: Holds) -> Held | None:
@@ -195,6 +223,7 @@ class FastAcquire(_FastCommand):
 
         Returns True if the I/O thread must continue with `undo`.
         """
+        self._release_mutexes()
         if self.is_pending and (self._is_unsent or "seq" not in self.args):
             self._roll_back()
         return self.is_pending and not self._is_taken_over
@@ -236,7 +265,7 @@ class FastRelease(_FastCommand):
             "name": name, "token": held.token, "owner": owner, "session": session.id,
             "ack": session._window.floor,
         }  # fmt: skip
-        self.is_started = True
+        self.is_started = self._is_registered = True
         session.holders.pop((name, held.token), None)
         held.give_back()
         return True
@@ -276,6 +305,7 @@ class FastRelease(_FastCommand):
 
         Returns True if the I/O thread must finish the release.
         """
+        self._release_mutexes()
         if self._complete() or self._is_taken_over:
             return False
         if self.is_started and self.outcome is None and "seq" in self.args:

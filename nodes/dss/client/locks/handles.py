@@ -114,7 +114,9 @@ class LockHandle(AsyncOnly):
     async def _acquire(self, doer: object, fast: FastAcquire | None) -> Held:
         """Acquire the lock on the general path. `fast` is the attempt that has failed, if any."""
         if fast is None:
-            owner = self._given_owner or self._locks.owners.pick(doer, self._request, self._owner)
+            owners = self._locks.owners
+            with self._locks.mutex:
+                owner = self._given_owner or owners.pick(doer, self._request, self._owner)
             self._owner = ""
         else:
             owner = fast.owner
@@ -181,29 +183,31 @@ class LockHandle(AsyncOnly):
         if fast is None:
             self._locks.affinity.check()
             fast = FastRelease(self._locks)
-        with self._locks.mutex:
-            index = self._index_for(doer)
-            caller, held = self._holds[index]
-            # After `release()` inside a `with` block, the entry stays, marked as released. The end
-            # of the block would otherwise find no entry of its own, and release another task's.
-            if doer is None and caller is not None:
-                self._holds[index] = caller, None
-            else:
-                del self._holds[index]
-            fast.is_selected, fast.held = True, held
-            fast.is_own = not self._given_owner and (caller is None or caller is doer)
-        if held is None:
+        while not fast.is_selected:
+            holds = self._holds[:]
+            index = self._index_for(doer, holds)
+            caller, held = holds[index]
+            with self._locks.mutex:
+                if self._holds == holds:  # otherwise another thread has changed the list
+                    # After `release()` inside a `with` block, the entry stays, marked as released.
+                    # The end of the block would otherwise release another task's entry.
+                    if doer is None and caller is not None:
+                        self._holds[index] = caller, None
+                    else:
+                        del self._holds[index]
+                    fast.is_selected, fast.held = True, held
+                    fast.is_own = not self._given_owner and (caller is None or caller is doer)
+        if fast.held is None:
             raise self._not_held()
-        return self._release(held, fast, is_direct)
+        return self._release(fast.held, fast, is_direct)
 
-    def _index_for(self, doer: object) -> int:
-        """Return the index in `_holds` of the acquisition that `doer` releases.
+    def _index_for(self, doer: object, holds: Holds) -> int:
+        """Return the index in `holds` of the acquisition that `doer` releases.
 
         That is the latest one that `doer` made through this handle. One task may also enter a block
         that another task leaves. So if `doer` made no acquisition, it is the handle's oldest one.
         A plain `release` takes the oldest that is still held, and prefers one from `acquire`.
         """
-        holds = self._holds
         if doer is None:
             held = [index for index, (_, held) in enumerate(holds) if held]
             if held:

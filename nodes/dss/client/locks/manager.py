@@ -8,7 +8,6 @@ arrives late, and retries a release until a node responds.
 from __future__ import annotations
 
 import asyncio
-from _thread import RLock
 from collections.abc import Callable, Coroutine, Mapping
 from typing import Any, Final
 
@@ -43,8 +42,6 @@ class Locks(SessionPool):
         super().__init__(channel, affinity, name)
         self.events = events
         self.owners = Owners()
-        self.mutex = RLock()
-        """Guards the removal of acquisitions from handles, which any thread may do."""
 
     async def acquire(
         self, request: LockRequest, owner: str, fast: FastAcquire | None = None

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from _thread import RLock
 from collections.abc import Coroutine
 from typing import Any, Final
 
@@ -38,6 +39,10 @@ class SessionPool:
         `affinity.check` first.
         """
         self.channel = channel
+        self.mutex = RLock()
+        """Guards the records that calling threads share with the I/O thread: `Session.uses`,
+        `Owners.taken` and the handles' acquisitions. fast_path.py has the rules for its use.
+        """
         self._name = name
         self._closed = False
         self._client_slots = ClientSlots()
@@ -218,21 +223,22 @@ class SessionPool:
         Returns True if that number is now 1.
         """
         owners = session.uses
-        uses = owners[owner] = owners.get(owner, 0) + 1
+        with self.mutex:
+            uses = owners[owner] = owners.get(owner, 0) + 1
         return uses == 1
 
     def _remove_use(self, session: Session, owner: str) -> None:
         """Decrement the number of locks that `owner` holds or awaits in the session."""
         owners = session.uses
-        if owners[owner] > 1:
-            owners[owner] -= 1
-        else:
+        with self.mutex:
+            if owners[owner] > 1:
+                owners[owner] -= 1
+                return
             del owners[owner]
-            self._end_unused(session)
+        self._end_unused(session)
 
-    def remove_only_use(self, session: Session, owner: str) -> None:
-        """Record that the one lock of `owner` in the session is gone. Thread-safe, idempotent."""
-        session.uses.pop(owner, None)
+    def end_unused_soon(self, session: Session) -> None:
+        """Schedule `_end_unused` from any thread, if there is a session that it could end."""
         if self._retired or len(self._shared.get(session.ttl_ms, ())) > 1:
             self.affinity.post(self._end_unused, session)
 

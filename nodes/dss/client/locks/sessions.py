@@ -260,7 +260,7 @@ class Session:
             for key, view in zip(keys, found, strict=True):
                 holder = self.holders.get(key)
                 if holder is not None and not view["valid"] and not holder.changing:
-                    del self.holders[key]
+                    self.holders.pop(key, None)  # a calling thread may have just released it
                     holder.lose("it was revoked: see the lock's history")
             if not gets_pushes:
                 return

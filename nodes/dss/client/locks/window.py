@@ -56,7 +56,7 @@ class Window:
     def __init__(self) -> None:
         self.floor = 0
         self.newest = 0
-        self._completed: set[int] = set()
+        self._completed: dict[int, None] = {}
         self._latest = 0
         """The highest sequence number whose command has completed. An unfinished command with a
         lower number is taken to be waiting for a lock.
@@ -68,8 +68,8 @@ class Window:
         self._releases: deque[_QueuedCommand] = deque()
         self._others: deque[_QueuedCommand] = deque()
         self._closed = False
-        self._mutex = RLock()
-        """Guards the numbers. It is reentrant for signal handlers, and gevent does not patch it."""
+        self.mutex = RLock()
+        """Guards the numbers. fast_path.py has the rules for its use."""
 
     def take(self, is_release: bool, renumber: Callable[[], None] | None) -> int:
         """Return the next sequence number, or 0 if the session has too many unfinished commands.
@@ -87,7 +87,7 @@ class Window:
 
     def follow(self, renumber: Callable[[], None] | None) -> int:
         """Return the next sequence number, without the limit on unfinished commands in `take`."""
-        with self._mutex:
+        with self.mutex:
             seq = self.newest = self.newest + 1
         if renumber is not None:
             self._waits[seq] = renumber
@@ -98,7 +98,7 @@ class Window:
 
         A signal handler cannot run between taking the number and storing it, so none is lost.
         """
-        with self._mutex:
+        with self.mutex:
             if self.newest - self.floor >= COMMANDS_MAX or self._releases or self._others:
                 return False
             seq = args["seq"] = self.newest = self.newest + 1
@@ -164,16 +164,19 @@ class Window:
 
         Returns True if commands are waiting for a number, so that `serve` must be called.
         """
-        with self._mutex:
+        completed = self._completed
+        with self.mutex:
             if seq > self._latest:
                 self._latest = seq
             if seq == self.floor + 1:
                 self.floor = seq
             elif seq > self.floor:
-                self._completed.add(seq)
-            while self.floor + 1 in self._completed:
-                self.floor += 1
-                self._completed.remove(self.floor)
+                completed[seq] = None
+        while self.floor + 1 in completed:
+            with self.mutex:
+                if self.floor + 1 in completed:
+                    self.floor += 1
+                    del completed[self.floor]
         return bool(self._releases or self._others)
 
     def close(self) -> None:

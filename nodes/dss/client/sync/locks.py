@@ -227,9 +227,9 @@ class _Holding(Wrapper[T], BlockingOnly):
             fast = FastRelease(handle._locks)
             self._loop.run_direct(handle.release_as(self._caller(), fast))
         except BaseException as failure:
-            if fast is not None and fast.is_selected:
+            if fast is not None:
                 self._finish_release(fast)
-            elif not isinstance(failure, DssError):
+            if not (isinstance(failure, DssError) or (fast is not None and fast.is_selected)):
                 self._loop.spawn(partial(self._handle.release_as, self._caller()))
             # The body's own exception takes precedence over a failed release.
             if error is None or not isinstance(failure, DssError):
@@ -237,8 +237,13 @@ class _Holding(Wrapper[T], BlockingOnly):
 
     def _finish_release(self, fast: FastRelease) -> None:
         """Let the I/O thread finish a release that an exception has interrupted."""
-        if fast.held is not None and fast.abandon():
-            self._loop.spawn(partial(self._handle._finish_release, fast.held, fast))
+
+        async def finish(handle: handles.LockHandle, released: held.Held) -> None:
+            handle._locks.owners.detach(released.owner)
+            await handle._finish_release(released, fast)
+
+        if fast.abandon() and fast.held is not None:
+            self._loop.spawn(partial(finish, self._handle, fast.held))
 
 
 class LockHandle(_Holding[handles.LockHandle]):

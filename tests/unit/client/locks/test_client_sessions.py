@@ -136,6 +136,24 @@ def test_reconnect__all_holds_are_verified_in_batches(
     asyncio.run(scenario())
 
 
+def test_revoked_lock_is_released_by_another_thread_during_verification__nothing_fails(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    class Holders(dict[tuple[str, int], Any]):
+        def get(self, key: tuple[str, int], default: Any = None) -> Any:
+            return self.pop(key, default)  # the other thread runs right after the lookup
+
+    async def scenario() -> None:
+        session, calls, holders = make_session(monkeypatch, 2)
+        session.holders = Holders(session.holders)
+        calls.connection, calls.broken = object(), {0, 1}
+        await session._verify_holds()
+        assert all(holder.lost for holder in holders.values())
+        session.lose("the test is over")
+
+    asyncio.run(scenario())
+
+
 def test_verification_fails_midway__resumes_where_it_stopped(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import gc
 import itertools
+import sys
+from _thread import RLock
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from functools import partial
+from types import FrameType
 from typing import Any
 
 import pytest
@@ -16,6 +20,12 @@ from waiting import wait_until
 
 from dss.client import DeadlockError, Held, LockLost, LockTimeout, sync
 from dss.client.locks import fast_path, window
+
+NO_QUORUM = (503, {"code": "no_quorum", "message": "electing", "retry_after_ms": 20})
+
+
+def interrupt(*_: object) -> None:
+    raise TimeLimitError
 
 
 def cycle(client: sync.Client, name: str = "warm-up") -> None:
@@ -194,5 +204,115 @@ def test_interruption_at_any_point__leaves_nothing_behind(wait: float) -> None:
             warm_up(client, partial(cycle, client))
         assert step > 60
         gc.collect()
+
+    with_warm_client(scenario)
+
+
+def test_interrupted_inner_acquire_starts_during_the_outer_release__both_are_counted(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def scenario(fake: FakeCluster, client: sync.Client) -> None:
+        channel = client._loop.client._locks.channel
+        request_directly = channel.request_directly
+
+        def release_then_resume(*args: Any) -> Any:
+            response = request_directly(*args)
+            fake.refusals = [NO_QUORUM] * 10_000
+            stopped.close()
+            wait_until("the inner acquire starts", lambda: session.uses[owner] == 2)
+            return response
+
+        with ExitStack() as stopped, monkeypatch.context() as patch:
+            with pytest.raises(TimeLimitError), client.lock("outer") as held:  # noqa: PT012
+                session, owner = held._inner.session, held._inner.owner
+                stopped.enter_context(io_thread_stopped(client))
+                patch.setattr(channel, "request_directly", release_then_resume)
+                patch.setattr("dss.client.sync.loop_thread._Call.outcome", interrupt)
+                cycle(client, "inner")
+        assert session.uses == {owner: 1}
+        fake.refusals = []
+
+    with_warm_client(scenario)
+
+
+def test_interrupted_release__causes_no_false_deadlock(monkeypatch: pytest.MonkeyPatch) -> None:
+    def scenario(fake: FakeCluster, client: sync.Client) -> None:
+        def other() -> None:
+            with client.lock("b"), client.lock("a", wait=25):
+                pass
+
+        def work() -> None:
+            with client.lock("a"):
+                waiting.append(threads.submit(other))
+                wait_until("the other thread waits", lambda: fake.machine.waiting)
+                fake.refusals = [(503, NO_QUORUM[1] | {"retry_after_ms": 300})]
+                patch.setattr(client._loop.client._locks.channel, "request_directly", interrupt)
+
+        waiting: list[Any] = []
+        with ThreadPoolExecutor(1) as threads:
+            with monkeypatch.context() as patch, pytest.raises(TimeLimitError):
+                work()
+            wait_until("the release is refused", lambda: not fake.refusals)
+            with client.lock("b", wait=25):
+                pass
+        assert (waiting[0].result(), fake.machine.deadlocks) == (None, 0)
+
+    with_warm_client(scenario)
+
+
+def test_interruption_just_after_a_mutex_was_taken__releases_the_mutex() -> None:
+    """Python 3.14 can run a signal handler between a mutex's `__enter__` and the `with` block."""
+
+    class Mutex(RLock):
+        def __enter__(self) -> None:
+            self.acquire()
+            if next(interruptions):
+                raise TimeLimitError
+
+    def scenario(fake: FakeCluster, client: sync.Client) -> None:
+        nonlocal interruptions
+        locks = client._loop.client._locks
+        (session,) = locks._live.values()
+        mutexes = locks.mutex, session._window.mutex = Mutex(), Mutex()
+        for step in itertools.count():
+            interruptions = map(step.__eq__, itertools.count())
+            try:
+                cycle(client)
+            except TimeLimitError:
+                leaked = [mutex for mutex in mutexes if mutex._is_owned()]
+                for mutex in leaked:
+                    mutex.release()
+                assert not leaked
+                wait_until(f"step {step} is undone", lambda: is_clean(fake, client))
+            else:
+                break
+            warm_up(client, partial(cycle, client))
+        interruptions = itertools.repeat(False)
+        assert step >= 5
+
+    interruptions: Any = None
+    with_warm_client(scenario)
+
+
+def test_signal_handler__never_runs_inside_a_critical_section() -> None:
+    """A handler that calls the client would wait for the I/O thread, which needs the mutexes."""
+
+    def scenario(fake: FakeCluster, client: sync.Client) -> None:
+        def profile(frame: FrameType, event: str, function: Any) -> None:
+            if event in ("call", "c_return") and getattr(function, "__name__", "") != "__enter__":
+                if locks.mutex._is_owned() or numbers.mutex._is_owned():
+                    inside.append(frame.f_code.co_name)
+
+        inside: list[str] = []
+        locks = client._loop.client._locks
+        (numbers,) = (session._window for session in locks._live.values())
+        unfinished = numbers.follow(None)
+        sys.setprofile(profile)
+        try:
+            cycle(client)
+            numbers.settle(unfinished)
+        finally:
+            sys.setprofile(None)
+        assert not inside
 
     with_warm_client(scenario)
