@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import Any
 
 import msgspec
@@ -81,12 +81,14 @@ class FakeCluster:
                 continue
             for request_id, op, args in msgspec.msgpack.decode(message.data):
                 self.ops.append(op)
-                if op in ("get", "verify"):
-                    name = args["name"]
+                if op in ("get", "verify", "session.get"):
+                    now_ms = int(time.monotonic() * 1_000)
                     if op == "get":
-                        view = self.machine.describe(name, int(time.monotonic() * 1_000))
+                        view = self.machine.describe(args["name"], now_ms)
+                    elif op == "verify":
+                        view = self.machine.verify(args["name"], args["token"])
                     else:
-                        view = self.machine.verify(name, args["token"])
+                        view = self.machine.describe_session(args["session"], now_ms)
                     await self.respond(ws, request_id, 200, view)
                     continue
                 if self.refusals:
@@ -112,7 +114,8 @@ class FakeCluster:
         if self.delay_responses:
             self.delayed_responses.append((ws, [request_id, *result]))
         elif not ws.closed:
-            await ws.send_bytes(msgspec.msgpack.encode([[request_id, *result]]))
+            with suppress(ConnectionError):  # the client has just disconnected
+                await ws.send_bytes(msgspec.msgpack.encode([[request_id, *result]]))
 
     async def send_delayed_responses(self) -> None:
         """Send the responses that were held back, in order, and stop delaying new ones."""

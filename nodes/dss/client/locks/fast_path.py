@@ -232,6 +232,9 @@ class FastAcquire(_FastCommand):
         """Cancel an abandoned request in the background, or return its grant to be released."""
         if not self.take_over():
             return None
+        if self._held is None and type(self.outcome) is tuple and self.outcome[0] == 200:
+            # The interruption may have come after a `Held` had registered itself.
+            self.session.holders.pop((self._key[1], self.outcome[1].get("token", 0)), None)
         held = self._complete()
         if held is None:
             self._locks.undo_fast(self)

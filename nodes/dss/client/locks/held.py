@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 from dss.base.errors import Conflict
 from dss.client.checks import Duration, check_wait
 from dss.client.clock import clock_s
-from dss.client.locks.sessions import Session
+from dss.client.locks.sessions import Holder, Session
 
 if TYPE_CHECKING:
     from dss.client.locks.manager import Locks
@@ -67,6 +67,8 @@ class Held:
         self._reason = ""
         self.changing = False
         """True during an upgrade or downgrade."""
+        self.is_released = False
+        """True once the release has begun."""
         self._watch()
 
     def __repr__(self) -> str:
@@ -77,7 +79,10 @@ class Held:
     def _watch(self) -> None:
         session = self.session
         for key in self.tokens.items():
-            session.holders[key] = self
+            if key in session.holders:
+                session.holders[key] = _Reentered([*_holds_of(session.holders[key]), self])
+            else:
+                session.holders[key] = self
             if (reason := session.revoked.get(key)) is not None:
                 self.lose(reason)
         if session.lost:
@@ -92,8 +97,11 @@ class Held:
 
     def unwatch(self) -> None:
         """Unregister this lock from its session's loss notifications. For the SDK's own use."""
+        holders = self.session.holders
         for key in self.tokens.items():
-            self.session.holders.pop(key, None)
+            others = [each for each in _holds_of(holders.pop(key, self)) if each is not self]
+            if others:
+                holders[key] = _Reentered(others)
 
     def lose(self, reason: str) -> None:
         """Mark the lock as lost, and wake the callers of `until_lost`."""
@@ -126,6 +134,7 @@ class Held:
 
         This sends no request to the nodes.
         """
+        self.is_released = True
         if not self._is_lost:
             self.lose(RELEASED)
 
@@ -178,6 +187,25 @@ class Held:
         self.token = self.tokens[self.name] = token
         self.mode = mode
         self._watch()
+
+
+class _Reentered:
+    """The holds of a lock that one owner has acquired several times. They share a fencing token."""
+
+    def __init__(self, holds: list[Holder]) -> None:
+        self.holds = holds
+
+    @property
+    def changing(self) -> bool:
+        return any(each.changing for each in self.holds)
+
+    def lose(self, reason: str) -> None:
+        for each in self.holds:
+            each.lose(reason)
+
+
+def _holds_of(holder: Holder) -> list[Holder]:
+    return holder.holds if isinstance(holder, _Reentered) else [holder]
 
 
 class Guard:

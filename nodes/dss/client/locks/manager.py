@@ -177,11 +177,20 @@ class Locks(SessionPool):
     ) -> None:
         try:
             await wait.undo()
+            if wait.is_denied:
+                await self._release_denied(request, session, owner)
             self.owners.free(owner, request.names)
         finally:
             self._remove_use(session, owner)
 
     async def _undo_denied(self, request: LockRequest, session: Session, owner: str) -> None:
+        try:
+            await self._release_denied(request, session, owner)
+        finally:
+            self._remove_use(session, owner)
+            self.owners.free(owner, request.names)
+
+    async def _release_denied(self, request: LockRequest, session: Session, owner: str) -> None:
         """Cancel a denied request's wait, and release the locks that it may have acquired.
 
         If the bearer token loses a lock's name during a wait, only the retry is denied. The first
@@ -195,16 +204,16 @@ class Locks(SessionPool):
             tokens = {
                 hold["name"]: hold["token"]
                 for hold in found["locks"]
-                if hold["owner"] == owner and hold["name"] in request.names
+                if hold["owner"] == owner
+                and hold["name"] in request.names
+                # A denied reentrant acquire must not release the lock of the outer acquire.
+                and (hold["name"], hold["token"]) not in session.holders
             }
             await self._release_surplus(session, owner, tokens)
             if found["held"] > len(found["locks"]):  # the list is truncated
                 self._retire(session)
         except DssError:
             self._retire(session)
-        finally:
-            self._remove_use(session, owner)
-            self.owners.free(owner, request.names)
 
     async def _release_surplus(
         self, session: Session, owner: str, tokens: Mapping[str, int]
@@ -277,7 +286,13 @@ class Locks(SessionPool):
         mode = "exclusive" if op == "upgrade" else "shared"
 
         async def changed(body: Any) -> None:
+            released_token = held.token if held.is_released else None
             held.became(mode, int(body["token"]))
+            if released_token is not None:
+                held.unwatch()
+                # A release that crossed with an upgrade's grant was refused for its old token.
+                if held.token != released_token:
+                    await self._release_surplus(held.session, held.owner, held.tokens)
 
         args: dict[str, Any] = {"name": held.name, "token": held.token, "owner": held.owner}
         until_s = clock_s() + wait_s

@@ -47,8 +47,9 @@ flight, and when commands have to queue for that limit, these are sent first.
 class Holder(Protocol):
     """A held lock, as seen by its session. The session calls `lose` if the lock is lost."""
 
-    changing: bool
-    """True during an upgrade or downgrade, when the nodes may already have issued a new token."""
+    @property
+    def changing(self) -> bool:
+        """True during an upgrade or downgrade, when the nodes may have issued a new token."""
 
     def lose(self, reason: str) -> None: ...
 

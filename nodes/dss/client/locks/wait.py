@@ -16,7 +16,7 @@ from typing import Any, Final
 
 import msgspec
 
-from dss.base.errors import DssError, Indeterminate
+from dss.base.errors import DssError, Forbidden, Indeterminate
 from dss.base.limits import WAIT_MS_MAX as WAIT_MS_MAX  # fast_path.py uses the same limit
 from dss.client.clock import clock_s
 from dss.client.errors import RETRYABLE, LockTimeout
@@ -95,6 +95,7 @@ class LockWait:
         "_session",
         "_size",
         "_until_s",
+        "is_denied",
     )  # fmt: skip
 
     def __init__(
@@ -124,6 +125,8 @@ class LockWait:
         """The arguments of a request that was interrupted, and whose outcome is unknown."""
         self._abandoned = False
         """True once the caller has stopped waiting, because of a cancellation or an error."""
+        self.is_denied = False
+        """True if a retry during `undo` was denied, so that the outcome remains unknown."""
         self._size = 0
         """How much this wait counts toward the session's limit on waiting lock requests. A wait for
         many locks counts as more than one request.
@@ -351,8 +354,8 @@ class LockWait:
                     if self._open.pop(task, None) is not None:
                         await asyncio.sleep(CANCEL_INTERVAL_S / 5)
                         self._start_request(args, clock_s())
-                except DssError:
-                    continue
+                except DssError as error:
+                    self.is_denied |= isinstance(error, Forbidden)
                 else:
                     await self._on_surplus_grant(body)
         for task in self._open:

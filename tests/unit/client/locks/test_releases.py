@@ -11,7 +11,7 @@ import pytest
 from fake_cluster import FakeCluster, in_thread, run_with_fake_cluster
 from waiting import until, wait_until
 
-from dss.base.errors import Conflict, NoQuorum
+from dss.base.errors import Conflict, Forbidden, NoQuorum
 from dss.client import Client, LockLost, connect, sync
 
 NO_QUORUM = (503, {"code": "no_quorum", "message": "electing", "retry_after_ms": 20})
@@ -194,3 +194,35 @@ def test_on_lost_callback_fails__is_logged(caplog: pytest.LogCaptureFixture) -> 
     assert "lock 'a' is lost" in record.getMessage()
     assert record.exc_info is not None
     assert "cannot stop it" in str(record.exc_info[1])
+
+
+@pytest.mark.parametrize("inner_is_released", [False, True])
+def test_reentrant_lock_is_revoked__the_outer_hold_is_lost_too(inner_is_released: bool) -> None:
+    async def scenario(fake: FakeCluster, client: Client) -> None:
+        async with client.session() as session:
+            handles = [client.lock("a", session=session, owner="me") for _ in range(2)]
+            outer, inner = [await handle.acquire() for handle in handles]
+            if inner_is_released:
+                await handles[1].release()
+            assert outer.is_safe
+            event = {"event": "lock_lost", "session": session.id, "reason": "broken"}
+            client._locks.pushed(event | {"name": "a", "token": outer.token})
+            assert (outer.is_safe, inner.is_safe, session.holders) == (False, False, {})
+
+    run_with_fake_cluster(scenario)
+
+
+def test_reentrant_acquire_is_denied__the_outer_hold_stays() -> None:
+    async def scenario(fake: FakeCluster, client: Client) -> None:
+        async with client.session() as session, client.lock("a", session=session, owner="me"):
+            inner = client.lock("a", session=session, owner="me")
+            async with inner:
+                pass
+            fake.refusals = [(403, {"code": "forbidden", "message": "the token was narrowed"})]
+            with pytest.raises(Forbidden):
+                await inner.acquire()
+            await until(lambda: session.uses == {"me": 1})
+            assert fake.machine.held == 1
+        assert not session.holders
+
+    run_with_fake_cluster(scenario)

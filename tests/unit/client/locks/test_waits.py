@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Coroutine
 from typing import Any
 
 import pytest
 from fake_cluster import FakeCluster, run_with_fake_cluster
+from waiting import until
 
 from dss.base.errors import NoQuorum
-from dss.client import Client, DeadlockError, LockTimeout, connect
+from dss.client import Client, DeadlockError, Held, LockTimeout, connect
 
 STOPPING = (503, {"code": "stopping", "message": "this node stops", "retry_after_ms": 20})
+FORBIDDEN = (403, {"code": "forbidden", "message": "the token does not allow this lock"})
 
 
 @pytest.fixture
@@ -141,6 +144,64 @@ def test_wait_times_out_without_quorum__leaves_no_waiter_behind() -> None:
         assert fake.machine.waiting == 0
         await holder.release()
         assert fake.machine.held == 0
+
+    run_with_fake_cluster(scenario)
+
+
+async def cancel_after_the_grant(
+    fake: FakeCluster, work: Coroutine[Any, Any, Any], refusals: list[Any]
+) -> None:
+    """Cancel `work` before its grant arrives. The next lock commands get `refusals`."""
+    grants, fake.delay_responses = fake.machine.grants, True
+    task = asyncio.create_task(work)
+    await until(lambda: fake.machine.grants > grants)
+    fake.delay_responses, fake.refusals = False, refusals
+    task.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await task
+
+
+@pytest.mark.parametrize("owner", ["", "general path"])
+def test_cancelled_try_whose_retries_are_refused__is_released_later(
+    owner: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(fake: FakeCluster, client: Client) -> None:
+        async with client.session() as session:
+            handle = client.lock("a", wait=0, session=session, owner=owner)
+            await cancel_after_the_grant(fake, handle.acquire(), [STOPPING] * 6)
+            await until(lambda: not session.uses)
+            assert (fake.refusals, fake.machine.grants, fake.machine.held) == ([], 1, 0)
+
+    monkeypatch.setattr("dss.client.locks.wait.CANCEL_INTERVAL_S", 0.05)
+    monkeypatch.setattr("dss.client.locks.sessions.RESOLVE_S", 0.0)
+    run_with_fake_cluster(scenario)
+
+
+@pytest.mark.parametrize("owner", ["", "general path"])
+def test_cancelled_acquire_whose_retry_is_denied__is_released(owner: str) -> None:
+    async def scenario(fake: FakeCluster, client: Client) -> None:
+        async with client.session() as session:
+            handle = client.lock("a", session=session, owner=owner)
+            await cancel_after_the_grant(fake, handle.acquire(), [FORBIDDEN] * 2)
+            await until(lambda: not session.uses)
+            assert (fake.refusals, fake.machine.grants, fake.machine.held) == ([], 1, 0)
+
+    run_with_fake_cluster(scenario)
+
+
+def test_cancelled_upgrade_is_granted_as_the_block_ends__the_new_token_is_released() -> None:
+    async def scenario(fake: FakeCluster, client: Client) -> None:
+        async def work() -> None:
+            async with client.lock("a", shared=True) as held:
+                await cancel_after_the_grant(fake, held.upgrade(), [])
+                holds.append(held)
+                raise TimeoutError
+
+        holds: list[Held] = []
+        with pytest.raises(TimeoutError):
+            await work()
+        await until(lambda: not holds[0].changing)
+        assert (fake.machine.held, holds[0].session.holders) == (0, {})
 
     run_with_fake_cluster(scenario)
 
