@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import inspect
+from typing import TypeVar
+
+T = TypeVar("T")
 
 
 def check_decorated(function: object, *, blocking: bool) -> None:
@@ -12,7 +15,7 @@ def check_decorated(function: object, *, blocking: bool) -> None:
     """
     if not callable(function) or inspect.isclass(function):
         raise TypeError(f"a lock decorates a function, not {function!r:.60}")
-    name = getattr(function, "__qualname__", type(function).__qualname__)
+    name = _name_of(function)
     inner = inspect.unwrap(function)
     if inspect.isgeneratorfunction(inner) or inspect.isasyncgenfunction(inner):
         raise TypeError(
@@ -30,3 +33,21 @@ def check_decorated(function: object, *, blocking: bool) -> None:
             f"{name} is not an `async def` function: decorate it with a lock of the blocking "
             "client, from dss.client.sync"
         )
+
+
+def check_result(function: object, result: T) -> T:
+    """Return a blocking function's result, or raise TypeError if it is a coroutine.
+
+    `check_decorated` cannot tell whether a plain wrapper of an `async def` function runs it.
+    """
+    if inspect.iscoroutine(result):
+        result.close()
+        raise TypeError(
+            f"{_name_of(function)} returned a coroutine, which would run after the lock is "
+            "released: decorate it with a lock of the asyncio client, from dss.client.connect"
+        )
+    return result
+
+
+def _name_of(function: object) -> str:
+    return getattr(function, "__qualname__", type(function).__qualname__)

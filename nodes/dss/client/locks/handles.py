@@ -185,7 +185,8 @@ class LockHandle(AsyncOnly):
             fast = FastRelease(self._locks)
         while not fast.is_selected:
             holds = self._holds[:]
-            index = self._index_for(doer, holds)
+            is_only_choice = doer is not None and len(holds) == 1
+            index = 0 if is_only_choice else self._index_for(doer, holds)
             caller, held = holds[index]
             with self._locks.mutex:
                 if self._holds == holds:  # otherwise another thread has changed the list
@@ -218,6 +219,11 @@ class LockHandle(AsyncOnly):
                 index -= 1
             return index
         raise self._not_held()
+
+    async def _undo(self, fast: FastAcquire) -> None:
+        """Undo an acquire that was interrupted on the fast path of the blocking client."""
+        if (held := fast.undo()) is not None:
+            await self._discard(held)
 
     async def _discard(self, held: Held) -> None:
         """Release a lock that a blocking call acquired but never returned, as after Ctrl-C."""

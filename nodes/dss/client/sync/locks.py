@@ -17,7 +17,7 @@ from dss.client.checks import Duration
 from dss.client.context_managers import BlockingOnly
 from dss.client.forks import detect_fork
 from dss.client.locks import election, handles, held, sessions
-from dss.client.locks.decorators import check_decorated
+from dss.client.locks.decorators import check_decorated, check_result
 from dss.client.locks.election import Leader
 from dss.client.locks.fast_path import FastAcquire, FastRelease
 from dss.client.locks.held import LockLost
@@ -165,15 +165,7 @@ class _Caller:
         self.thread = threading.current_thread()
 
 
-_caller: ContextVar[_Caller] = ContextVar("dss-caller")
-
-
-def _current_caller() -> _Caller:
-    caller = _caller.get(None)
-    if caller is None or caller.thread is not threading.current_thread():
-        caller = _Caller()
-        _caller.set(caller)
-    return caller
+_current_caller: ContextVar[_Caller] = ContextVar("dss-caller")
 
 
 class _Holding(Wrapper[T], BlockingOnly):
@@ -203,15 +195,11 @@ class _Holding(Wrapper[T], BlockingOnly):
         async def acquire() -> Held:
             return Held(self._loop, await handle.acquire_as(caller, fast))
 
-        async def undo() -> None:
-            if (granted := fast.undo()) is not None:
-                await handle._discard(granted)
-
         try:
             return self._loop.run_direct(acquire(), lambda held: handle._discard(held._inner))
         except BaseException:
             if fast.abandon():
-                self._loop.spawn(undo)
+                self._loop.spawn(partial(handle._undo, fast))
             raise
 
     def __enter__(self) -> Held:
@@ -275,7 +263,7 @@ class LockHandle(_Holding[handles.LockHandle]):
         @wraps(function)
         def locked(*args: P.args, **kwargs: P.kwargs) -> T:
             with self:
-                return function(*args, **kwargs)
+                return check_result(function, function(*args, **kwargs))
 
         return locked
 
@@ -284,7 +272,11 @@ class LockHandle(_Holding[handles.LockHandle]):
         return self._inner
 
     def _caller(self) -> object:
-        return _current_caller()
+        caller = _current_caller.get(None)
+        if caller is None or caller.thread is not threading.current_thread():
+            caller = _Caller()
+            _current_caller.set(caller)
+        return caller
 
 
 class Election(_Holding[election.Election]):

@@ -72,6 +72,19 @@ def test_function_that_would_outlive_its_lock__is_refused() -> None:
     run_with_fake_cluster(scenario)
 
 
+def test_plain_function_that_returns_a_coroutine__is_refused_when_called() -> None:
+    fake = FakeCluster()
+
+    async def work() -> None: ...
+
+    def scenario(client: sync.Client) -> None:
+        with pytest.raises(TypeError, match="returned a coroutine"):
+            client.lock("a")(lambda: work())()
+        assert fake.machine.held == 0
+
+    in_thread(fake, scenario)
+
+
 def test_timedelta__is_accepted_for_every_duration() -> None:
     def scenario(client: sync.Client) -> None:
         long, moment = timedelta(seconds=30), timedelta(milliseconds=20)
