@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import re
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -13,6 +14,7 @@ from urllib.parse import quote
 import aiohttp
 import pytest
 import redis
+from blocking_calls import io_thread_stopped, warm_up
 from cluster_process import Cluster, dss, request
 from memory_servers import redis_server
 from raw_stream import RawStream
@@ -333,6 +335,32 @@ def test_lost_prefix__does_not_leave_the_sdks_locks_held(guarded):
 
     write_tokens(guarded, [*TOKENS, token_entry("mover", "kept/", "lost/")])
     run(main())
+
+
+def test_lost_prefix__does_not_leave_a_calling_threads_wait_behind(guarded):
+    def cycle(client, name, wait=5):
+        with client.lock(name, wait=wait):
+            pass
+
+    def waiting():
+        return send(guarded, "ops", "GET", "locks/lost%2Fdirect").body["waiting"]
+
+    write_tokens(guarded, [*TOKENS, token_entry("mover", "kept/", "lost/")])
+    with (
+        ThreadPoolExecutor(1) as threads,
+        sync.connect(guarded.endpoints(), token=secret_of("mover")) as mover,
+        sync.connect(guarded.endpoints(), token=secret_of("ops")) as ops,
+    ):
+        with ops.lock("lost/direct"):
+            warm_up(mover, lambda: cycle(mover, "kept/warm-up"))
+            with io_thread_stopped(mover):
+                waiter = threads.submit(cycle, mover, "lost/direct", 600)
+                wait_until("the calling thread waits", waiting)
+            write_tokens(guarded, [*TOKENS, token_entry("mover", "kept/")])
+            with pytest.raises(Forbidden):
+                waiter.result()
+        cycle(ops, "lost/direct", 30)
+        cycle(mover, "kept/leader")
 
 
 def test_emptied_file__lets_nobody_in_and_says_so_until_it_is_restored(guarded):

@@ -188,7 +188,7 @@ def test_threads_share_a_handle__they_exclude_each_other() -> None:
 
 
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
-@pytest.mark.parametrize("wait", [0, 5])
+@pytest.mark.parametrize("wait", [pytest.param(0, marks=pytest.mark.slow), 5])
 def test_interruption_at_any_point__leaves_nothing_behind(wait: float) -> None:
     def scenario(fake: FakeCluster, client: sync.Client) -> None:
         handle = client.lock("a", wait=wait)
@@ -222,13 +222,19 @@ def test_interrupted_inner_acquire_starts_during_the_outer_release__both_are_cou
             wait_until("the inner acquire starts", lambda: session.uses[owner] == 2)
             return response
 
-        with ExitStack() as stopped, monkeypatch.context() as patch:
-            with pytest.raises(TimeLimitError), client.lock("outer") as held:  # noqa: PT012
-                session, owner = held._inner.session, held._inner.owner
+        def work() -> None:
+            nonlocal owner
+            with client.lock("outer") as held:
+                owner = held._inner.owner
                 stopped.enter_context(io_thread_stopped(client))
                 patch.setattr(channel, "request_directly", release_then_resume)
                 patch.setattr("dss.client.sync.loop_thread._Call.outcome", interrupt)
                 cycle(client, "inner")
+
+        owner = ""
+        (session,) = client._loop.client._locks._live.values()
+        with ExitStack() as stopped, monkeypatch.context() as patch, pytest.raises(TimeLimitError):
+            work()
         assert session.uses == {owner: 1}
         fake.refusals = []
 
@@ -299,9 +305,10 @@ def test_signal_handler__never_runs_inside_a_critical_section() -> None:
 
     def scenario(fake: FakeCluster, client: sync.Client) -> None:
         def profile(frame: FrameType, event: str, function: Any) -> None:
-            if event in ("call", "c_return") and getattr(function, "__name__", "") != "__enter__":
-                if locks.mutex._is_owned() or numbers.mutex._is_owned():
-                    inside.append(frame.f_code.co_name)
+            is_entry = getattr(function, "__name__", "") == "__enter__"
+            is_inside = locks.mutex._is_owned() or numbers.mutex._is_owned()
+            if event in ("call", "c_return") and is_inside and not is_entry:
+                inside.append(frame.f_code.co_name)
 
         inside: list[str] = []
         locks = client._loop.client._locks

@@ -76,6 +76,17 @@ def test_acknowledged_results__are_dropped_and_their_retries_refused():
     assert world.do(Acquire(sid(1), "a", seq=3))[1]["code"] == "sequence_too_old"
 
 
+def test_acknowledgement_of_any_size__drops_exactly_the_older_results():
+    for ack in range(1, 12):
+        world = World(sessions=1)
+        for seq in (5, 1, 9, 2):
+            world.do(Acquire(sid(1), "a", seq=seq))
+        world.do(Acquire(sid(1), "a", seq=12, ack=ack))
+        session = world.machine.find_session(sid(1))
+        assert list(session.results) == [seq for seq in (5, 1, 9, 2, 12) if seq > ack]
+        assert session.results_bytes == sum(map(size_of, session.results.values()))
+
+
 def test_window__is_bounded_until_results_are_acknowledged():
     world = World(sessions=1)
     too_far = limits.SEQUENCE_WINDOW + 1
