@@ -348,7 +348,8 @@ class Wrapper(Generic[T]):
     def __init__(self, loop: LoopThread, make: Callable[[Client], T]) -> None:
         self._loop = loop
         self._make = make
-        self._made = {loop.client: make(loop.client)}
+        client = loop.client
+        self._made = {client: make(client)}
 
     @property
     def _inner(self) -> T:
