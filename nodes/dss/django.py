@@ -40,7 +40,7 @@ except ModuleNotFoundError as error:
         name="django",
     ) from error
 
-from dss.base.errors import Conflict, Invalid, TooLarge
+from dss.base.errors import Conflict, Indeterminate, Invalid, TooLarge
 from dss.base.limits import CACHE_TTL_MS_MAX, CACHE_TTL_MS_MIN
 from dss.client.cache.requests import OUTAGE_ERRORS
 from dss.client.cache.values import fitting_key
@@ -378,6 +378,19 @@ class SessionStore(cache_sessions.SessionStore):  # type: ignore[misc] # Django 
 
     async def aload(self) -> Any:
         return await sync_to_async(self.load)()
+
+    def save(self, must_create: bool = False) -> None:
+        """Store the session. If a cache node fails during an update, repeat the update."""
+        is_update = not must_create and self.session_key is not None
+        try:
+            super().save(must_create)
+        except Indeterminate:
+            if not is_update:
+                raise
+            super().save()
+
+    async def asave(self, must_create: bool = False) -> None:
+        await sync_to_async(self.save)(must_create)
 
 
 def _warn_of_logouts() -> None:

@@ -397,6 +397,30 @@ def test_djangos_session_engine_with_wait__logs_a_warning(
     assert ("visitors are logged out" in caplog.text) == (engine != "dss.django")
 
 
+def test_session_update__is_repeated_if_its_outcome_is_unknown(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    errors, store = [Indeterminate("the connection was lost")], DssCache.set
+
+    def failing_once(*args: Any) -> None:
+        if errors:
+            raise errors.pop()
+        store(*args)
+
+    def scenario(cache: DssCache, _: sync.Cache) -> None:
+        monkeypatch.setattr(dss_django, "caches", {"default": cache})
+        monkeypatch.setattr(DssCache, "set", failing_once)
+        with override_settings(CACHES={"default": {"BACKEND": "dss.django.DssCache"}}):
+            session = SessionStore()
+            session.create()
+            session["cart"] = ["tea"]
+            session.save()
+            assert not errors
+            assert SessionStore(session.session_key)["cart"] == ["tea"]
+
+    run_with_backend(tmp_path, scenario)
+
+
 def test_session_engine_over_another_backend__is_refused() -> None:
     with pytest.raises(ImproperlyConfigured, match="needs a DssCache"):
         SessionStore()
