@@ -37,6 +37,9 @@ def test_pool__runs_tasks_workflows_and_commands(lab, pool):
     assert chord(header, lab.task("total"), app=lab.app).delay().get(TIMEOUT_S) == 435
     with pytest.raises(ValueError, match="broken"):
         lab.task("fail", "broken").delay().get(TIMEOUT_S)
+    failing = [lab.task("add", 1, 1), lab.task("fail", "in the header")]
+    with pytest.raises(ValueError, match="in the header"):
+        chord(failing, lab.task("total"), app=lab.app).delay().get(TIMEOUT_S)
     never_sent = group(lab.task("add", 1), lab.task("add", 2), app=lab.app)
     with pytest.raises(ValueError, match="earlier"):
         (lab.task("fail", "earlier") | never_sent).delay().get(TIMEOUT_S)

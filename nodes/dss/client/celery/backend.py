@@ -183,6 +183,9 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         self._ensure_not_eager()
         for __, meta in self.get_many([result.id], timeout, None, True, on_message, on_interval):
             result._maybe_set_cache(meta)
+            # As on Redis, a chord raises the exception of its header's task, not a ChordError.
+            if meta["status"] in states.PROPAGATE_STATES and on_interval is not None:
+                on_interval()
         return result.maybe_throw(propagate=propagate, callback=callback)
 
     def iter_native(
