@@ -44,12 +44,16 @@ CELERY_SINGLE_TESTS = ["test_redis_backend.py::test_concurrent_result_gets_on_sh
 CELERY_PASSES_MIN = 353
 KOMBU_PASSES_MIN = 30
 _REDIS_BACKEND = "test_tasks.py::test_task_redis_result_backend"
+_TRACE_LOG = "test_tasks.py::test_trace_log_arguments"
+_CHILD_LOG = "It expects a log record of a prefork child, which pytest does not capture."
 EXPECTED_FAILURES = {
     "test_canvas.py::test_chord::test_chord_on_error": "It reads the chord's keys from Redis.",
     f"{_REDIS_BACKEND}::test_asyncresult_forget_cancels_subscription": "It lists Redis's channels.",
     f"{_REDIS_BACKEND}::test_asyncresult_get_cancels_subscription": "It lists Redis's channels.",
     "test_inspect.py::test_Inspect::test_scheduled": "A task waits for its ETA in the queue, so no "
     "worker lists it.",
+    f"{_TRACE_LOG}::test_task_success": _CHILD_LOG,
+    f"{_TRACE_LOG}::test_task_failed": _CHILD_LOG,
 }
 """The tests that fail on DSS, each with the reason."""
 

@@ -14,8 +14,8 @@ CODE = re.compile(r"```.*?```", re.DOTALL)
 FILE = re.compile(r"`((?:[\w-]+/)+(?:[\w.-]+\.(?:py|md|yaml|yml))?)`")
 """A path in backticks, relative to one of BASES."""
 BASES = ("", "nodes/dss", "simulation", "operator")
-EXTERNAL = {"crds/", "shop/locks.py"}
-"""Paths outside the repository: a folder that Helm defines, and a file that the reader writes."""
+EXTERNAL = {"crds/", "shop/locks.py", "dss/results/", "dss/django-tasks/"}
+"""Not in the repository: Helm's folder, a file that the reader writes, and cache key prefixes."""
 
 
 @cache
