@@ -48,7 +48,10 @@ class Received(MessageProxy):
     def __init__(self, queue_name: str, received: dss_messages.Message) -> None:
         # After a redrive to another queue, the body still names the old one. Dramatiq uses that
         # name to find the consumer that acknowledges, and as the destination of retries.
-        super().__init__(Message.decode(received.data).copy(queue_name=queue_name))
+        message = Message.decode(received.data)
+        if message.queue_name != queue_name or not isinstance(message.options, dict):
+            message = message.copy(queue_name=queue_name)  # raises TypeError for invalid options
+        super().__init__(message)
         self.received = received
         self.delivery = Delivery(queue_name, received.receipt)
         self.retried = False
@@ -119,9 +122,10 @@ class InFlight:
         with self.changed:
             self._admitted -= deliveries
             self.running -= deliveries
+            if self._alone is not None:
+                self.changed.notify_all()
             if self._alone in deliveries:
                 self._alone = None
-            self.changed.notify_all()
 
 
 class DssConsumer(Consumer):
@@ -360,7 +364,9 @@ class DssConsumer(Consumer):
     def _forget(self, messages: Iterable[MessageProxy]) -> None:
         deliveries = {message.delivery for message in messages}
         with self._in_flight.changed:
-            self._unsettled -= deliveries
+            if not self._unsettled.isdisjoint(deliveries):
+                self._unsettled -= deliveries
+                self._in_flight.changed.notify_all()
             self._in_flight.remove(deliveries)
 
     def close(self) -> None:
