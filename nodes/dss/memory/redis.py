@@ -19,6 +19,7 @@ import time
 from contextlib import suppress
 from typing import Any, Final
 
+from hiredis import pack_command
 from redis.asyncio import Connection
 from redis.exceptions import (
     NoScriptError,
@@ -131,8 +132,8 @@ class RedisMemory(OperationQueue):
         try:
             async with asyncio.timeout(self._timeout_s):
                 connection = await self._connected()
-                commands = [command for op in batch for command in self._commands(op)]
-                packed = connection.pack_commands(commands)
+                # redis-py's own packing inspects every argument in Python, which is much slower.
+                packed = [pack_command(command) for op in batch for command in self._commands(op)]
                 begun = True
                 await connection.send_packed_command(packed, check_health=False)
                 refusals = [await self._read_replies(connection, operation) for operation in batch]

@@ -70,7 +70,7 @@ async def many(requests: CacheRequests, request: Request[T], keys: Sequence[str]
     """
     keys = list(dict.fromkeys(keys))
     # the timeout applies per key, so a slow key must not fail others
-    if requests.limits.wait_s is not None:
+    if len(keys) == 1 or requests.limits.wait_s is not None:
         return checked(await one_by_one(keys, request.alone))
     outcomes: dict[str, T | BaseException] = {}
     batches = _batches(request, keys, outcomes)

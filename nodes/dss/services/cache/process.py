@@ -459,7 +459,9 @@ class CacheProcess:
             return
         now_ms = self._clock_ms()
         events, self._inbox = self._inbox, []
-        if now_ms >= self.core.next_deadline_ms():
+        # The timer tracks the next deadline. Only near caches move it between cycles.
+        may_be_due = self._timer is None or now_ms >= self._timer_ms or self.core.near.busy
+        if may_be_due and now_ms >= self.core.next_deadline_ms():
             events.append(Tick())
         try:
             self._execute(self.core.step(events, now_ms), now_ms)
