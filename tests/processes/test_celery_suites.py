@@ -45,15 +45,15 @@ CELERY_PASSES_MIN = 353
 KOMBU_PASSES_MIN = 30
 _REDIS_BACKEND = "test_tasks.py::test_task_redis_result_backend"
 _TRACE_LOG = "test_tasks.py::test_trace_log_arguments"
-_CHILD_LOG = "It expects a log record of a prefork child, which pytest does not capture."
+_MISSING_RECORD = "After test_canvas.py, it misses the task's log record. It does so on Redis, too."
 EXPECTED_FAILURES = {
     "test_canvas.py::test_chord::test_chord_on_error": "It reads the chord's keys from Redis.",
     f"{_REDIS_BACKEND}::test_asyncresult_forget_cancels_subscription": "It lists Redis's channels.",
     f"{_REDIS_BACKEND}::test_asyncresult_get_cancels_subscription": "It lists Redis's channels.",
     "test_inspect.py::test_Inspect::test_scheduled": "A task waits for its ETA in the queue, so no "
     "worker lists it.",
-    f"{_TRACE_LOG}::test_task_success": _CHILD_LOG,
-    f"{_TRACE_LOG}::test_task_failed": _CHILD_LOG,
+    f"{_TRACE_LOG}::test_task_success": _MISSING_RECORD,
+    f"{_TRACE_LOG}::test_task_failed": _MISSING_RECORD,
 }
 """The tests that fail on DSS, each with the reason."""
 
@@ -138,5 +138,7 @@ def test_celerys_own_tests__pass(cluster, sources, tmp_path):
         }
         arguments = [*files, "--deselect", CELERY_DESELECTED, "-k", selection]
         outcomes = run_suite(sources / f"celery-{VERSION}", arguments, env, tmp_path)
-    assert having("failed", outcomes) == EXPECTED_FAILURES.keys() & outcomes.keys()
-    assert selection or len(having("passed", outcomes)) >= CELERY_PASSES_MIN
+    assert having("failed", outcomes) <= EXPECTED_FAILURES.keys()
+    if not selection:
+        assert having("failed", outcomes) == EXPECTED_FAILURES.keys()
+        assert len(having("passed", outcomes)) >= CELERY_PASSES_MIN
