@@ -33,7 +33,7 @@ NEEDS = {
     "installation": r"\b(make|pip install)\b",
     "trouble": r"\b(dss|curl|tail)\b",
     "celery": r"\bcelery\b",
-    "django": r"\bdjango\b",
+    "django": r"\bdjango(_tasks)?\b",
     "opentelemetry": r"\bopentelemetry\b",
     "gunicorn": r"\bgunicorn\b",
     "apscheduler": r"\bapscheduler\b",

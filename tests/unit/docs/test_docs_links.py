@@ -14,8 +14,10 @@ CODE = re.compile(r"```.*?```", re.DOTALL)
 FILE = re.compile(r"`((?:[\w-]+/)+(?:[\w.-]+\.(?:py|md|yaml|yml))?)`")
 """A path in backticks, relative to one of BASES."""
 BASES = ("", "nodes/dss", "simulation", "operator")
-EXTERNAL = {"crds/", "shop/locks.py", "dss/results/", "dss/django-tasks/"}
-"""Not in the repository: Helm's folder, a file that the reader writes, and cache key prefixes."""
+EXTERNAL = {"crds/", "shop/locks.py"}
+"""Paths outside the repository: a folder that Helm defines, and a file that the reader writes."""
+CACHE_KEYS = ("dss/results/", "dss/schedules/", "dss/django-tasks/")
+"""The prefixes of the SDK's cache keys, which look like paths."""
 
 
 @cache
@@ -48,7 +50,8 @@ def test_links__lead_to_pages_and_headings_that_exist(page: Path) -> None:
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 def test_files__that_a_page_names_exist(page: Path) -> None:
     for name in set(FILE.findall(CODE.sub("", page.read_text()))) - EXTERNAL:
-        assert any((ROOT / base / name).exists() for base in BASES), f"no such file: {name}"
+        exists = any((ROOT / base / name).exists() for base in BASES)
+        assert exists or name.startswith(CACHE_KEYS), f"no such file: {name}"
 
 
 def test_index__links_to_every_page() -> None:

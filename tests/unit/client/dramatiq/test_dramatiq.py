@@ -287,7 +287,8 @@ def test_worker_killed_by_a_task__the_earlier_tasks_are_acknowledged() -> None:
         died = subprocess.run([sys.executable, "-c", DYING_IN_A_BACKLOG, *urls], timeout=50)
         assert died.returncode == -signal.SIGKILL
         with sync.connect(urls) as client:
-            wait_until(lambda: client.queue("default").stats()["acked"] == 30)
+            queue = client.queue("default")
+            wait_until("the earlier tasks are acked", lambda: queue.stats()["acked"] == 30)
 
     run_with_queue_servers(lambda setting: asyncio.to_thread(scenario, setting.urls))
 

@@ -54,6 +54,8 @@ def test_dramatiq_message__sent_once_when_its_response_is_lost() -> None:
             def run(self, work: Any) -> Any:
                 return asyncio.run_coroutine_threadsafe(work(self), loop).result()
 
+            _run_direct = run
+
         broker = DssBroker(Blocking())  # type: ignore[arg-type]
         node.responses = [None, (201, {"id": "1-1"}), (201, {"id": "1-2"})]
         for _ in range(2):

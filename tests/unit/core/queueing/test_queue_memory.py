@@ -142,7 +142,8 @@ def test_waiting_message_after_a_snapshot__takes_under_50_bytes(allocated, kind,
 
 def test_restore__frees_the_replaced_index_without_a_garbage_collection():
     def blocks():
-        return sum(isinstance(each, Block) for each in gc.get_objects())
+        # isinstance would initialize lazy objects, such as Django's.
+        return sum(type(each) is Block for each in gc.get_objects())
 
     machine = machine_with()
     empty = machine.snapshot()
