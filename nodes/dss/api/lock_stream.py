@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
@@ -14,6 +14,11 @@ from dss.core.locks.commands import CLIENT_CODEC
 from dss.services.locks.disconnects import Waiting
 from dss.services.locks.service import LockService
 
+HINT_EVERY_MESSAGES: Final = 64
+"""How often a node checks whether a connection needs a leader hint. Clients with little traffic
+thus move late, and do not all reconnect to a leader that has just been elected.
+"""
+
 
 class LockStream:
     """Passes one WebSocket's requests to the lock service, and sends responses and notifications.
@@ -22,13 +27,15 @@ class LockStream:
     Implements `api.stream.StreamSession` and `services.locks.service.LockSink`.
     """
 
-    __slots__ = ("_connection", "_decode", "_ended", "_service", "_waits")
+    __slots__ = ("_connection", "_decode", "_ended", "_hinted", "_messages", "_service", "_waits")
 
     def __init__(self, service: LockService, connection: StreamConnection) -> None:
         self._service = service
         self._connection = connection
         self._waits: dict[int, Waiting] = {}
         self._ended = False
+        self._messages = 0
+        self._hinted: str | None = None
         # A token that gains a scope loses its connections, so other tokens never need the check.
         is_scoped = connection.caller.scope is not None
         self._decode = self._decode_and_authorize if is_scoped else CLIENT_CODEC.decode_args
@@ -38,6 +45,16 @@ class LockStream:
         self._service.submit_stream(self, payload, self._decode)
         if self._connection.timed_request in self._waits:
             self._connection.skip_timing()
+        self._messages += 1
+        if not self._messages % HINT_EVERY_MESSAGES and self._connection.wants_hints:
+            self._hint_leader()
+
+    def _hint_leader(self) -> None:
+        """Notify the client, once for each leader, that this node forwards its requests."""
+        leader = self._service.remote_leader()
+        if leader is not None and leader != self._hinted:
+            self._connection.push({"event": "leader_hint", "leader": leader})
+        self._hinted = leader
 
     def _decode_and_authorize(self, op: str, args: bytes | msgspec.Raw) -> Any:
         command, caller = CLIENT_CODEC.decode_args(op, args), self._connection.caller

@@ -12,7 +12,7 @@ from typing import Any, Final
 from dss.base.numbering import format_sequence
 
 HINTS_HEADER: Final = "DSS-Leader-Hints"
-"""A client sends this header in its handshake to get pushes that name each queue's leader."""
+"""With this handshake header, a client gets pushes that name the leader of a queue or of locks."""
 ENCODING_HEADER: Final = "DSS-Answers"
 COMPACT_ENCODING: Final = "brief"
 SECRETS_HEADER: Final = "DSS-Receipt-Secrets"

@@ -49,6 +49,7 @@ from dss.client.queues.queue import Queue
 from dss.client.transport.channel import Channel, DirectTransport
 from dss.client.transport.discovery import Nodes, endpoints_of
 from dss.client.transport.http import HttpTransport, http_session
+from dss.client.transport.lock_router import LockRouter
 from dss.client.transport.queue_router import QueueRouter
 from dss.client.transport.stream import Stream
 
@@ -314,9 +315,9 @@ class Connection(AsyncOnly):
                 )
                 return kind(role, stream, HttpTransport(role, http, nodes), affinity)
 
-            to_locks = channel_to(LockChannel, "lock", "/v1/locks:stream")
+            to_locks = channel_to(LockChannel, "lock", "/v1/locks:stream", hints=True)
             locks = Locks(to_locks, partial(LockEvents, http, nodes), affinity, self._name)
-            to_locks.stream.on_push = lambda _, body: locks.pushed(body)
+            lock_router = LockRouter(to_locks.stream, nodes.locks, locks.pushed)
             to_locks.stream.on_broken = locks.disconnected
             queues = channel_to(Channel, "queue", _QUEUE_STREAM, brief=True, hints=True)
             direct = partial(
@@ -330,8 +331,8 @@ class Connection(AsyncOnly):
             near = NearCache(caches, self._near_bytes) if self._near_bytes else None
             kept = AsyncExitStack()
             client = self._client = Client(locks, queues, Cache(caches, self._limits, near), kept)
-            for close in (to_locks.close, locks.close, router.close, queues.close, caches.close):
-                stack.push_async_callback(close)
+            for part in (lock_router, to_locks, locks, router, queues, caches):
+                stack.push_async_callback(part.close)
             if near is not None:
                 stack.push_async_callback(near.close)
             stack.enter_context(registered(client.cache))

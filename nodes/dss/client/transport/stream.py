@@ -93,7 +93,7 @@ class Stream:
             nonzero, requests that are made one at a time are also sent without delay. With 0, all
             requests of an event loop iteration share one message.
         brief: request the compact encoding of responses.
-        hints: request pushes that name the leader of each queue.
+        hints: request pushes that name the leader of the locks, or of each queue.
         reached_before: returns True if the cluster has ever responded, for error messages.
     """
 
@@ -128,6 +128,8 @@ class Stream:
         self._message_requests = message_requests
         self._failures = 0
         self._moves = 0
+        self._move_to: Sequence[str] = ()
+        """The endpoints for the next connection, after a call of `move_when_idle`."""
         self._last_id = 0
         self._waiting: deque[_Item] = deque()
         self._sent: dict[int, _Item] = {}
@@ -253,6 +255,16 @@ class Stream:
         if end is not None and since == self.mark():
             end.abort()
 
+    def move_when_idle(self, endpoints: Sequence[str]) -> None:
+        """Switch to the first working node of `endpoints`, once no request is in flight."""
+        self._move_to = endpoints
+        self._move_if_idle()
+
+    def _move_if_idle(self) -> None:
+        if self._end is not None and not self._sent:
+            # With this code, the blocking client lets its other connections finish their requests.
+            self._end.close(GOING_AWAY)
+
     async def close(self) -> None:
         """Fail the pending requests and disconnect."""
         self.closed = True
@@ -300,7 +312,9 @@ class Stream:
         http = self._http or self._own_http
         if http is None:
             http = self._own_http = http_session({}, client_context())
-        if callable(self._endpoints):
+        if self._move_to:
+            endpoints, self._move_to = list(self._move_to), ()
+        elif callable(self._endpoints):
             endpoints = list(await self._endpoints())
         else:
             shift = self._failures % max(1, len(self._endpoints))
@@ -395,6 +409,8 @@ class Stream:
             )
             if end is not None:
                 end.abort()
+        if self._move_to:
+            self._move_if_idle()
         if in_flight == 1 and self._message_requests and not sent and not self._waiting:
             self._send_at_once = True
         elif not self._flush_scheduled and end is not None:
@@ -410,6 +426,8 @@ class Stream:
         if self.on_broken is not None and not self.closed:
             self.on_broken()
         sent, self._sent = self._sent, {}
+        if sent:  # The connection has ended before the move, so the leader may have changed.
+            self._move_to = ()
         left = close_code == GOING_AWAY and not self.closed
         if left and self._moves < MOVES_MAX:
             self._moves += 1

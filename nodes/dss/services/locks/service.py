@@ -137,6 +137,13 @@ class LockService:
             return "the lock group is not bootstrapped yet: waiting for all lock nodes to respond"
         return None
 
+    def remote_leader(self) -> str | None:
+        """Return the leader's node id, or None if this node leads or knows no leader."""
+        consensus = self._consensus
+        if lock_machine(consensus) is None or consensus.is_leader(LOCK_GROUP):
+            return None
+        return consensus.leader_of(LOCK_GROUP)
+
     def status(self) -> dict[str, Any]:
         """Return the current numbers of sessions and locks, and operation counts since startup."""
         machine = lock_machine(self._consensus)

@@ -270,3 +270,44 @@ def test_token_refused__reported_as_an_auth_error_not_as_an_unreachable_node(
             await stream.close()
 
     asyncio.run(main())
+
+
+def test_move_with_a_request_in_flight__waits_for_its_response_and_resends_nothing() -> None:
+    async def scenario() -> None:
+        may_respond = asyncio.Event()
+
+        async def echo_later(ws: web.WebSocketResponse, items: Items) -> None:
+            await may_respond.wait()
+            await echo(ws, items)
+
+        old, new = FakeNode(echo_later), FakeNode(echo)
+        async with running(old) as old_url, running(new) as new_url:
+            stream = Stream([old_url])
+            in_flight = stream.request("acquire", {"n": 1})
+            await old.received.wait()
+            stream.move_when_idle([new_url, old_url])
+            may_respond.set()
+            assert await in_flight == (200, {"n": 1})
+            assert await stream.request("release", {"n": 2}) == (200, {"n": 2})
+            assert stream.endpoint == new_url
+            await stream.close()
+        assert (old.messages, new.messages) == (
+            [[(1, "acquire", {"n": 1})]],
+            [[(2, "release", {"n": 2})]],
+        )
+
+    asyncio.run(scenario())
+
+
+def test_move_to_a_node_that_is_down__returns_to_the_next_endpoint() -> None:
+    async def scenario() -> None:
+        node = FakeNode(echo)
+        async with running(node) as url:
+            stream = Stream([url])
+            await stream.request("acquire", {})
+            stream.move_when_idle([f"http://127.0.0.1:{free_port()}", url])
+            assert await stream.request("release", {}) == (200, {})
+            await stream.close()
+        assert node.connections == 2
+
+    asyncio.run(scenario())
