@@ -50,9 +50,9 @@ class Node:
         if len(self.sockets) >= self.connections_max:
             return web.Response(status=429)
         ws = web.WebSocketResponse()
-        await ws.prepare(request)
-        self.sockets.append(ws)
+        self.sockets.append(ws)  # before the client's thread can see the handshake response
         try:
+            await ws.prepare(request)
             async for message in ws:
                 for request_id, op, args in msgspec.msgpack.decode(message.data):
                     await self.respond(ws, request_id, op, args)
