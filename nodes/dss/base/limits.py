@@ -93,7 +93,8 @@ LAZY_MS: Final = 10
 """How long the leader batches entries for a follower that the quorum does not need.
 
 If a follower that the quorum does need is silent for this long, the leader sends to all followers
-immediately. In measurements, 5 ms gave half the benefit and 20 ms gave no more.
+immediately. With many requests in flight, 5 ms gave half the benefit and 20 ms gave no more. With
+one request at a time, a batch may span several such periods (core/raft/thrift.py).
 """
 INFLIGHT_APPENDS_MAX: Final = 64
 """Unacknowledged append messages per follower: enough to cover a round trip at full throughput."""

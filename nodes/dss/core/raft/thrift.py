@@ -4,14 +4,16 @@ Those voters are called *eager*. For the other, *lazy* voters the leader defers 
 them in one batch, after `lazy_ms` or once `lazy_bytes` have accumulated. The commit rule does not
 change.
 
+* Once the eager voters have acknowledged everything, no commit waits for the batch. The next entry
+  then restarts the `lazy_ms` period, up to LAZY_PERIODS_MAX periods in all. A client that writes
+  one entry at a time thus shares the CPUs and disks with fewer batches.
 * The eager voters are the first ones to acknowledge an entry, as many as a quorum needs. They stay
   eager until the selection is reset.
 * After a reset, all voters get every entry immediately, and the next commit selects the eager
   voters again.
 * An election, a membership change or the start of a leader transfer resets the selection.
 * So does trouble with an eager voter: its link breaks, its log does not match the leader's, or it
-  is slow. It is slow if a deferred batch is due and it has not acknowledged the batch's first
-  entry.
+  is slow. It is slow if it has not acknowledged the entry that began the period within `lazy_ms`.
 * The selection is also reset every RESELECT_MS, because another voter may have become faster.
 * Entries for learners are never deferred, because learners need to catch up.
 
@@ -32,6 +34,8 @@ if TYPE_CHECKING:
 NEVER_MS: Final = 2**62
 RESELECT_MS: Final = 2_000
 """How often the leader sends entries to all voters without delay, to find the fastest again."""
+LAZY_PERIODS_MAX: Final = 5
+"""The longest time that an entry is deferred, as a multiple of `lazy_ms`."""
 
 
 class ThriftyPolicy:
@@ -46,14 +50,27 @@ class ThriftyPolicy:
         reselect_ms: when to choose `eager` again.
     """
 
-    __slots__ = ("_deferred_from", "_lazy", "_settings", "due_ms", "eager", "reselect_ms")
+    __slots__ = (
+        "_deferred_from",
+        "_latest_ms",
+        "_lazy",
+        "_seen_index",
+        "_settings",
+        "_slow_ms",
+        "_watched_index",
+        "due_ms",
+        "eager",
+        "reselect_ms",
+    )
 
     def __init__(self, settings: RaftSettings) -> None:
         self._settings = settings
         self.eager: tuple[str, ...] = ()
         self._lazy: tuple[str, ...] = ()
         self._deferred_from = 0  # Entries before this index are no longer deferred.
-        self.due_ms = self.reselect_ms = NEVER_MS
+        self._seen_index = 0  # The log's last index at the previous call of `deferred_peers`.
+        self._watched_index = 0  # An eager voter is slow if it lacks this entry at `_slow_ms`.
+        self._slow_ms = self._latest_ms = self.due_ms = self.reselect_ms = NEVER_MS
 
     def is_lazy(self, peer: str) -> bool:
         return peer in self._lazy
@@ -82,15 +99,20 @@ class ThriftyPolicy:
         self, peers: dict[str, Progress], log: RaftLog, now_ms: int
     ) -> tuple[str, ...]:
         """Return the voters whose entries the leader holds back for now, to send in a batch."""
+        last_index = log.last_index
+        seen_index, self._seen_index = self._seen_index, last_index
         if not self.eager:
-            return self._release_deferred(log.last_index)
-        first, due = self._deferred_from, now_ms >= self.due_ms
+            return self._release_deferred(last_index)
+        first, all_acknowledged = self._deferred_from, True
         for peer in self.eager:
             progress = peers[peer]
-            if progress.state != REPLICATE or (due and progress.match < first):
+            is_slow = now_ms >= self._slow_ms and progress.match < self._watched_index
+            if is_slow or progress.state != REPLICATE:
                 self.reset()  # Other voters may be faster.
-                return self._release_deferred(log.last_index)
-        last_index = log.last_index
+                return self._release_deferred(last_index)
+            if progress.match < seen_index:
+                all_acknowledged = False
+        due = now_ms >= self.due_ms
         if due or log.bytes_between(first - 1, last_index) >= self._settings.lazy_bytes:
             return self._release_deferred(last_index)
         # Entries that were released earlier, but did not fit in the in-flight window, are not
@@ -101,8 +123,16 @@ class ThriftyPolicy:
             if peers[peer].state == REPLICATE and peers[peer].next >= first
         )
         if deferred and last_index >= first and self.due_ms == NEVER_MS:
-            self.due_ms = now_ms + self._settings.lazy_ms
+            self._latest_ms = now_ms + LAZY_PERIODS_MAX * self._settings.lazy_ms
+            self._begin_period(first, now_ms)
+        elif all_acknowledged and last_index > seen_index and self.due_ms != NEVER_MS:
+            self._begin_period(seen_index + 1, now_ms)
         return deferred
+
+    def _begin_period(self, index: int, now_ms: int) -> None:
+        """Give the eager voters `lazy_ms` to acknowledge `index`, and send the batch by then."""
+        self._watched_index, self._slow_ms = index, now_ms + self._settings.lazy_ms
+        self.due_ms = min(self._slow_ms, self._latest_ms)
 
     def _release_deferred(self, last_index: int) -> tuple[str, ...]:
         """Let the leader send the held-back log entries, up to `last_index`, to all voters.
@@ -110,5 +140,5 @@ class ThriftyPolicy:
         Always return an empty tuple, which `deferred_peers` uses as its result.
         """
         self._deferred_from = last_index + 1
-        self.due_ms = NEVER_MS
+        self._slow_ms = self.due_ms = NEVER_MS
         return ()

@@ -8,7 +8,7 @@ from raft_cluster import Cluster
 from dss.core.raft import effects as fx
 from dss.core.raft import messages as msg
 from dss.core.raft.raft import NEVER_MS
-from dss.core.raft.thrift import RESELECT_MS
+from dss.core.raft.thrift import LAZY_PERIODS_MAX, RESELECT_MS
 
 LAZY_MS = 5
 
@@ -91,11 +91,38 @@ def test_deferred_entries__are_sent_in_one_request_and_all_committed():
         cluster.now += 1
     assert cluster["n1"].raft.commit_index == 5
     assert cluster[lazy].raft.last_index == 1
-    served = after(cluster, LAZY_MS - 4)
+    served = after(cluster, LAZY_MS - 1)
     assert served == {lazy: [2, 3, 4, 5]}
     cluster.settle()
     # The same request carries the commit index.
     assert cluster[lazy].raft.commit_index == cluster[lazy].raft.last_index == 5
+
+
+def test_each_entry_commits_before_the_next__a_batch_spans_a_limited_number_of_periods():
+    cluster = leading()
+    eager, lazy = thrift(cluster).eager, lazy_voter(cluster)
+    for _ in range(LAZY_PERIODS_MAX * LAZY_MS - 1):
+        assert lazy not in propose(cluster)
+        assert after(cluster, 1) == {}
+    propose(cluster, settle=False)  # An entry in flight for 1 ms does not make its voter slow.
+    assert len(after(cluster, 1)[lazy]) == LAZY_PERIODS_MAX * LAZY_MS
+    assert thrift(cluster).eager == eager
+
+
+def test_eager_voter_stalls_in_a_long_batch__the_commit_waits_only_lazy_ms():
+    cluster = leading()
+    (slow,), lazy = thrift(cluster).eager, lazy_voter(cluster)
+    for _ in range(2 * LAZY_MS):
+        propose(cluster)
+        cluster.now += 1
+    cluster[slow].auto_sync = False
+    for _ in range(LAZY_MS - 1):  # Further entries do not postpone the batch.
+        assert lazy not in propose(cluster)
+        assert after(cluster, 1) == {}
+    assert lazy in after(cluster, 1)
+    cluster.settle()
+    assert cluster["n1"].raft.commit_index == cluster["n1"].raft.last_index
+    assert thrift(cluster).eager == (lazy,)
 
 
 def test_otherwise_idle_group__all_voters_are_up_to_date_after_lazy_ms():
