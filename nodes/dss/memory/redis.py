@@ -16,11 +16,11 @@ from __future__ import annotations
 import asyncio
 import re
 import time
+from collections.abc import Coroutine
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 
-from hiredis import pack_command
-from redis.asyncio import Connection
 from redis.exceptions import (
     NoScriptError,
     OutOfMemoryError,
@@ -32,11 +32,12 @@ from redis.exceptions import (
 from dss.base import limits
 from dss.base.clock import boottime_ms
 from dss.base.errors import DssError, Invalid
-from dss.core.ring.ring import SLOTS
+from dss.base.slots import SLOTS
 from dss.memory import batching, listing
 from dss.memory.batching import Operation, OperationQueue, retention_ms, unix_ms
 from dss.memory.listing import SCANNED_KEYS_MAX, ScannedLine
 from dss.memory.ports import KeyPage, MemoryFull, MemoryUnavailable, Owner, Stored
+from dss.memory.redis_pipeline import TIMED_OUT, Command, Pipeline
 from dss.memory.redis_scripts import SCRIPTS, without_flags
 from dss.memory.redis_server import RedisServer
 from dss.memory.redis_settings import CHECKED_SETTINGS, warnings_of
@@ -55,7 +56,7 @@ restarted, and a write sent on a dead connection has an unknown outcome.
 CLOCK_RESYNC_S: Final = 60.0
 """How often the offset to the server's clock is refreshed, in case either clock was adjusted."""
 
-
+_CLOSED: Final = "the connection has been closed"
 _GLOB: Final = re.compile(r"[*?\[\]\\]")
 """Matches the characters that must be escaped in a SCAN pattern."""
 
@@ -81,25 +82,32 @@ class RedisMemory(OperationQueue):
         self.address = self._server.name
         self._prefix = f"dss:{{{cluster_id}}}:"
         self._timeout_s = timeout_ms / 1000
-        self._connection: Connection | None = None
+        self._pipeline: Pipeline | None = None
         self._shas: dict[str, str] = {}
         self._warnings: list[str] = []
         self._used_at = 0.0
         self._clock_read_at = 0.0
         self._boot_unix_ms = 0
         """The Unix time on the server's clock at which this machine's CLOCK_BOOTTIME was zero."""
-        self._work = asyncio.Event()
-        self._pump: asyncio.Task[None] | None = None
+        self._loop: asyncio.AbstractEventLoop | None = None
+        """The event loop, between `start` and `stop`."""
+        self._is_busy = False
+        """True while a batch is scheduled or in flight, or while `_task` runs. Each of those ends
+        with a call of `_send_next`.
+        """
+        self._task: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
-        self._pump = asyncio.create_task(self._run(), name="memory-redis")
+        self._loop = asyncio.get_running_loop()
+        self._signal()
 
     async def stop(self) -> None:
-        if self._pump is not None:
-            self._pump.cancel()
-            await asyncio.gather(self._pump, return_exceptions=True)
+        self._loop = None
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.gather(self._task, return_exceptions=True)
         self._server.close()
-        self.abandon_all("the backing store has been closed")
+        self.abandon_all(_CLOSED)
         with suppress(RedisError):  # closing TLS waits for the server, which may not respond
             await self._disconnect(nowait=False)
 
@@ -114,98 +122,127 @@ class RedisMemory(OperationQueue):
         return self._boot_unix_ms + boottime_ms()
 
     def _signal(self) -> None:
-        self._work.set()
+        if not self._is_busy and self._loop is not None:
+            self._is_busy = True
+            self._loop.call_soon(self._send_next)  # this iteration's operations form one batch
 
-    async def _run(self) -> None:
-        while True:
-            await self._work.wait()
-            self._work.clear()
-            while len(self):
-                reason = await self._execute(self.take())
-                if reason:
-                    self.abandon_all(reason)
-                    await asyncio.sleep(RECONNECT_BACKOFF_MS / 1000)
+    def _send_next(self) -> None:
+        """Send the next batch, after checking or opening the connection if that is necessary."""
+        pipeline, now = self._pipeline, time.monotonic()
+        if self._loop is None or not len(self):
+            self._is_busy = False
+        elif (
+            pipeline is not None
+            and pipeline.is_open
+            and self._shas
+            and now - self._used_at <= IDLE_S
+            and now - self._clock_read_at <= CLOCK_RESYNC_S
+        ):
+            self._send(pipeline)
+        else:
+            self._start_task(self._connect_and_send())
 
-    async def _execute(self, batch: list[Operation]) -> str:
-        """Send a batch and complete its operations. Return the connection error, or "" if none."""
-        begun = False
+    def _start_task(self, work: Coroutine[Any, Any, None]) -> None:
+        self._task = asyncio.create_task(work, name="memory-redis")
+
+    def _send(self, pipeline: Pipeline) -> None:
+        batch = self.take()
+        commands = [command for operation in batch for command in self._commands(operation)]
+        pipeline.send(commands, partial(self._on_replies, batch))
+
+    def _on_replies(self, batch: list[Operation], replies: list[Any], problem: str) -> None:
+        """Complete a batch's operations, and continue with the next batch."""
+        unknown_scripts: list[Operation] = []
+        is_demoted, start = False, 0
+        for operation in batch:
+            end = start + (len(operation.slots) or 1)
+            if end > len(replies):
+                operation.abandon(self._describe(problem), begun=True)
+            elif (refusal := self._complete(operation, replies[start:end])) is not None:
+                is_demoted |= isinstance(refusal, ReadOnlyError)
+                if isinstance(refusal, NoScriptError):
+                    unknown_scripts.append(operation)
+            start = end
+        self._used_at = time.monotonic()
+        if unknown_scripts:  # after SCRIPT FLUSH
+            self._shas.clear()
+            self.requeue(unknown_scripts)
+        if self._loop is None:
+            self.abandon_all(_CLOSED)
+        elif problem or is_demoted:  # a replica cannot write, so look up the primary again
+            self._start_task(self._reset(problem))
+        else:
+            self._send_next()
+
+    async def _connect_and_send(self) -> None:
         try:
             async with asyncio.timeout(self._timeout_s):
-                connection = await self._connected()
-                # redis-py's own packing inspects every argument in Python, which is much slower.
-                packed = [pack_command(command) for op in batch for command in self._commands(op)]
-                begun = True
-                await connection.send_packed_command(packed, check_health=False)
-                refusals = [await self._read_replies(connection, operation) for operation in batch]
-                self._used_at = time.monotonic()
-                if any(isinstance(error, NoScriptError) for error in refusals):  # SCRIPT FLUSH
-                    await self._load_scripts(connection)
+                pipeline = await self._connected()
         except (RedisError, OSError, TimeoutError) as error:
-            await self._disconnect()
-            reason = f"backing store (redis at {self.address}): {str(error) or 'timed out'}"
-            for operation in batch:
-                operation.abandon(reason, begun=begun)
-            return reason
-        except asyncio.CancelledError:
-            for operation in batch:
-                operation.abandon("the backing store is being closed", begun=begun)
-            raise
-        self.requeue(
-            [
-                operation
-                for operation, error in zip(batch, refusals, strict=True)
-                if isinstance(error, NoScriptError)
-            ]
-        )
-        if any(isinstance(error, ReadOnlyError) for error in refusals):
-            await self._disconnect()  # demoted to a replica, so look up the primary again
-        return ""
+            await self._reset(str(error) or TIMED_OUT)
+            return
+        if pipeline.is_open:
+            self._send(pipeline)
+        else:
+            await self._reset(pipeline.problem or _CLOSED)
 
-    async def _connected(self) -> Connection:
+    async def _reset(self, problem: str) -> None:
+        """Disconnect. After a `problem`, also fail the queued operations and back off."""
+        await self._disconnect()
+        if problem:
+            self.abandon_all(self._describe(problem))
+            await asyncio.sleep(RECONNECT_BACKOFF_MS / 1000)
+        self._send_next()
+
+    def _describe(self, problem: object) -> str:
+        return f"backing store (redis at {self.address}): {problem}"
+
+    async def _connected(self) -> Pipeline:
         """Return the current connection if it is still alive, or else open a new one."""
-        connection = self._connection
-        if connection is not None:
+        pipeline = self._pipeline
+        if pipeline is not None:
             try:
-                if time.monotonic() - self._used_at > IDLE_S:
-                    await _call(connection, "PING")
+                await pipeline.call("PING")
                 if time.monotonic() - self._clock_read_at > CLOCK_RESYNC_S:
-                    await self._read_clock(connection)
-            except (RedisError, OSError):
+                    await self._read_clock(pipeline)
+                if not self._shas:
+                    await self._load_scripts(pipeline)
+            except RedisError:
                 await self._disconnect()
-                connection = None
-        return connection or await self._connect()
+                pipeline = None
+        return pipeline or await self._connect()
 
-    async def _connect(self) -> Connection:
-        connection = self._connection = await self._server.connect()
-        await self._load_scripts(connection)
-        await self._check_settings(connection)
-        if not await self._read_clock(connection):
+    async def _connect(self) -> Pipeline:
+        pipeline = self._pipeline = Pipeline(await self._server.connect(), self._timeout_s)
+        await self._load_scripts(pipeline)
+        await self._check_settings(pipeline)
+        if not await self._read_clock(pipeline):
             self._warnings.append(
                 "redis: TIME is not allowed: where the clocks of cache nodes differ, values with a "
                 "TTL may expire early or late once a node has restarted"
             )
-        return connection
+        return pipeline
 
-    async def _load_scripts(self, connection: Connection) -> None:
+    async def _load_scripts(self, pipeline: Pipeline) -> None:
         for kind, script in SCRIPTS.items():
             try:
-                self._shas[kind] = await _call(connection, "SCRIPT", "LOAD", script)
+                self._shas[kind] = await pipeline.call("SCRIPT", "LOAD", script)
             except ResponseError:
                 plain = without_flags(script)
-                self._shas[kind] = await _call(connection, "SCRIPT", "LOAD", plain)
+                self._shas[kind] = await pipeline.call("SCRIPT", "LOAD", plain)
 
-    async def _check_settings(self, connection: Connection) -> None:
+    async def _check_settings(self, pipeline: Pipeline) -> None:
         settings = {}
         for name in CHECKED_SETTINGS:
             try:
-                reply = await _call(connection, "CONFIG", "GET", name)
+                reply = await pipeline.call("CONFIG", "GET", name)
             except ResponseError:
                 continue
             if len(reply) == 2:
                 settings[name] = reply[1].decode()
         self._warnings = warnings_of(settings)
 
-    async def _read_clock(self, connection: Connection) -> bool:
+    async def _read_clock(self, pipeline: Pipeline) -> bool:
         """Measure the offset between this machine's clock and the Redis server's, and return True.
 
         If Redis refuses the TIME command, assume that the clocks agree and return False.
@@ -213,7 +250,7 @@ class RedisMemory(OperationQueue):
         self._clock_read_at = time.monotonic()
         sent_ms = boottime_ms()
         try:
-            seconds, micros = await _call(connection, "TIME")
+            seconds, micros = await pipeline.call("TIME")
         except ResponseError:
             self._boot_unix_ms = unix_ms() - boottime_ms()
             return False
@@ -221,11 +258,11 @@ class RedisMemory(OperationQueue):
         return True
 
     async def _disconnect(self, *, nowait: bool = True) -> None:
-        connection, self._connection = self._connection, None
-        if connection is not None:
-            await connection.disconnect(nowait=nowait)
+        if self._pipeline is not None:
+            pipeline, self._pipeline = self._pipeline, None
+            await pipeline.close(_CLOSED, nowait=nowait)
 
-    def _commands(self, operation: Operation) -> list[tuple[Any, ...]]:
+    def _commands(self, operation: Operation) -> list[Command]:
         kind, sha = operation.kind, self._shas.get(operation.kind, "")
         if kind == batching.ACQUIRE:
             at_least = time.time_ns() // 1_000  # ledger.py explains why versions never repeat
@@ -249,7 +286,7 @@ class RedisMemory(OperationQueue):
         stamp, stored = operation.stamp, operation.stored
         assert stamp is not None
         now_ms = self.unix_ms()
-        command: tuple[Any, ...] = (
+        command: Command = (
             "EVALSHA",
             sha,
             2,
@@ -269,20 +306,15 @@ class RedisMemory(OperationQueue):
             command += (stored.value, stored.content_type, expiry, kept)
         return [command]
 
-    async def _read_replies(
-        self, connection: Connection, operation: Operation
-    ) -> ResponseError | None:
-        """Read an operation's replies and complete it. Return the error from Redis, if any.
+    def _complete(self, operation: Operation, replies: list[Any]) -> ResponseError | None:
+        """Complete an operation with its replies. Return the error from Redis, if any.
 
         After a NoScriptError the operation stays incomplete, so that the caller can retry it.
         """
-        replies: list[Any] = []
         refusal: ResponseError | None = None
-        for _ in operation.slots or (0,):
-            try:
-                replies.append(await connection.read_response())
-            except ResponseError as error:
-                refusal = refusal or error
+        for each in replies:
+            if isinstance(each, ResponseError):
+                refusal = refusal or each
         if refusal is not None:
             self._refuse(operation, refusal)
         elif operation.kind == batching.ACQUIRE:
@@ -315,7 +347,7 @@ class RedisMemory(OperationQueue):
         return listing.page(found, floors, self.unix_ms(), after)
 
     def _refuse(self, operation: Operation, error: ResponseError) -> None:
-        reason = f"backing store (redis at {self.address}): {error}"
+        reason = self._describe(error)
         if isinstance(error, NoScriptError):
             return
         # Redis 6 reports OOM from inside the script, but only before the script's first write.
@@ -344,11 +376,6 @@ def _listing_error(error: ResponseError, reason: str) -> DssError:
     if "can't run this command" in text or "no permissions" in text:
         return MemoryUnavailable(f"{reason}. To list keys, the Redis user needs the command +scan")
     return MemoryUnavailable(reason)
-
-
-async def _call(connection: Connection, *command: Any) -> Any:
-    await connection.send_command(*command)
-    return await connection.read_response()
 
 
 def _stored(line: list[bytes | None] | None) -> Stored | None:

@@ -1,0 +1,131 @@
+"""Sends batches of commands over a connection that redis-py has opened and authenticated.
+
+redis-py reads each reply through a task and several coroutines, which takes about a fifth of a
+cache node's time for one write. This protocol feeds the socket's data straight to hiredis.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Sequence
+from typing import Any, Final, cast
+
+from hiredis import Reader, pack_command
+from redis.asyncio import Connection
+from redis.connection import DefaultParser
+from redis.exceptions import ConnectionError as RedisConnectionError
+from redis.exceptions import InvalidResponse, RedisError, ResponseError
+
+Command = tuple[Any, ...]
+OnReplies = Callable[[list[Any], str], None]
+"""`on_replies(replies, problem)` gets a batch's replies, with a ResponseError for each refused
+command. If the connection has failed, `problem` says why, and some replies are missing.
+"""
+TIMED_OUT: Final = "timed out"
+
+
+class Pipeline(asyncio.Protocol):
+    """Takes over the socket of `connection`, and carries one batch of commands at a time.
+
+    Args:
+        timeout_s: the connection fails if a batch takes longer than this.
+
+    Attributes:
+        problem: why the connection has failed, or "" while it works.
+    """
+
+    def __init__(self, connection: Connection, timeout_s: float) -> None:
+        assert connection._writer is not None
+        self.problem = ""
+        self._connection = connection
+        self._transport = connection._writer.transport
+        self._original_protocol = self._transport.get_protocol()
+        self._transport.set_protocol(self)
+        self._reader = Reader(InvalidResponse, cast(Any, DefaultParser).parse_error)
+        self._loop = asyncio.get_running_loop()
+        self._timeout_s = timeout_s
+        self._deadline_s = 0.0
+        self._timer: asyncio.TimerHandle | None = None
+        self._expected = 0
+        self._replies: list[Any] = []
+        self._on_replies: OnReplies | None = None
+
+    @property
+    def is_open(self) -> bool:
+        return not (self.problem or self._transport.is_closing())
+
+    def send(self, commands: Sequence[Command], on_replies: OnReplies) -> None:
+        """Send a batch. The pipeline must be open, and must have no batch in flight."""
+        self._expected, self._replies, self._on_replies = len(commands), [], on_replies
+        self._transport.write(b"".join(map(pack_command, commands)))
+        self._deadline_s = time.monotonic() + self._timeout_s
+        if self._timer is None:  # one timer serves many batches, because a new one is costly
+            self._timer = self._loop.call_later(self._timeout_s, self._check_deadline)
+
+    async def call(self, *command: Any) -> Any:
+        """Send one command and return its reply, or raise RedisError.
+
+        If this call is cancelled, the reply is still outstanding, so close the pipeline.
+        """
+        if not self.is_open:
+            raise RedisConnectionError(self.problem or "the connection is closed")
+        done: asyncio.Future[Any] = self._loop.create_future()
+
+        def on_replies(replies: list[Any], problem: str) -> None:
+            if not done.done():
+                done.set_result(RedisConnectionError(problem) if problem else replies[0])
+
+        self.send([command], on_replies)
+        reply = await done
+        if isinstance(reply, RedisError):
+            raise reply
+        return reply
+
+    async def close(self, reason: str, *, nowait: bool) -> None:
+        """Fail the batch in flight with `reason`, and disconnect."""
+        self._fail(reason)
+        await self._connection.disconnect(nowait=nowait)
+
+    def data_received(self, data: bytes) -> None:
+        if self.problem:
+            return
+        reader, replies = self._reader, self._replies
+        reader.feed(data)
+        try:
+            while (reply := reader.gets()) is not False:
+                if isinstance(reply, RedisError) and not isinstance(reply, ResponseError):
+                    raise reply  # such as LOADING or NOAUTH, which every command would get
+                if len(replies) == self._expected:
+                    raise InvalidResponse("Redis sent a reply without a command")
+                replies.append(reply)
+        except RedisError as error:
+            self._fail(str(error))
+        if len(replies) == self._expected:
+            self._finish()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._original_protocol.connection_lost(exc)  # redis-py's `disconnect` waits for this
+        self._fail(str(exc or "") or "Connection closed by server.")
+
+    def _check_deadline(self) -> None:
+        self._timer = None
+        if self._on_replies is None:
+            return
+        left_s = self._deadline_s - time.monotonic()
+        if left_s > 0:
+            self._timer = self._loop.call_later(left_s, self._check_deadline)
+        else:
+            self._fail(TIMED_OUT)
+
+    def _fail(self, problem: str) -> None:
+        self.problem = self.problem or problem
+        if self._timer is not None:
+            self._timer.cancel()
+        self._finish()
+
+    def _finish(self) -> None:
+        on_replies, replies = self._on_replies, self._replies
+        self._expected, self._replies, self._on_replies = 0, [], None
+        if on_replies is not None:
+            on_replies(replies, self.problem)
