@@ -173,6 +173,7 @@ STREAMS = {
         ("keys", "cache.read", {"prefix": NAME}),
         ("near_renew", "cache.read", {"fresh": True}),
         ("near_gone", "cache.read", {"number": 1}),
+        ("homes", "cache.write", {}),
         ("set", "cache.write", KEY | {"value": "1"}),
         ("set", "cache.write", {"key": "own/tagged", "value": "1", "tags": BATCH}),
         ("set_many", "cache.write", {"items": [{"key": key, "value": "1"} for key in BATCH]}),

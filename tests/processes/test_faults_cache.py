@@ -24,8 +24,8 @@ from fault_proxy import DROP, HOLD, PASS, FaultProxy
 from memory_servers import redis_server, sentinel
 from waiting import wait_until
 
+from dss.base.slots import SLOTS
 from dss.core.mesi.audit import AUDIT_MS
-from dss.core.ring.ring import SLOTS
 
 pytestmark = pytest.mark.faults
 IDLE_KEYS = [f"resting-{n}" for n in range(12)]

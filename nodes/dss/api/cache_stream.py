@@ -16,6 +16,7 @@
 | delete_many | `keys` | 200 `{results}` |
 | keys | `prefix`, `after`, `limit` | 200 `{keys, next}` |
 | delete_prefix | `prefix`, `after` | 200 `{deleted, next}` |
+| homes | | 200 `{boot_id, nodes, slots}` |
 
 Values are msgpack bytes. The conditions are `if_match` and `if_none_match`: `"*"` or a list of
 versions. The ops for near caches are in cache_near.py. `set` also takes a `request_id`.
@@ -52,6 +53,7 @@ from dss.api.cache_schemas import (
     GetArgs,
     GetMany,
     ListKeys,
+    NoArguments,
     Version,
     WaitForKeys,
 )
@@ -93,6 +95,7 @@ class CacheStream(StreamDispatcher):
             "claim": (ClaimValue, partial(self._start_waiting, OPERATIONS["claim"])),
             "wait": (WaitForKeys, partial(self._start_waiting, OPERATIONS["wait"])),
             "keys": (ListKeys, self._keys),
+            "homes": (NoArguments, self._homes),
             **self._near.ops(),
         }
 
@@ -116,6 +119,10 @@ class CacheStream(StreamDispatcher):
     def _keys(self, request_id: int, args: ListKeys, size: int) -> bool:
         future = asyncio.ensure_future(list_keys(self._service, args, self.connection.caller))
         return self.finish_when_done(request_id, future, lambda page: (200, page))
+
+    def _homes(self, request_id: int, args: NoArguments, size: int) -> bool:
+        self.connection.respond(request_id, 200, self._service.homes())
+        return False
 
     def _get(self, request_id: int, args: GetArgs, size: int) -> bool:
         key = args.key

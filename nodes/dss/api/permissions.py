@@ -158,6 +158,7 @@ CACHE: Final[Mapping[str, Permission]] = {
     **dict.fromkeys(("set", "claim"), _store),
     "set_many": lambda args: _store(*args.items),
     **dict.fromkeys(("delete", "incr", "touch", "claim_back"), _on_name(CACHE_WRITE, "key")),
+    "homes": _on_any_name(CACHE_WRITE),
     "delete_many": _on_names(CACHE_WRITE, "keys"),
     "delete_prefix": _on_name(CACHE_WRITE, "prefix"),
     "forget": _on_names(CACHE_WRITE, "tags"),

@@ -140,7 +140,11 @@ class StreamDispatcher:
         """
         self._in_flight_bytes -= self._sizes.pop(request_id, 0)
         self.connection.respond(request_id, status, body)
-        if not self._flush_scheduled:
+        if self._flush_scheduled:
+            return
+        if not self._sizes:  # no other response can join this one
+            self._flush()
+        else:
             self._flush_scheduled = True
             self._loop.call_soon(self._flush)
 

@@ -46,6 +46,7 @@ from dss.client.locks.manager import Locks
 from dss.client.locks.sessions import Session
 from dss.client.locks.wait import LockRequest
 from dss.client.queues.queue import Queue
+from dss.client.transport.cache_router import CacheRouter
 from dss.client.transport.channel import Channel, DirectTransport
 from dss.client.transport.discovery import Nodes, endpoints_of
 from dss.client.transport.http import HttpTransport, http_session
@@ -55,6 +56,7 @@ from dss.client.transport.stream import Stream
 
 DEFAULT_TTL_S = SESSION_TTL_MS_DEFAULT / 1_000
 _QUEUE_STREAM = "/v1/queues:stream"
+_CACHE_STREAM = "/v1/cache:stream"
 
 C = TypeVar("C", bound=Channel)
 
@@ -326,12 +328,17 @@ class Connection(AsyncOnly):
             router = QueueRouter(queues.stream, nodes.url_of, lambda url: direct([url]))
             queues.interceptor = router
             caches = channel_to(
-                Channel, "cache", "/v1/cache:stream", message_requests=REQUESTS_PER_MESSAGE
+                Channel, "cache", _CACHE_STREAM, message_requests=REQUESTS_PER_MESSAGE
             )
+            to_home = partial(Stream, http=http, path=_CACHE_STREAM, role="cache")
+            cache_router = caches.interceptor = CacheRouter(
+                caches.stream, nodes.url_of, lambda url: to_home([url]), affinity.post
+            )
+            # A near cache replaces the router, because the default node must see its reads.
             near = NearCache(caches, self._near_bytes) if self._near_bytes else None
             kept = AsyncExitStack()
             client = self._client = Client(locks, queues, Cache(caches, self._limits, near), kept)
-            for part in (lock_router, to_locks, locks, router, queues, caches):
+            for part in (lock_router, to_locks, locks, router, queues, cache_router, caches):
                 stack.push_async_callback(part.close)
             if near is not None:
                 stack.push_async_callback(near.close)

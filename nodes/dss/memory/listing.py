@@ -11,7 +11,7 @@ from typing import Final
 import msgspec
 
 from dss.base import limits
-from dss.core.ring.ring import slot_of
+from dss.base.slots import slot_of
 from dss.memory.ports import KeyPage, ListedKey
 
 SCANNED_KEYS_MAX: Final = 10 * limits.BATCH_ITEMS_MAX

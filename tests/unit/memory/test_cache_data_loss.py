@@ -12,8 +12,8 @@ from cache_cluster import Cluster
 from memory_servers import RedisKeys, SqliteRows, redis_server, tampered
 from waiting import run
 
+from dss.base.slots import slot_of
 from dss.core.mesi.messages import PUT
-from dss.core.ring.ring import slot_of
 from dss.memory import open_memory
 from dss.memory.ports import Memory, OwnershipLost, Stored
 

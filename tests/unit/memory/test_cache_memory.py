@@ -13,7 +13,7 @@ import pytest
 from memory_servers import VALKEY, redis_server, run_with_memory, tampered
 
 from dss.base.errors import ConfigProblem
-from dss.core.ring.ring import SLOTS, slot_of
+from dss.base.slots import SLOTS, slot_of
 from dss.memory import StoreChanged, listing, open_memory, sqlite_library, update_credentials
 from dss.memory.ports import Memory, MemoryUnavailable, OwnershipLost, Stored
 from dss.memory.redis import RedisMemory

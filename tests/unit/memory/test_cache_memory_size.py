@@ -15,8 +15,8 @@ from waiting import until
 
 from dss.base.errors import ConfigProblem
 from dss.base.limits import MIB
+from dss.base.slots import slot_of
 from dss.core.mesi.messages import PUT, TAG_KEY_PREFIX
-from dss.core.ring.ring import slot_of
 from dss.local.options import UpOptions
 from dss.local.up import up
 from dss.memory import tables

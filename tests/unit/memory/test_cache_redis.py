@@ -17,8 +17,8 @@ from waiting import run, until, wait_until
 
 from dss.base.clock import boottime_ms
 from dss.base.errors import Invalid
+from dss.base.slots import slot_of
 from dss.core.mesi.messages import PUT
-from dss.core.ring.ring import slot_of
 from dss.memory import open_memory, redis_scripts
 from dss.memory import redis as redis_memory
 from dss.memory.ports import Memory, MemoryFull, MemoryUnavailable, MemoryUnknown, Stored

@@ -215,6 +215,11 @@ class Agent:
         left = max(0, line.lease.end_ms - now_ms) if line.state <= STABLE_MAX else 0
         return line.state, line.version, left
 
+    def serving_boot(self, home: str) -> str:
+        """Return the boot id of `home` if it responds and serves its own keys, or else ""."""
+        is_serving = home not in self._detector and self.routes.is_serving(home)
+        return self.routes.boots[home] if is_serving else ""
+
     def states(self) -> dict[str, int]:
         """Count the cache lines in each MESI state. This scans them all, so call it rarely."""
         counts = {state.name: 0 for state in State}

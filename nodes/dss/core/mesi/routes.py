@@ -42,6 +42,12 @@ class Routes:
         """Return the node to which requests for the keys of `home` should be sent."""
         return self._successors.get(home, home)
 
+    def is_serving(self, home: str) -> bool:
+        """Return True if `home` is reachable, and its latest announcement is that it serves."""
+        if not self.reachable.get(home) or home in self._successors or self.has_left(home):
+            return False
+        return self._serving.get(home) == self.boots[home]
+
     def is_expected(self, home: str, now_ms: int) -> bool:
         """Return True if some node is expected to serve the keys of the unreachable `home` soon.
 

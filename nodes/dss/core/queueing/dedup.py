@@ -16,9 +16,9 @@ from typing import Final
 
 import msgspec
 
+from dss.base.slots import point
 from dss.core.machine import array_header
 from dss.core.queueing.sizes import DEDUP_BUCKET_BYTES, DEDUP_ID_BYTES, Totals, shrunk
-from dss.core.ring.ring import point
 
 DedupEntry = tuple[str, int, int]
 """(`dedup_id`, the sequence number of the message that used it, that message's send time)."""

@@ -9,9 +9,9 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from dss.base.slots import point
 from dss.core.queueing.records import CAUSES, DEAD_HEADERS, NO_FAILURE, Failure, Origin
 from dss.core.queueing.sizes import failure_memory, shrunk
-from dss.core.ring.ring import point
 
 _encode = msgspec.msgpack.Encoder().encode
 

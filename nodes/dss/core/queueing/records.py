@@ -6,8 +6,8 @@ from typing import Final
 
 import msgspec
 
+from dss.base.slots import point
 from dss.core.queueing.commands import DeadHeaders, Message
-from dss.core.ring.ring import point
 
 QUEUES_LEVEL: Final = 3
 """The feature level that adds attempt counts, fencing tokens, and the time and cause of

@@ -13,22 +13,14 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
-from hashlib import blake2b
 from typing import Final
+
+from dss.base.slots import SLOTS, point, slot_of
 
 VIRTUAL_NODES: Final = 128
 """Points on the ring per node. The nodes' shares differ by about 1/sqrt(128) = 9%."""
-SLOTS: Final = 1_024
-"""The number of hash slots that cache keys map to. It is large enough to spread keys evenly over 9
-nodes, and small enough that all slots can be listed.
-"""
 LOAD_PERCENT_MAX: Final = 125
 """The maximum load of a node, as a percentage of the mean."""
-
-
-def point(data: bytes) -> int:
-    """Hash `data` to a position on the ring, with 0 <= position < 2**64."""
-    return int.from_bytes(blake2b(data, digest_size=8).digest(), "big")
 
 
 def fraction(position: int) -> float:
@@ -39,11 +31,6 @@ def fraction(position: int) -> float:
 def node_points(node: str) -> list[int]:
     """Return the positions of a node's virtual nodes."""
     return [point(f"node\0{node}\0{number}".encode()) for number in range(VIRTUAL_NODES)]
-
-
-def slot_of(key: str) -> int:
-    """Return the slot of a cache key: the BLAKE2b-64 hash of its UTF-8 form, modulo SLOTS."""
-    return point(key.encode("utf-8", "surrogatepass")) % SLOTS
 
 
 def load_max(items: int, nodes: int) -> int:
@@ -64,7 +51,7 @@ class Ring:
         ValueError: `nodes` is empty.
     """
 
-    __slots__ = ("_owners", "_points", "_positions", "nodes")
+    __slots__ = ("_owners", "_points", "_positions", "nodes", "owner_indexes")
 
     def __init__(self, nodes: Iterable[str]) -> None:
         self.nodes: tuple[str, ...] = tuple(sorted(dict.fromkeys(nodes)))
@@ -75,6 +62,8 @@ class Ring:
         )
         self._positions = [position for position, _ in self._points]
         self._owners = self._assign_slots()
+        self.owner_indexes = tuple(map(self.nodes.index, self._owners))
+        """For each hash slot, the index of its owner in `nodes`."""
 
     def owner(self, slot: int) -> str:
         """Return the node that owns the hash slot `slot` (0 <= slot < SLOTS)."""

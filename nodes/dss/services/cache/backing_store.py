@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from dss.base import limits
 from dss.base.errors import DssError
+from dss.base.slots import SLOTS
 from dss.core.mesi.effects import (
     AcquireSlots,
     DeleteMemory,
@@ -35,7 +36,7 @@ from dss.core.mesi.effects import (
     WriteMemory,
 )
 from dss.core.mesi.messages import Record
-from dss.core.ring.ring import SLOTS, Ring
+from dss.core.ring.ring import Ring
 from dss.memory.batching import unix_ms
 from dss.memory.ports import (
     Memory,

@@ -22,6 +22,7 @@ import msgspec
 from dss.base import limits
 from dss.base.clock import boottime_ms
 from dss.base.levels import CACHE_HAND_OVER_LEVEL, CACHE_WATCH_LEVEL
+from dss.base.slots import slot_of
 from dss.core.mesi.effects import (
     FOREVER_MS,
     CacheResult,
@@ -39,7 +40,7 @@ from dss.core.mesi.effects import (
 from dss.core.mesi.handover import Stage
 from dss.core.mesi.messages import CacheMessage
 from dss.core.mesi.node import CacheNode
-from dss.core.ring.ring import Ring, slot_of
+from dss.core.ring.ring import Ring
 from dss.memory.ports import Memory
 from dss.services.cache.agreement import POLL_INTERVAL_S, PeerListAgreement, make_peer_list
 from dss.services.cache.backing_store import SLOT_REFRESH_INTERVAL_S, BackingStoreDriver
@@ -53,6 +54,10 @@ log = logging.getLogger("dss.cache")
 CAST: Final = "cache"
 NEAR_EXPIRY_S: Final = 1.1 * limits.CACHE_NEAR_MS / 1000
 """The time after which every near-cache copy has expired unless its lease was renewed."""
+TIMER_SLACK_MS: Final = 10
+"""While events keep arriving, the core's deadlines are checked at this interval. Finding the next
+deadline after every event would add a tenth to the CPU time of a write.
+"""
 _PEER_EVENTS: Final = (LinkUp, LinkDown, Receive)
 SHUTTING_DOWN: Final = CacheResult(
     0, 503, "unavailable", "the node is stopping", retry_after_ms=500
@@ -459,6 +464,7 @@ class CacheProcess:
             return
         now_ms = self._clock_ms()
         events, self._inbox = self._inbox, []
+        had_events = bool(events)
         # The timer tracks the next deadline. Only near caches move it between cycles.
         may_be_due = self._timer is None or now_ms >= self._timer_ms or self.core.near.busy
         if may_be_due and now_ms >= self.core.next_deadline_ms():
@@ -468,7 +474,10 @@ class CacheProcess:
         except Exception as error:
             self._fail(error)
             return
-        self._set_timer(now_ms)
+        if self._timer is None or not had_events or self.core.near.busy:
+            self._set_timer(self.core.next_deadline_ms(), now_ms)
+        if had_events:
+            self._set_timer(now_ms + TIMER_SLACK_MS, now_ms)
         serving = self.core.handover.stage is Stage.SERVING
         if self.core.directory.withdrawal_reason and serving and self._restart_task is None:
             self._restart_task = self._loop.create_task(
@@ -495,9 +504,8 @@ class CacheProcess:
             for body in _encode_batches(messages):
                 self._transport.cast(peer, CAST, body)
 
-    def _set_timer(self, now_ms: int) -> None:
-        """Set a timer for the coherence state machine's next deadline. Firing early is harmless."""
-        due_ms = self.core.next_deadline_ms()
+    def _set_timer(self, due_ms: int, now_ms: int) -> None:
+        """Make sure that a cycle runs no later than `due_ms`. Running early is harmless."""
         if due_ms >= self._timer_ms or due_ms >= FOREVER_MS:
             return
         if self._timer is not None:

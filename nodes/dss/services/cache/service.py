@@ -17,6 +17,7 @@ import msgspec
 
 from dss.base import limits
 from dss.base.errors import DssError, Unavailable
+from dss.base.slots import slot_of
 from dss.core.mesi.effects import (
     FOREVER_MS,
     CacheResult,
@@ -30,10 +31,9 @@ from dss.core.mesi.lines import Line
 from dss.core.mesi.messages import DELETE, RequestId
 from dss.core.mesi.request_ids import split_log
 from dss.core.mesi.states import Phase
-from dss.core.ring.ring import slot_of
 from dss.memory.ports import KeyPage, ListedKey, Stored
 from dss.services.cache.process import CacheProcess
-from dss.services.cache.views import CacheStats, HomeView, LineView
+from dss.services.cache.views import CacheStats, HomeNode, Homes, HomeView, LineView
 from dss.transport.ports import Peer
 
 LINE_CALL: Final = "cache.line"
@@ -83,6 +83,12 @@ class CacheService(CacheProcess):
             "directory_lines": self.core.directory.entry_count,
             "epoch": self.core.epoch,
         }
+
+    def homes(self) -> Homes:
+        """Return the home of every hash slot, and which homes are serving as far as is known."""
+        ring, agent = self._ring, self._agent
+        nodes = [HomeNode(node, agent.serving_boot(node)) for node in ring.nodes]
+        return Homes(agent.routes.boots[self.node_id], nodes, ring.owner_indexes)
 
     def lookup(self, key: str) -> Line | None:
         """Return the cache line of `key` if this node has a valid cached copy, or else None.

@@ -47,6 +47,23 @@ class LineView(msgspec.Struct, frozen=True):
     """The id of the responding node."""
 
 
+class HomeNode(msgspec.Struct, frozen=True):
+    """A cache node. `boot_id` names its process, and is "" unless that process serves its keys."""
+
+    id: str
+    boot_id: str
+
+
+class Homes(msgspec.Struct, frozen=True):
+    """The home node of every hash slot, for clients that send writes straight to a key's home."""
+
+    boot_id: str
+    """The responding node's process."""
+    nodes: list[HomeNode]
+    slots: tuple[int, ...]
+    """For each slot, the index of its home in `nodes`."""
+
+
 class CacheStats(msgspec.Struct, frozen=True):
     """The responding node's cache statistics. Totals count from the start of its process."""
 

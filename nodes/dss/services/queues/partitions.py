@@ -10,6 +10,7 @@ import msgspec
 
 from dss.base.errors import NoQuorum, Unavailable
 from dss.base.ids import FIRST_PARTITION_GROUP, GroupId, group_partition, partition_group
+from dss.base.slots import point
 from dss.core.machine import Result
 from dss.core.meta.commands import QueueEntry
 from dss.core.queueing.commands import (
@@ -23,7 +24,6 @@ from dss.core.queueing.commands import (
 from dss.core.queueing.machine import QueueMachine
 from dss.core.queueing.views import STATES
 from dss.core.raft.messages import Configuration
-from dss.core.ring.ring import point
 from dss.engine.levels import is_too_new
 from dss.engine.ports import Consensus, Seeds
 from dss.services.metadata.view import MetadataView

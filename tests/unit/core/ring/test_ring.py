@@ -11,8 +11,9 @@ from itertools import pairwise
 
 import pytest
 
+from dss.base.slots import SLOTS, slot_of
 from dss.core.ring.placement import Table, place
-from dss.core.ring.ring import SLOTS, Ring, load_max, slot_of
+from dss.core.ring.ring import Ring, load_max
 
 
 def replicas_moved(before: Table, after: Table) -> float:

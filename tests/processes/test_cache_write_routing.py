@@ -1,0 +1,148 @@
+"""The blocking client sends frequent cache writes straight to each key's home node."""
+
+from __future__ import annotations
+
+import json
+import signal
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+
+import pytest
+from cache_nodes import CacheNodes
+from cluster_process import request
+
+from dss.client import sync
+from dss.client.transport.cache_router import VALID_S
+from dss.core.ring.ring import Ring
+
+KEY = next(
+    key for key in map(str, range(100)) if Ring(["cache-1", "cache-2"]).home(key) == "cache-2"
+)
+"""A key whose home is not cache-1, the node that the clients connect to."""
+
+
+@pytest.fixture
+def start(tmp_path):
+    """Return a function that starts two cache nodes, after `prepare` has configured them."""
+    with ExitStack() as stack:
+
+        def start(name="data", prepare=lambda nodes: None):
+            nodes = CacheNodes(tmp_path / name, 2)
+            stack.callback(nodes.stop)
+            prepare(nodes)
+            nodes.start()
+            return nodes
+
+        yield start
+
+
+def stats(nodes, name):
+    return request("GET", f"{nodes.url(name)}/v1/cache:stats").body
+
+
+def write_until_routed(nodes, client):
+    before = stats(nodes, "cache-2")["writes"]
+
+    def routed():
+        for _ in range(50):
+            client.cache.set(KEY, "value")
+        return stats(nodes, "cache-2")["writes"] > before
+
+    nodes.until(routed, "a write reaches its home directly")
+
+
+def count_for_a_second(client):
+    """Increment the key at a rate at which the client tries to route, and return the last sum."""
+    end = time.monotonic() + 1
+    total = 0
+    while time.monotonic() < end or total < 100:
+        total += 1
+        assert client.cache.incr(KEY) == total
+    return total
+
+
+def test_frequent_writes__go_to_the_home_and_invalidate_the_default_nodes_copy(start):
+    nodes = start()
+    with sync.connect(nodes.url("cache-1")) as writer, sync.connect(nodes.url("cache-1")) as reader:
+        write_until_routed(nodes, writer)
+        for number in range(100):
+            writer.cache.set(KEY, number)
+            assert reader.cache.get(KEY) == number
+        assert stats(nodes, "cache-2")["hits"] == 0
+
+
+@pytest.mark.parametrize("many", [False, True], ids=["get", "get_many"])
+def test_read_modify_write__stays_on_the_default_node(start, many):
+    nodes = start()
+    with sync.connect(nodes.url("cache-1")) as client:
+        write_until_routed(nodes, client)
+        before = stats(nodes, "cache-2")["writes"]
+        for _ in range(100):
+            value = client.cache.get_many([KEY])[KEY] if many else client.cache.get(KEY)
+            client.cache.set(KEY, value + "+")
+        assert stats(nodes, "cache-2")["writes"] == before
+
+
+def test_home_restarts_gracefully__no_write_fails_and_routing_resumes(start):
+    nodes, stop = start(), threading.Event()
+
+    def write(client):
+        while not stop.is_set():
+            client.cache.set(KEY, "value")
+
+    with sync.connect(nodes.url("cache-1")) as client, ThreadPoolExecutor() as pool:
+        write_until_routed(nodes, client)
+        writer = pool.submit(write, client)
+        try:
+            nodes.send(["cache-2"], signal.SIGTERM)
+            nodes.wait_for_exit("cache-2")
+            nodes.start_node("cache-2")
+            nodes.wait_ready()
+            write_until_routed(nodes, client)
+        finally:
+            stop.set()
+        writer.result()
+
+
+def test_home_hangs__writes_after_the_failover_avoid_it(start):
+    nodes = start()
+    with sync.connect(nodes.url("cache-1")) as client:
+        write_until_routed(nodes, client)
+        nodes.send(["cache-2"], signal.SIGSTOP)
+        try:
+            nodes.until(lambda: nodes.failed_over_nodes("cache-1"), "cache-1 takes over")
+            time.sleep(VALID_S)
+            client.cache.delete(KEY)
+            end = time.monotonic() + 1
+            while time.monotonic() < end:
+                client.cache.set(KEY, "value")  # On the hung node, this would be Indeterminate.
+        finally:
+            nodes.send(["cache-2"], signal.SIGCONT)
+
+
+def test_advertised_address_belongs_to_another_cluster__gets_no_write(start):
+    other = start("other")
+
+    def advertise_other(nodes):
+        env = nodes.env_of("cache-1")
+        peers = json.loads(env["CACHE_PEERS"])
+        peers[1]["port"] = other.port("cache-2")
+        env["CACHE_PEERS"] = json.dumps(peers)
+
+    nodes = start(prepare=advertise_other)
+    listed = request("GET", f"{nodes.url('cache-1')}/v1/cluster").body["nodes"]
+    assert other.url("cache-2") in [node["url"] for node in listed]
+    with sync.connect(nodes.url("cache-1")) as client:
+        assert count_for_a_second(client) == client.cache.get(KEY, type=int)
+    assert stats(other, "cache-2")["writes"] == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("old", ["cache-1", "cache-2"])
+def test_released_node__writes_stay_on_the_default_node(start, released, old):
+    nodes = start(prepare=lambda nodes: nodes.env_of(old).update(PYTHONPATH=str(released)))
+    with sync.connect(nodes.url("cache-1")) as client:
+        count_for_a_second(client)
+    assert stats(nodes, "cache-2")["writes"] == 0
