@@ -73,7 +73,8 @@ class Replication:
         self._send_dirty = False
         shared: SharedRequests = {}
         last_index = self._log.last_index
-        lazy = self.thrift.deferred_peers(self.peers, self._log, self._raft.now_ms)
+        raft = self._raft
+        lazy = self.thrift.deferred_peers(self.peers, self._log, raft.commit_index, raft.now_ms)
         for progress in self.peers.values():
             if progress.state == REPLICATE:
                 if progress.next <= last_index and progress.node_id not in lazy:

@@ -4,9 +4,9 @@ Those voters are called *eager*. For the other, *lazy* voters the leader defers 
 them in one batch, after `lazy_ms` or once `lazy_bytes` have accumulated. The commit rule does not
 change.
 
-* Once the eager voters have acknowledged everything, no commit waits for the batch. The next entry
-  then restarts the `lazy_ms` period, up to LAZY_PERIODS_MAX periods in all. A client that writes
-  one entry at a time thus shares the CPUs and disks with fewer batches.
+* If all earlier entries are committed, no commit waits for the batch. A new entry then restarts the
+  `lazy_ms` period, up to LAZY_PERIODS_MAX periods in all. A client that writes one entry at a time
+  thus shares the CPUs and disks with fewer batches.
 * The eager voters are the first ones to acknowledge an entry, as many as a quorum needs. They stay
   eager until the selection is reset.
 * After a reset, all voters get every entry immediately, and the next commit selects the eager
@@ -96,22 +96,20 @@ class ThriftyPolicy:
         self.reselect_ms = raft.now_ms + RESELECT_MS
 
     def deferred_peers(
-        self, peers: dict[str, Progress], log: RaftLog, now_ms: int
+        self, peers: dict[str, Progress], log: RaftLog, commit_index: int, now_ms: int
     ) -> tuple[str, ...]:
         """Return the voters whose entries the leader holds back for now, to send in a batch."""
         last_index = log.last_index
         seen_index, self._seen_index = self._seen_index, last_index
         if not self.eager:
             return self._release_deferred(last_index)
-        first, all_acknowledged = self._deferred_from, True
+        first = self._deferred_from
         for peer in self.eager:
             progress = peers[peer]
             is_slow = now_ms >= self._slow_ms and progress.match < self._watched_index
             if is_slow or progress.state != REPLICATE:
                 self.reset()  # Other voters may be faster.
                 return self._release_deferred(last_index)
-            if progress.match < seen_index:
-                all_acknowledged = False
         due = now_ms >= self.due_ms
         if due or log.bytes_between(first - 1, last_index) >= self._settings.lazy_bytes:
             return self._release_deferred(last_index)
@@ -125,7 +123,7 @@ class ThriftyPolicy:
         if deferred and last_index >= first and self.due_ms == NEVER_MS:
             self._latest_ms = now_ms + LAZY_PERIODS_MAX * self._settings.lazy_ms
             self._begin_period(first, now_ms)
-        elif all_acknowledged and last_index > seen_index and self.due_ms != NEVER_MS:
+        elif commit_index >= seen_index and last_index > seen_index and self.due_ms != NEVER_MS:
             self._begin_period(seen_index + 1, now_ms)
         return deferred
 

@@ -109,9 +109,11 @@ def test_each_entry_commits_before_the_next__a_batch_spans_a_limited_number_of_p
     assert thrift(cluster).eager == eager
 
 
-def test_eager_voter_stalls_in_a_long_batch__the_commit_waits_only_lazy_ms():
+@pytest.mark.parametrize("stalled", ["leader", "eager voter"])
+def test_sync_stalls_in_a_long_batch__the_commit_waits_only_lazy_ms(stalled: str):
     cluster = leading()
-    (slow,), lazy = thrift(cluster).eager, lazy_voter(cluster)
+    (eager,), lazy = thrift(cluster).eager, lazy_voter(cluster)
+    slow = "n1" if stalled == "leader" else eager
     for _ in range(2 * LAZY_MS):
         propose(cluster)
         cluster.now += 1
@@ -122,7 +124,7 @@ def test_eager_voter_stalls_in_a_long_batch__the_commit_waits_only_lazy_ms():
     assert lazy in after(cluster, 1)
     cluster.settle()
     assert cluster["n1"].raft.commit_index == cluster["n1"].raft.last_index
-    assert thrift(cluster).eager == (lazy,)
+    assert thrift(cluster).eager == (eager if stalled == "leader" else lazy,)
 
 
 def test_otherwise_idle_group__all_voters_are_up_to_date_after_lazy_ms():
