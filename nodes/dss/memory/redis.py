@@ -102,7 +102,7 @@ class RedisMemory(OperationQueue):
         self._signal()
 
     async def stop(self) -> None:
-        self._loop = None
+        self._loop, self._is_busy = None, False
         if self._task is not None:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
@@ -153,16 +153,20 @@ class RedisMemory(OperationQueue):
     def _on_replies(self, batch: list[Operation], replies: list[Any], problem: str) -> None:
         """Complete a batch's operations, and continue with the next batch."""
         unknown_scripts: list[Operation] = []
-        is_demoted, start = False, 0
+        is_demoted, end = False, 0
         for operation in batch:
-            end = start + (len(operation.slots) or 1)
+            start, end = end, end + (len(operation.slots) or 1)
             if end > len(replies):
                 operation.abandon(self._describe(problem), begun=True)
-            elif (refusal := self._complete(operation, replies[start:end])) is not None:
+                continue
+            try:
+                refusal = self._complete(operation, replies[start:end])
+            except (ValueError, TypeError) as error:  # another program has written DSS's keys
+                operation.abandon(self._describe(f"malformed data: {error}"), begun=True)
+            else:
                 is_demoted |= isinstance(refusal, ReadOnlyError)
                 if isinstance(refusal, NoScriptError):
                     unknown_scripts.append(operation)
-            start = end
         self._used_at = time.monotonic()
         if unknown_scripts:  # after SCRIPT FLUSH
             self._shas.clear()

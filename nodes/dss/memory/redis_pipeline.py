@@ -94,8 +94,9 @@ class Pipeline(asyncio.Protocol):
         reader.feed(data)
         try:
             while (reply := reader.gets()) is not False:
+                # Errors such as LOADING and NOAUTH affect every command, so fail the connection.
                 if isinstance(reply, RedisError) and not isinstance(reply, ResponseError):
-                    raise reply  # such as LOADING or NOAUTH, which every command would get
+                    raise reply
                 if len(replies) == self._expected:
                     raise InvalidResponse("Redis sent a reply without a command")
                 replies.append(reply)

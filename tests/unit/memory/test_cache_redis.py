@@ -216,6 +216,18 @@ def test_script_fails_partway__outcome_is_unknown_until_fenced(tmp_path: Path) -
         run_with_acquired_slot(port, scenario, "dss:any@")
 
 
+def test_malformed_record__fails_its_operation_and_not_the_next(tmp_path: Path) -> None:
+    with redis_server(tmp_path) as port, admin(port) as client:
+
+        async def scenario(memory: Memory, begin: int) -> None:
+            client.hset("dss:{test}:slot:1", "sequence", "not a number")
+            with pytest.raises(MemoryUnavailable, match="malformed data"):
+                await memory.slot_owner(1)
+            assert await memory.write(0, "k", stored(begin + 1)) is False
+
+        run_with_acquired_slot(port, scenario)
+
+
 def test_wrong_password__unavailable_and_password_not_shown(tmp_path: Path) -> None:
     async def main(port: int) -> None:
         memory = open_memory(f"redis://:wr0ng-secret@127.0.0.1:{port}/0", "test")
