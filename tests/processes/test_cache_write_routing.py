@@ -12,14 +12,14 @@ from contextlib import ExitStack
 import pytest
 from cache_nodes import CacheNodes
 from cluster_process import request
+from fault_proxy import HOLD, FaultProxy
 
 from dss.client import sync
 from dss.client.transport.cache_router import VALID_S
 from dss.core.ring.ring import Ring
 
-KEY = next(
-    key for key in map(str, range(100)) if Ring(["cache-1", "cache-2"]).home(key) == "cache-2"
-)
+RING = Ring(["cache-1", "cache-2"])
+KEY = next(key for key in map(str, range(100)) if RING.home(key) == "cache-2")
 """A key whose home is not cache-1, the node that the clients connect to."""
 
 
@@ -40,6 +40,18 @@ def start(tmp_path):
 
 def stats(nodes, name):
     return request("GET", f"{nodes.url(name)}/v1/cache:stats").body
+
+
+def advertise(port):
+    """Return a `prepare` function that makes cache-1 tell clients that cache-2 is at `port`."""
+
+    def prepare(nodes):
+        env = nodes.env_of("cache-1")
+        peers = json.loads(env["CACHE_PEERS"])
+        peers[1]["port"] = port
+        env["CACHE_PEERS"] = json.dumps(peers)
+
+    return prepare
 
 
 def write_until_routed(nodes, client):
@@ -81,6 +93,7 @@ def test_read_modify_write__stays_on_the_default_node(start, many):
         before = stats(nodes, "cache-2")["writes"]
         for _ in range(100):
             value = client.cache.get_many([KEY])[KEY] if many else client.cache.get(KEY)
+            client.cache.delete(KEY)
             client.cache.set(KEY, value + "+")
         assert stats(nodes, "cache-2")["writes"] == before
 
@@ -122,16 +135,30 @@ def test_home_hangs__writes_after_the_failover_avoid_it(start):
             nodes.send(["cache-2"], signal.SIGCONT)
 
 
+def test_only_the_clients_path_to_the_home_is_silent__later_writes_avoid_it(start, request):
+    proxy = FaultProxy()
+    request.addfinalizer(proxy.stop)
+
+    def prepare(nodes):
+        (port,) = proxy.listen([("client", "home", nodes.port("cache-2"))])
+        advertise(port)(nodes)
+
+    nodes = start(prepare=prepare)
+    local = next(key for key in map(str, range(100)) if RING.home(key) == "cache-1")
+    with sync.connect(nodes.url("cache-1")) as client:
+        write_until_routed(nodes, client)
+        proxy.change([("client", "home"), ("home", "client")], HOLD)
+        end = time.monotonic() + 2 * VALID_S
+        while time.monotonic() < end:  # The router keeps refreshing its routes.
+            client.cache.set(local, "value")
+        for _ in range(100):
+            client.cache.set(KEY, "value")  # On the silent path, this would be Indeterminate.
+
+
 def test_advertised_address_belongs_to_another_cluster__gets_no_write(start):
     other = start("other")
 
-    def advertise_other(nodes):
-        env = nodes.env_of("cache-1")
-        peers = json.loads(env["CACHE_PEERS"])
-        peers[1]["port"] = other.port("cache-2")
-        env["CACHE_PEERS"] = json.dumps(peers)
-
-    nodes = start(prepare=advertise_other)
+    nodes = start(prepare=advertise(other.port("cache-2")))
     listed = request("GET", f"{nodes.url('cache-1')}/v1/cluster").body["nodes"]
     assert other.url("cache-2") in [node["url"] for node in listed]
     with sync.connect(nodes.url("cache-1")) as client:

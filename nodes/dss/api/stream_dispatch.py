@@ -2,7 +2,8 @@
 
 The requests of one connection run concurrently, in no guaranteed order. Responses that are
 available immediately are sent before the next message is read. All other responses that become
-ready in the same event loop iteration are sent as one message.
+ready in the same event loop iteration are sent as one message, which the last pending response
+sends immediately.
 """
 
 from __future__ import annotations
@@ -136,7 +137,8 @@ class StreamDispatcher:
     def finish(self, request_id: int, status: int, body: Any) -> None:
         """Respond to a request that finished after its handler had returned.
 
-        All such responses of one event loop iteration are sent together.
+        All such responses of one event loop iteration are sent together. The last pending response
+        is sent immediately.
         """
         self._in_flight_bytes -= self._sizes.pop(request_id, 0)
         self.connection.respond(request_id, status, body)

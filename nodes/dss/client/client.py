@@ -334,7 +334,7 @@ class Connection(AsyncOnly):
             cache_router = caches.interceptor = CacheRouter(
                 caches.stream, nodes.url_of, lambda url: to_home([url]), affinity.post
             )
-            # A near cache replaces the router, because the default node must see its reads.
+            # A near cache replaces the router: its copies and writes belong on one node.
             near = NearCache(caches, self._near_bytes) if self._near_bytes else None
             kept = AsyncExitStack()
             client = self._client = Client(locks, queues, Cache(caches, self._limits, near), kept)

@@ -85,7 +85,7 @@ class CacheService(CacheProcess):
         }
 
     def homes(self) -> Homes:
-        """Return the home of every hash slot, and which homes are serving as far as is known."""
+        """Return the home of every hash slot, and which homes this node considers serving."""
         ring, agent = self._ring, self._agent
         nodes = [HomeNode(node, agent.serving_boot(node)) for node in ring.nodes]
         return Homes(agent.routes.boots[self.node_id], nodes, ring.owner_indexes)
