@@ -88,18 +88,19 @@ class DurableMark:
 
         This is called for each new WAL segment, and after recovery.
         """
-        self._write_slot(0, position)
+        self._file.pwrite(self.encode(*position), 0)
         self._file.datasync()
 
-    def write_unsynced(self, position: Position) -> None:
-        """Record that the WAL is durable up to `position`, without an fsync of that record."""
-        self._write_slot(self._next_slot, position)
+    def write_unsynced(self, encoded: bytes) -> None:
+        """Record that the WAL is durable up to a position from `encode`, without an fsync."""
+        self._file.pwrite(encoded, self._next_slot * _SLOT_STEP)
         self._next_slot = 3 - self._next_slot
 
-    def _write_slot(self, slot: int, position: Position) -> None:
+    def encode(self, segment: int, offset: int) -> bytes:
+        """Return the content of a slot that holds this WAL position."""
         self._sequence += 1
-        body = _SLOT.pack(_MAGIC, self._sequence, *position)
-        self._file.pwrite(body + _CRC.pack(extend_crc(0, body)), slot * _SLOT_STEP)
+        body = _SLOT.pack(_MAGIC, self._sequence, segment, offset)
+        return body + _CRC.pack(extend_crc(0, body))
 
     def close(self) -> None:
         self._file.close()

@@ -21,7 +21,10 @@ try:
 except ImportError:  # Windows
     fcntl = None  # type: ignore[assignment]
 
-_ZEROS: Final = bytes(1 << 20)
+_ZEROS: Final = bytes(64 << 10)
+"""The chunk with which `allocate` fills a file. Linux may cache each chunk as one folio, and scans
+the whole folio for every later write and sync in it. Larger chunks would slow down WAL syncs.
+"""
 _READ_WRITE: Final = os.O_RDWR | getattr(os, "O_BINARY", 0)
 """Without O_BINARY, Windows translates line endings. Python sets close-on-exec by itself."""
 
@@ -83,18 +86,18 @@ class Files(Protocol):
         """Make all earlier file creations, renames and removals in this directory durable."""
 
 
-def _pwrite(fd: int, data: bytes | memoryview, offset: int) -> int:
-    if hasattr(os, "pwrite"):
-        return os.pwrite(fd, data, offset)
+def _seek_and_write(fd: int, data: bytes | memoryview, offset: int, /) -> int:
     os.lseek(fd, offset, os.SEEK_SET)
     return os.write(fd, data)
 
 
-def _pread(fd: int, size: int, offset: int) -> bytes:
-    if hasattr(os, "pread"):
-        return os.pread(fd, size, offset)
+def _seek_and_read(fd: int, size: int, offset: int, /) -> bytes:
     os.lseek(fd, offset, os.SEEK_SET)
     return os.read(fd, size)
+
+
+_pwrite: Final = getattr(os, "pwrite", _seek_and_write)
+_pread: Final = getattr(os, "pread", _seek_and_read)
 
 
 class OsFile:

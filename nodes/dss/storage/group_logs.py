@@ -130,7 +130,8 @@ class GroupLog:
             )
         if last - first + 1 != len(entries):
             raise ValueError(f"{len(entries)} entries cannot cover indexes {first} to {last}")
-        self._truncate_from(first)
+        if first <= self.last_index:
+            self._truncate_from(first)
         if not self.spans or self.spans[-1][1] != segment:
             self.spans.append((first, segment))
         term_starts = self.term_starts

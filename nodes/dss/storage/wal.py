@@ -67,7 +67,8 @@ class Wal:
         self._allows_resets = False
         """True if the current segment's format allows records that clear a group (RESET)."""
         self._durable_offset = self._announced_offset = 0
-        self._pending: list[tuple[int, bytes, int, tuple[Any, ...]]] = []
+        self._pending: list[tuple[int, tuple[Any, ...]]] = []
+        """The buffered records, as (kind, fields). The first field is the group."""
         self._unsynced = False
         self._snapshots_written: dict[int, int] = {}
         self._snapshots_durable: dict[int, int] = {}
@@ -124,19 +125,20 @@ class Wal:
 
     def create_group(self, group: int, configuration: Configuration) -> None:
         """Buffer the creation of `group` with its initial membership, term 0 and an empty log."""
-        self._buffer(fmt.CREATE, (group, configuration), group, (configuration,))
+        self._buffer(fmt.CREATE, (group, configuration))
 
     def save_state(self, group: int, term: int, voted_for: str | None) -> None:
         """Buffer the group's current term and vote."""
-        self._buffer(fmt.STATE, (group, term, voted_for), group, (term, voted_for))
+        self._buffer(fmt.STATE, (group, term, voted_for))
 
     def append(self, group: int, entries: Sequence[Entry]) -> None:
         """Buffer consecutive Raft log entries for `group`.
 
-        Any stored entries at or after the index of `entries[0]` are replaced.
+        Any stored entries at or after the index of `entries[0]` are replaced. The caller must not
+        change `entries` before `write`, which encodes them.
         """
         if entries:
-            self._buffer(fmt.APPEND, (group, entries), group, (entries,))
+            self._buffer(fmt.APPEND, (group, entries))
 
     def snapshot(
         self, group: int, index: int, term: int, log_ms: int, configuration: Configuration
@@ -147,9 +149,8 @@ class Wal:
         this `term`, the later entries are discarded too. That can happen when the snapshot comes
         from the leader.
         """
-        self._check_usable()
         # The payload includes the log's last index, which is known only in `write`.
-        self._pending.append((fmt.SNAPSHOT, b"", group, (index, term, log_ms, configuration)))
+        self._buffer(fmt.SNAPSHOT, (group, index, term, log_ms, configuration))
 
     def reset_group(self, group: int, left_at: int) -> None:
         """Buffer a WAL record that erases a Raft group's state, after this node has left the group.
@@ -157,11 +158,11 @@ class Wal:
         The membership, entries and snapshot are cleared, but the term and vote are kept. `left_at`
         is a committed log index at which this node was no longer a member.
         """
-        self._buffer(fmt.RESET, (group, left_at), group, (left_at,))
+        self._buffer(fmt.RESET, (group, left_at))
 
-    def _buffer(self, kind: int, payload: tuple[Any, ...], group: int, args: Any) -> None:
+    def _buffer(self, kind: int, fields: tuple[Any, ...]) -> None:
         self._check_usable()
-        self._pending.append((kind, self._encode(payload), group, args))
+        self._pending.append((kind, fields))
 
     # --- writing ------------------------------------------------------------------------------
 
@@ -174,10 +175,11 @@ class Wal:
         try:
             if pending and self._durable_offset > self._announced_offset:
                 end += self._add_synced_record(parts)
-            for kind, payload, group, args in pending:
+            for kind, fields in pending:
                 if kind == fmt.SNAPSHOT:
-                    args = (*args, self._logs[group].last_after_snapshot(args[0], args[1]))
-                    payload = self._encode((group, *args))
+                    group, index, term, *_ = fields
+                    fields = (*fields, self._logs[group].last_after_snapshot(index, term))
+                payload = self._encode(fields)
                 size = framed_bytes(payload)
                 if kind == fmt.RESET:
                     self._version = fmt.FORMAT_WITH_RESETS
@@ -186,7 +188,7 @@ class Wal:
                     parts = []
                     self._roll(size)
                     start = end = self._offset
-                self._update_group_log(kind, group, args)
+                self._update_group_log(kind, fields)
                 head, self._seed = frame(self._seed, kind, payload)
                 parts += (head, payload)
                 end += size
@@ -209,11 +211,14 @@ class Wal:
         parts += (head, payload)
         return size
 
-    def _update_group_log(self, kind: int, group: int, args: tuple[Any, ...]) -> None:
+    def _update_group_log(self, kind: int, fields: tuple[Any, ...]) -> None:
         """Update the group's in-memory metadata for a record that is being written."""
         if kind == fmt.APPEND:
-            self._logs[group].append(args[0], self._number)
-        elif kind == fmt.STATE:
+            group, entries = fields
+            self._logs[group].append(entries, self._number)
+            return
+        group, *args = fields
+        if kind == fmt.STATE:
             self._logs[group].save_state(*args)
         elif kind == fmt.SNAPSHOT:
             self._logs[group].snapshot(*args)
@@ -278,17 +283,19 @@ class Wal:
             return
         assert self._file is not None
         self._unsynced = False
-        position = Position(self._number, self._offset)
+        offset = self._offset
+        # Encode the mark before the sync, which leaves the CPU caches cold.
+        mark = self._mark.encode(self._number, offset)
         snapshots, self._snapshots_written = self._snapshots_written, {}
         started = time.perf_counter_ns()
         try:
             self._file.datasync()
-            self._mark.write_unsynced(position)
+            self._mark.write_unsynced(mark)
         except OSError as error:
             self._fail("sync", error)
         self.last_sync_ns = time.perf_counter_ns() - started
         self.syncs += 1
-        self._durable_offset = position.offset
+        self._durable_offset = offset
         if snapshots:
             self._snapshots_durable.update(snapshots)
 

@@ -8,7 +8,7 @@ import os
 import pytest
 
 from dss.base.errors import CorruptData
-from dss.storage.files import OsFiles
+from dss.storage.files import OsFile, OsFiles
 from dss.storage.payloads import PayloadFile, PayloadStore, decode_file, encode_file, file_name
 
 GROUP = 16
@@ -121,7 +121,7 @@ def test_files_of_an_earlier_cluster__are_deleted_for_the_new_group_only(tmp_pat
     assert sorted(os.listdir(tmp_path)) == [other, "notes.txt"]
 
 
-@pytest.mark.parametrize("step", [(os, "pwrite"), (OsFiles, "sync_dir")])
+@pytest.mark.parametrize("step", [(OsFile, "pwrite"), (OsFiles, "sync_dir")])
 def test_disk_is_full__the_write_fails_and_leaves_no_file(tmp_path, monkeypatch, step):
     def fail(*_):
         raise OSError(errno.ENOSPC, "No space left on device")
