@@ -117,7 +117,7 @@ def old_terms_count_as_committed() -> Iterator[None]:
     def broken(self: Leadership) -> None:
         self._commit_dirty = False
         raft = self._raft
-        index = self._quorum_value(raft.synced_index, {p: q.match for p, q in self.peers.items()})
+        index = self._quorum_value(raft.synced_index, lambda peer: peer.match)
         raft.commit_index = max(raft.commit_index, index)
 
     with mock.patch.object(Leadership, "_advance_commit", broken):
@@ -135,11 +135,10 @@ def deferred_entries_count_as_acknowledged() -> Iterator[None]:
     def broken(self: Leadership) -> None:
         self._commit_dirty = False
         raft, thrift = self._raft, self.thrift
-        matches = {
-            peer: self._log.last_index if thrift.is_lazy(peer) else progress.match
-            for peer, progress in self.peers.items()
-        }
-        index = self._quorum_value(raft.synced_index, matches)
+        index = self._quorum_value(
+            raft.synced_index,
+            lambda peer: self._log.last_index if thrift.is_lazy(peer.node_id) else peer.match,
+        )
         if index > raft.commit_index and self._log.term_at(index) == raft.term:
             raft.commit_index = index
             if not thrift.eager:

@@ -31,10 +31,10 @@ PONG: Final = 0xA
 _FINAL: Final = 0x80
 _RESERVED: Final = 0x70
 _FINAL_BINARY: Final = _FINAL | BINARY
-_SHORT: Final = struct.Struct("!BB").pack
-_LONG: Final = struct.Struct("!BBH").pack
-_HUGE: Final = struct.Struct("!BBQ").pack
-"""Frame header encoders for 7-bit, 16-bit and 64-bit payload lengths."""
+_SHORT: Final = struct.Struct("!BB")
+_LONG: Final = struct.Struct("!BBH")
+_HUGE: Final = struct.Struct("!BBQ")
+"""The frame headers for 7-bit, 16-bit and 64-bit payload lengths."""
 
 NO_STATUS_RECEIVED: Final = 1005
 """The close code reported when the peer's close frame contains no code."""
@@ -119,7 +119,7 @@ class FrameParser:
                 body += 2 if size == 126 else 8
                 if body > end:
                     break
-                size = int.from_bytes(data[position + 2 : body], "big")
+                size = (_LONG if size == 126 else _HUGE).unpack_from(data, position)[2]
             if (
                 first != _FINAL_BINARY
                 or self._fragments is not None
@@ -380,11 +380,11 @@ def frame(opcode: int, payload: bytes, mask: bytes | None = None) -> bytes:
     size = len(payload)
     masked = 0 if mask is None else 0x80
     if size < 126:
-        head = _SHORT(_FINAL | opcode, masked | size)
+        head = _SHORT.pack(_FINAL | opcode, masked | size)
     elif size < 65_536:
-        head = _LONG(_FINAL | opcode, masked | 126, size)
+        head = _LONG.pack(_FINAL | opcode, masked | 126, size)
     else:
-        head = _HUGE(_FINAL | opcode, masked | 127, size)
+        head = _HUGE.pack(_FINAL | opcode, masked | 127, size)
     if mask is None:
         return head + payload
     body = bytearray(payload)

@@ -75,6 +75,16 @@ class Host(GroupViews):
             write is delayed at most once.
     """
 
+    # Slots keep the instance dict below 30 attributes, beyond which CPython's lookups are slower.
+    __slots__ = (
+        "_applied_listeners", "_called", "_calls", "_deferred_tick", "_linger_iterations",
+        "_offloads", "_preparing", "_reclaim_timer", "_role_listeners", "_scheduled", "_shutdown",
+        "_spare_at_bytes", "_stop_node", "_stopped", "_sync_thread", "_syncing", "_timer",
+        "_timer_at_ms", "_wal", "engine", "events", "forwarder", "incarnation", "linger_on_call",
+        "links", "loop", "node_id", "settings", "split_vote", "sync_policy", "sync_seconds",
+        "unsupported",
+    )  # fmt: skip
+
     def __init__(
         self,
         *,
@@ -157,7 +167,7 @@ class Host(GroupViews):
         if self.split_vote is not None and isinstance(message, VoteRequest):
             self.loop.call_later(self.split_vote.vote_delay_s, self.links.send, peer, message)
             return
-        self.links.send(peer, message)
+        self.links.buffer(peer, message)
 
     def flush(self) -> None:
         self.links.flush()
@@ -169,7 +179,7 @@ class Host(GroupViews):
             # this cycle.
             if self.engine.applier.submissions_completed >= LINGER_FROM_SUBMISSIONS:
                 self._linger_iterations = LINGER_ITERATIONS
-            self.loop.call_soon(self._linger)
+            self.loop.call_soon(self._cycle)
 
     def soon(self, step: Callable[[], None]) -> None:
         self.loop.call_soon(self._run_step, step)
@@ -219,27 +229,25 @@ class Host(GroupViews):
 
     # --- cycles and time ----------------------------------------------------------------
 
-    def _linger(self) -> None:
+    def _cycle(self) -> None:
         if self._linger_iterations:
             self._linger_iterations -= 1
-            self.loop.call_soon(self._linger)
-        else:
-            self._cycle()
-
-    def _cycle(self) -> None:
+            self.loop.call_soon(self._cycle)
+            return
         self._scheduled = self._called = False
         if self._stopped or self._syncing:
             return
         try:
-            if self.engine.begin():
+            if must_sync := self.engine.begin():
                 if self.sync_policy.threaded:
                     self._syncing = True
                     future = self.loop.run_in_executor(self._sync_thread, self.engine.sync)
                     future.add_done_callback(self._synced)
                     return
                 self.engine.sync()
-                self._record_sync()
             self.engine.finish(_YIELD_CPU)
+            if must_sync:
+                self._record_sync()
             self._arm()
         except Exception as error:
             self._on_fatal_error(error)

@@ -55,6 +55,8 @@ def _freed(machine: AnyMachine) -> Iterator[AnyMachine]:
         # towards triggering the garbage collector. Without this, old partitions would pile up in
         # memory.
         vars(machine).clear()
+        for name in getattr(machine, "__slots__", ()):
+            delattr(machine, name)
 
 
 def initial_state(machine: AnyMachine, log_ms: int, origin: Origin) -> tuple[list[bytes], int]:

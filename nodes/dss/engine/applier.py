@@ -45,7 +45,7 @@ class Applier:
             sink.flush()
 
     def apply(self, group: Group) -> None:
-        """Apply the group's committed entries, with pauses so that heartbeats stay on time.
+        """Apply the group's committed entries and respond, with pauses to keep heartbeats on time.
 
         The method pauses at the first of these limits:
 
@@ -96,12 +96,6 @@ class Applier:
             self.entries_applied += 1
         if not applied:
             return
-        group.defer(fx.Applied(group.applied_index))
-        self._engine.ticker.changed_groups[group] = None
-        if group.raft.commit_index > group.applied_index or group.raft.quiescent:
-            # Step the core now. It emits a bounded number of entries at a time, and a quiescent
-            # group has no upcoming step that would deliver the Applied event.
-            self._engine.mark_dirty(group)
         for wake in machine.take_wakes():
             waiting = group.waits.resolve(wake)
             if waiting is not None:
@@ -111,6 +105,14 @@ class Applier:
         if group.read_waiters:
             self.release_reads(group)
         self._engine.hooks.applied(group.gid)
+        if self.sinks:
+            self.flush()  # Respond first, because a snapshot may follow.
+        group.defer(fx.Applied(group.applied_index))
+        self._engine.ticker.changed_groups[group] = None
+        if group.raft.commit_index > group.applied_index or group.raft.quiescent:
+            # Step the core now. It emits a bounded number of entries at a time, and a quiescent
+            # group has no upcoming step that would deliver the Applied event.
+            self._engine.mark_dirty(group)
         self._engine.snapshotter.take_if_due(group)
         self._engine.payloads.spill_if_due(group)
 
@@ -143,14 +145,12 @@ class Applier:
                 position += count
                 continue
             self.sinks[sink] = None
-            respond = sink.respond
-            for at in range(position, position + count):
-                result = results[at]
+            for result in results[position : position + count]:
                 if result is PENDING:
-                    group.waits.add((entry.index, at), sink, rids[at])
+                    group.waits.add((entry.index, position), sink, rids[position])
                 else:
-                    respond(rids[at], result[0], result[1])
-            position += count
+                    sink.respond(rids[position], result[0], result[1])
+                position += 1
 
     def _apply_configuration(self, group: Group, entry: Entry) -> None:
         group.configuration = members.apply_change(group.configuration, entry)

@@ -29,7 +29,8 @@ from dss.core.raft.messages import (
     Configuration,
     GroupMessage,
     Member,
-    PayloadMessage,
+    PayloadRequest,
+    PayloadResponse,
     RaftMessage,
     SnapshotChunk,
 )
@@ -265,7 +266,7 @@ class Engine:
             group = groups.get(message.group)
             if group is None:
                 continue
-            if isinstance(message, PayloadMessage):
+            if type(message) is PayloadRequest or type(message) is PayloadResponse:
                 self.payloads.reader.receive(group, peer, message)
                 continue
             if group.members.get(peer) != incarnation and isinstance(message, RESPONSES):
@@ -276,7 +277,7 @@ class Engine:
             ):
                 continue
             self.push(group, fx.Receive(peer, message))
-            if group.first_leader_commit is None and isinstance(message, AppendRequest):
+            if group.first_leader_commit is None and type(message) is AppendRequest:
                 group.first_leader_commit = message.commit
         if self._dirty:
             self.hooks.wake()
@@ -327,13 +328,14 @@ class Engine:
             or pending[-1].size + len(items) > limits.ENTRY_BYTES_MAX
             or len(pending[-1].rids) + len(rids) > limits.BATCH_ITEMS_MAX
         ):
-            pending.append(Proposal([], [], [], []))
-        proposal = pending[-1]
-        proposal.rids.extend(rids)
-        proposal.sinks.append((len(rids), sink))
-        proposal.commands.extend(commands)
-        proposal.items.append(items)
-        proposal.size += len(items)
+            pending.append(Proposal([*rids], [(len(rids), sink)], [*commands], [items], len(items)))
+        else:
+            proposal = pending[-1]
+            proposal.rids.extend(rids)
+            proposal.sinks.append((len(rids), sink))
+            proposal.commands.extend(commands)
+            proposal.items.append(items)
+            proposal.size += len(items)
         self.mark_dirty(group)
         self.hooks.wake()
 
@@ -534,13 +536,12 @@ class Engine:
         group.pending = []
 
     def _execute_effects(self, group: Group, effects: Sequence[fx.Effect], now_ms: int) -> None:
-        send = self.hooks.send
         for effect in effects:
-            if isinstance(effect, fx.Send):
-                send(effect.peer, effect.message)
-            elif isinstance(effect, fx.SendAfterSync):
+            if type(effect) is fx.Send:
+                self.hooks.send(effect.peer, effect.message)
+            elif type(effect) is fx.SendAfterSync:
                 self.after_sync.append((effect.peer, effect.message))
-            elif isinstance(effect, fx.Append):
+            elif type(effect) is fx.Append:
                 entries = effect.entries
                 if (group.proposals or group.changes) and group.raft.role != "leader":
                     self.applier.fail_from(group, entries[0].index)
@@ -549,11 +550,11 @@ class Engine:
                 if group.synced_upto is None:
                     self._appended.append(group)
                 group.synced_upto = (entries[-1].index, entries[-1].term)
-            elif isinstance(effect, fx.Apply):
+            elif type(effect) is fx.Apply:
                 if not group.to_apply:
                     self._to_apply.append(group)
                 group.to_apply.extend(effect.entries)
-            elif isinstance(effect, fx.Proposed):
+            elif type(effect) is fx.Proposed:
                 proposal = group.proposals_by_ref.pop(effect.ref)
                 proposal.term = group.raft.term
                 group.proposals[effect.index] = proposal

@@ -81,6 +81,7 @@ class Ticker:
                     self._engine.push(group, fx.Unquiesce())
         for peer in peers:
             self._engine.hooks.send(peer, NODE_HEARTBEAT)
+        self._engine.hooks.flush()
 
     def _propose_due(self, group: Group, now_ms: int) -> None:
         machine = group.machine
@@ -115,7 +116,8 @@ class Ticker:
         if soonest is None:
             groups, soonest = self._engine.groups.values(), now_ms + 1_000
         for group in groups:
-            soonest = min(soonest, self._due_ms(group, now_ms))
+            if (due_ms := self._due_ms(group, now_ms)) < soonest:
+                soonest = due_ms
         self.changed_groups.clear()
         self._next_ms = soonest
         return soonest

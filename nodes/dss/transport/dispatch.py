@@ -65,11 +65,11 @@ class Dispatcher:
             messages = self._only_allowed(allowed_methods, peer, messages)
         raft: list[GroupMessage] = []
         for message in messages:
-            if isinstance(message, Call):
+            if type(message) is Call:
                 self._handle_call(peer, message)
-            elif isinstance(message, Return):
+            elif type(message) is Return:
                 self._calls.on_return(peer.node_id, message)
-            elif isinstance(message, Cast):
+            elif type(message) is Cast:
                 cast_handler = self._cast_handlers.get(message.method)
                 if cast_handler is not None:
                     self._handle_cast(cast_handler, peer, message)

@@ -13,6 +13,7 @@ import hmac
 import logging
 import socket
 import ssl
+import struct
 from typing import TYPE_CHECKING, Final
 from typing import cast as typed
 
@@ -54,6 +55,7 @@ Without a limit, an unauthenticated client could claim a node's id and so keep t
 down.
 """
 
+_LENGTH: Final = struct.Struct("!I")
 _encode = msgspec.msgpack.Encoder().encode
 _frames: msgspec.msgpack.Decoder[list[Message]] = msgspec.msgpack.Decoder(list[Message])
 
@@ -65,7 +67,7 @@ def encode_frames(messages: list[Message]) -> bytes:
     """
     body = _encode(messages)
     if len(body) <= limits.FRAME_BYTES_MAX:
-        return len(body).to_bytes(4, "big") + body
+        return _LENGTH.pack(len(body)) + body
     if len(messages) == 1:
         log.error("a %s of %d bytes exceeds the frame limit", type(messages[0]), len(body))
         return b""
@@ -156,31 +158,30 @@ class Link(asyncio.Protocol):
         self.links.link_lost(self)
 
     def data_received(self, data: bytes) -> None:
-        # Usually a read contains only complete frames, which are parsed without copying.
+        # Usually a read contains only complete frames, so the buffer stays empty.
         if self.buffer:
             self.buffer += data
             data = bytes(self.buffer)
             self.buffer.clear()
-        view = memoryview(data)
         position, end = 0, len(data)
         while end - position >= 4 and self.transport is not None:
             if self.predecessor is not None and self.peer is not None:
                 break  # earlier messages are still arriving on the predecessor
-            size = int.from_bytes(view[position : position + 4], "big")
-            bound = limits.FRAME_BYTES_MAX if self.peer else HANDSHAKE_BYTES_MAX
+            (size,) = _LENGTH.unpack_from(data, position)
+            bound = HANDSHAKE_BYTES_MAX if self.peer is None else limits.FRAME_BYTES_MAX
             if size > bound:
                 self.close(f"frame of {size} bytes exceeds the limit of {bound}")
                 return
             if end - position - 4 < size:
                 break
-            body = view[position + 4 : position + 4 + size]
+            body = data[position + 4 : position + 4 + size]
             position += 4 + size
             if self.peer is not None:
                 self._on_frame(body)
             else:
-                self._handshake(bytes(body))
+                self._handshake(body)
         if position < end and self.transport is not None:
-            self.buffer += view[position:]
+            self.buffer += data[position:]
 
     # --- sending ---
 
@@ -210,7 +211,7 @@ class Link(asyncio.Protocol):
             self.transport = None
 
     def _write_one(self, body: bytes) -> None:
-        self._write(len(body).to_bytes(4, "big") + body)
+        self._write(_LENGTH.pack(len(body)) + body)
 
     def _write(self, data: bytes) -> None:
         """Write to the socket. If the connection is gone, close this link instead of raising.
@@ -355,7 +356,7 @@ class Link(asyncio.Protocol):
                 self.transport.resume_reading()
             self.data_received(b"")
 
-    def _on_frame(self, body: memoryview) -> None:
+    def _on_frame(self, body: bytes) -> None:
         try:
             messages = _frames.decode(body)
         except DECODE_ERRORS as error:

@@ -260,15 +260,18 @@ class Links:
             self.link_lost(link)
 
     def send(self, node_id: str, message: Message) -> None:
+        """Send a message together with the others of this event loop iteration."""
+        self.buffer(node_id, message)
+        if self._dirty and not self._flush_due:
+            self._flush_due = True
+            self.loop.call_soon(self.flush)
+
+    def buffer(self, node_id: str, message: Message) -> None:
+        """Buffer a message, or drop it if the link is down. The caller must call `flush`."""
         link = self.up.get(node_id)
-        if link is None:
-            return
-        if not link.outbox:
+        if link is not None:
             self._dirty[link] = None
-            if not self._flush_due:
-                self._flush_due = True
-                self.loop.call_soon(self.flush)
-        link.outbox.append(message)
+            link.outbox.append(message)
 
     def flush(self) -> None:
         self._flush_due = False

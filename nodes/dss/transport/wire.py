@@ -7,11 +7,14 @@ go last, for compatibility with older releases.
 
 from __future__ import annotations
 
+from typing import final
+
 import msgspec
 
 from dss.core.raft.messages import GroupMessage
 
 
+@final
 class Call(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=False):
     """An RPC request. The peer responds with one Return that has the same `call_id`."""
 
@@ -20,6 +23,7 @@ class Call(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=False):
     body: bytes
 
 
+@final
 class Return(msgspec.Struct, frozen=True, array_like=True, tag=21, gc=False):
     """An RPC response. Unless `status` is 200, `body` is a msgpack error: `{code, message}`."""
 
@@ -28,6 +32,7 @@ class Return(msgspec.Struct, frozen=True, array_like=True, tag=21, gc=False):
     body: bytes
 
 
+@final
 class Cast(msgspec.Struct, frozen=True, array_like=True, tag=22, gc=False):
     """A one-way message without a response. It may be lost if the link breaks."""
 

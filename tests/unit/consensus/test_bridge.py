@@ -13,7 +13,7 @@ from dss.consensus.bridge import MISSED_ROUNDS_MAX, PING_INTERVAL_S, BridgeMonit
 def cut(world, *names):
     """Drop the messages between the named members, while their links stay up."""
     for member in world.members.values():
-        links, send = member.links, member.links.send
+        links, send = member.links, member.links.buffer
         others = set(names) - {member.name}
 
         def to(node, message, send=send, others=others):
@@ -21,7 +21,7 @@ def cut(world, *names):
                 send(node, message)
 
         if member.name in names:
-            links.send = to
+            links.buffer = to
 
 
 @asynccontextmanager
@@ -69,13 +69,13 @@ def test_partition_heals_before_the_others_check__the_leader_stays(monkeypatch):
 
     async def scenario(world):
         leader, (lost, _) = world.leader, world.followers
-        sends = {member: member.links.send for member in world.members.values()}
+        sends = {member: member.links.buffer for member in world.members.values()}
         ask = bridge.probe_via
 
         def heal_then_ask(*args):
             requests.append(args)
             for member, send in sends.items():
-                member.links.send = send
+                member.links.buffer = send
             return ask(*args)
 
         requests = []

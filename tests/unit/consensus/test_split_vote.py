@@ -66,7 +66,7 @@ def test_vote_requests_are_delayed__other_messages_are_not():
             await world.settled()
             host = world.leader.host
             left = []
-            host.links.send = lambda peer, message: left.append(message)
+            host.links.buffer = lambda peer, message: left.append(message)
             host.split_vote = SplitVote(400)
             request = VoteRequest(GROUP, 99, 0, 0)
             began = asyncio.get_running_loop().time()

@@ -568,3 +568,13 @@ def test_quiescent_leader_is_cut_off__it_notices_without_any_request():
         for node in world.nodes.values()
         for group in node.engine.groups.values()
     )
+
+
+def test_quiescent_groups__node_heartbeats_are_flushed_without_a_cycle(monkeypatch):
+    engine = quiescent_cluster().elect().engine
+    later_ms, calls = engine.hooks.now_ms() + engine.settings.heartbeat_ms, []
+    monkeypatch.setattr(engine.hooks, "now_ms", lambda: later_ms)
+    monkeypatch.setattr(engine.hooks, "send", lambda peer, message: calls.append("send"))
+    monkeypatch.setattr(engine.hooks, "flush", lambda: calls.append("flush"))
+    engine.tick()
+    assert calls == ["send", "send", "flush"]

@@ -64,7 +64,7 @@ class LockDeduplication(LockWaitQueues):
         if ack > session.acked_seq:
             # Every stored result is newer than `acked_seq`. With many commands in flight, `ack`
             # advances in small steps, so scanning all results for each command would be slow.
-            is_small_step = ack - session.acked_seq <= len(stored)
+            is_small_step = ack - session.acked_seq < len(stored)
             freed = 0
             for seq in range(session.acked_seq + 1, ack + 1) if is_small_step else list(stored):
                 if seq <= ack and seq in stored:

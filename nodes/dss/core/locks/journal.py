@@ -88,6 +88,8 @@ class Journal:
 
     def take_losses(self) -> list[Loss]:
         """Return and clear the records of ended sessions and revoked locks, oldest first."""
+        if not self._losses:
+            return []
         losses = list(self._losses)
         self._losses.clear()
         return losses

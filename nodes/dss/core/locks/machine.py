@@ -112,8 +112,9 @@ class LockMachine(LockRevocations):
         handlers = self._handlers
         suspects = self._suspects
         self._edges_left = DEADLOCK_EDGES_ENTRY_MAX
-        results = []
-        for position, command in enumerate(commands):
+        results: list[Result] = []
+        for command in commands:
+            position = len(results)
             results.append(handlers[type(command)](command, position))
             if suspects:
                 self._resolve_deadlocks()

@@ -83,6 +83,13 @@ class LockState:
             support it.
     """
 
+    # Slots keep the instance dict below 30 attributes, beyond which CPython's lookups are slower.
+    __slots__ = (
+        "_due", "_due_serial", "_floor_ms", "_head_changed", "_locks", "_reservations", "_sessions",
+        "_ticket", "_token", "_unconfirmed", "_waiters", "ended_holds", "held", "journal", "keys",
+        "level", "results_bytes", "waits_bytes",
+    )  # fmt: skip
+
     def __init__(self) -> None:
         self.level = BASE_LEVEL
         self._sessions: dict[str, Session] = {}

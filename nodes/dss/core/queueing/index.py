@@ -271,7 +271,8 @@ class MessageIndex:
                 self.blocks.append(Block())
             block = self.blocks[-1]
             part = slice(done, done + BLOCK_ROWS - len(block))
-            some = {column: all_values[part] for column, all_values in values.items()}
+            fits = not done and part.stop >= len(states)
+            some = values if fits else {column: each[part] for column, each in values.items()}
             self._insert(block, len(block), states[part], some)
             done = part.stop
 

@@ -33,6 +33,16 @@ NEVER_MS: Final = 2**62
 class RaftBase:
     """The state that is common to all roles. `Raft` documents the constructor arguments."""
 
+    # Slots keep the instance dict below 30 attributes, beyond which CPython's lookups are slower.
+    __slots__ = (
+        "_ack_index", "_apply_paused", "_applying_index", "_backoff_until_ms", "_behind_rejections",
+        "_campaign_term", "_election_ms", "_leader_contact_ms", "_leading", "_out", "_retrying",
+        "_rng", "_state_saved", "_tick_due", "_timeout_ms", "_votes", "applied_index",
+        "commit_index", "counters", "group", "leader", "log", "membership", "node_id", "now_ms",
+        "quiescent", "removed_at", "role", "settings", "synced_index", "term", "trace", "unwritten",
+        "voted_for",
+    )  # fmt: skip
+
     def __init__(
         self,
         *,
@@ -91,6 +101,11 @@ class RaftBase:
         if not self.membership.is_voter:
             self.role = LEARNER
         self._reset_randomized_timeout()
+        self._bind_handlers()
+
+    def _bind_handlers(self) -> None:
+        """Build the tables that map the types of events and messages to their methods."""
+        raise NotImplementedError
 
     @property
     def last_index(self) -> int:

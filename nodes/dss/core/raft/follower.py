@@ -54,10 +54,11 @@ class Follower(Elections):
                 if entries[0].index <= log.last_index:
                     self._truncate_from(entries[0].index)
                 self._append_received(entries)
-        self._ack_index = max(self._ack_index, last)
+        if last > self._ack_index:
+            self._ack_index = last
         # Commit no further than this request has verified. An empty request with prev_index 4 and
         # commit 6 says nothing about local entries 5 and 6, which may come from a deposed leader.
-        self._follow_commit(min(request.commit, last))
+        self._follow_commit(request.commit if request.commit < last else last)
 
     def _reject(self, peer: str, request: msg.AppendRequest) -> None:
         hint = self.log.last_with_term_at_most(request.prev_index, request.prev_term)

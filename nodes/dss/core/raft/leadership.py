@@ -6,13 +6,14 @@ one term into the next. Source: Raft thesis §3.5-3.6, §3.10, §4.1-4.2, §6.2 
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from dss.core.raft import effects as fx
 from dss.core.raft import membership as members
 from dss.core.raft import messages as msg
 from dss.core.raft.messages import Configuration, Entry
-from dss.core.raft.progress import PROBE, REPLICATE, SNAPSHOT
+from dss.core.raft.progress import PROBE, REPLICATE, SNAPSHOT, Progress
 from dss.core.raft.reads import ReadRounds
 from dss.core.raft.replication import Replication
 
@@ -59,8 +60,8 @@ class Leadership(Replication):
         # Otherwise a healthy lock holder could lose its lock to a slow election.
         if self._log_clock_ms is None:
             return self._log_ms_base
-        elapsed_ms = now_ms - self._log_clock_ms
-        return max(self._log_ms_base + elapsed_ms, self._log.last_log_ms)
+        log_ms, last_ms = self._log_ms_base + now_ms - self._log_clock_ms, self._log.last_log_ms
+        return log_ms if log_ms > last_ms else last_ms
 
     def finish(self) -> None:
         """After a batch of events, advance the commit index and send any ReadIndex heartbeats."""
@@ -108,24 +109,24 @@ class Leadership(Replication):
     def on_synced(self) -> None:
         self._commit_dirty = True
 
-    def _quorum_value(self, own: int, others: dict[str, int]) -> int:
+    def _quorum_value(self, own: int, value_of: Callable[[Progress], int]) -> int:
         """Return the highest value that a quorum of voters has reached or exceeded.
 
         Each voter has one value, such as its last acknowledged log index. `own` is the leader's,
-        and `others` holds the rest by node id.
+        and `value_of` returns a follower's.
         """
         raft = self._raft
-        reached = [others[v] if v != raft.node_id else own for v in raft.membership.voters]
-        reached.sort(reverse=True)
-        return reached[raft.membership.quorum - 1]
+        reached = []
+        for voter in raft.membership.voters:
+            reached.append(own if voter == raft.node_id else value_of(self.peers[voter]))
+        reached.sort()
+        return reached[-raft.membership.quorum]
 
     def _advance_commit(self) -> None:
         """Commit the newest entry of this term that is durable on a quorum (§3.6.2)."""
         self._commit_dirty = False
         raft = self._raft
-        index = self._quorum_value(
-            raft.synced_index, {peer: p.match for peer, p in self.peers.items()}
-        )
+        index = self._quorum_value(raft.synced_index, lambda peer: peer.match)
         # Entries of earlier terms are never committed by counting replicas (thesis fig. 3.7). With
         # five voters: S1 leads term 2, replicates entry 2 to S2 and crashes. S5 leads term 3,
         # appends a different entry 2 and crashes. S1 leads term 4 and replicates its old entry to
@@ -255,9 +256,7 @@ class Leadership(Replication):
 
     def _confirm_reads(self) -> None:
         """Emit ReadReady for every read whose ReadIndex heartbeat a quorum has acknowledged."""
-        context = self._quorum_value(
-            self.reads.context, {peer: p.read_context for peer, p in self.peers.items()}
-        )
+        context = self._quorum_value(self.reads.context, lambda peer: peer.read_context)
         for index, refs in self.reads.confirmed(context):
             for ref in refs:
                 self._raft.emit(fx.ReadReady(ref, index))
@@ -279,9 +278,7 @@ class Leadership(Replication):
         """
         raft = self._raft
         now = raft.now_ms
-        quorum_contact_ms = self._quorum_value(
-            now, {peer: p.contact_ms for peer, p in self.peers.items()}
-        )
+        quorum_contact_ms = self._quorum_value(now, lambda peer: peer.contact_ms)
         # If the leader's messages arrive but the responses do not, the followers never campaign,
         # and nothing can be committed until this leader steps down.
         if now - quorum_contact_ms > self._settings.election_max_ms:

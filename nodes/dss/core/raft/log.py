@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
-from itertools import accumulate, pairwise
+from itertools import pairwise
 from typing import Final
 
 import msgspec
@@ -31,10 +31,6 @@ class SnapshotMeta(msgspec.Struct, frozen=True, gc=False):
 
 def _term(entry: Entry) -> int:
     return entry.term
-
-
-def _cost(entry: Entry) -> int:
-    return len(entry.payload) + ENTRY_OVERHEAD_BYTES
 
 
 class RaftLog:
@@ -135,7 +131,9 @@ class RaftLog:
 
     def bytes_between(self, after: int, last: int) -> int:
         """Return the total size of the entries from `after + 1` to `last`."""
-        return self._bytes_to(last) - self._bytes_to(after)
+        totals, first = self._bytes, self.base_index + 1
+        before = totals[after - first] if after >= first else self._base_bytes
+        return (totals[last - first] if last >= first else self._base_bytes) - before
 
     def _bytes_to(self, index: int) -> int:
         offset = index - self.base_index
@@ -204,12 +202,8 @@ class RaftLog:
     def extend(self, entries: Sequence[Entry]) -> None:
         """Append consecutive entries, the first of which must have index `last_index + 1`."""
         assert entries[0].index == self.last_index + 1, (entries[0].index, self.last_index)
-        before = self._bytes[-1] if self._bytes else self._base_bytes
-        running = accumulate(map(_cost, entries), initial=before)
-        next(running)
-        self._bytes.extend(running)
-        self._entries.extend(entries)
-        self.last_index = entries[-1].index
+        for entry in entries:
+            self.append(entry)
 
     def truncate_from(self, index: int) -> None:
         """Delete the entry at `index` and all later entries."""

@@ -76,12 +76,14 @@ class Membership:
 
     def append(self, entries: Sequence[Entry]) -> bool:
         """Process newly appended entries. Return True if any of them changes the configuration."""
-        changes = [entry for entry in entries if entry.kind in (CONFIGURATION, LEVEL)]
-        for entry in changes:
-            self._history.append((entry.index, apply_change(self._history[-1][1], entry)))
-        if changes:
+        changed = False
+        for entry in entries:
+            if entry.kind in (CONFIGURATION, LEVEL):
+                self._history.append((entry.index, apply_change(self._history[-1][1], entry)))
+                changed = True
+        if changed:
             self._activate_latest()
-        return bool(changes)
+        return changed
 
     def truncate_from(self, index: int) -> bool:
         """Undo configuration changes at log `index` and later. Return True if there were any."""

@@ -7,7 +7,7 @@ it. Messages do not name their sender, because the link is authenticated. Source
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, final
 
 import msgspec
 
@@ -186,6 +186,7 @@ class TimeoutNow(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False):
     term: int
 
 
+@final
 class PayloadRequest(msgspec.Struct, frozen=True, array_like=True, tag=10, gc=False):
     """Requests the queue payloads with sequence numbers above `after`, up to `through`.
 
@@ -199,6 +200,7 @@ class PayloadRequest(msgspec.Struct, frozen=True, array_like=True, tag=10, gc=Fa
     through: int
 
 
+@final
 class PayloadResponse(msgspec.Struct, frozen=True, array_like=True, tag=11):
     """The payloads of all existing messages in the first part of a requested range.
 

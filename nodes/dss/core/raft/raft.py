@@ -16,7 +16,6 @@ Source: Raft thesis (Ongaro 2014) §3, §4.2, §6.4, §9.6, §10.2; etcd-io/raft
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import cached_property
 from typing import Any
 
 from dss.core.raft import effects as fx
@@ -46,9 +45,8 @@ class Raft(Follower):
         now_ms: the monotonic time.
     """
 
-    @cached_property
-    def _event_handlers(self) -> dict[type, Callable[[Any], None]]:
-        return {
+    def _bind_handlers(self) -> None:
+        self._event_handlers: dict[type, Callable[[Any], None]] = {
             fx.Receive: self._on_receive,
             fx.Propose: self._on_propose,
             fx.Read: self._on_read,
@@ -65,10 +63,7 @@ class Raft(Follower):
             fx.TrimLog: self._on_trim_log,
             fx.SnapshotInstalled: self._on_snapshot_installed,
         }
-
-    @cached_property
-    def _message_handlers(self) -> dict[type, Callable[[str, Any], None]]:
-        return {
+        self._message_handlers: dict[type, Callable[[str, Any], None]] = {
             msg.VoteRequest: self._on_vote_request,
             msg.VoteResponse: self._on_vote_response,
             msg.AppendRequest: self._on_append_request,
@@ -218,7 +213,9 @@ class Raft(Follower):
     def _emit_apply(self) -> None:
         applied, align = self.applied_index, self.settings.apply_align_entries
         step_end = applied - applied % align + align  # A snapshot may be taken at this index.
-        last = min(self.commit_index, applied + self.settings.max_apply_entries, step_end)
+        last, window_end = self.commit_index, applied + self.settings.max_apply_entries
+        if last > step_end or last > window_end:
+            last = min(step_end, window_end)
         # A snapshot completed in this step will replace the machine's state within this cycle, so
         # entries applied alongside it would be lost or applied twice. The next step emits them.
         if last > self._applying_index and not self._apply_paused:
@@ -229,7 +226,7 @@ class Raft(Follower):
 
     def _on_receive(self, event: fx.Receive) -> None:
         message = event.message
-        if isinstance(message, msg.VoteResponse) and message.non_member_at:
+        if type(message) is msg.VoteResponse and message.non_member_at:
             self._on_removal_notice(event.peer, message.non_member_at)
         if self.quiescent and not _keeps_quiescent(message):
             self._unquiesce()

@@ -115,11 +115,11 @@ class ThriftyPolicy:
             return self._release_deferred(last_index)
         # Entries that were released earlier, but did not fit in the in-flight window, are not
         # deferred a second time.
-        deferred = tuple(
-            peer
-            for peer in self._lazy
-            if peers[peer].state == REPLICATE and peers[peer].next >= first
-        )
+        deferred: tuple[str, ...] = ()
+        for peer in self._lazy:
+            progress = peers[peer]
+            if progress.state == REPLICATE and progress.next >= first:
+                deferred += (peer,)
         if deferred and last_index >= first and self.due_ms == NEVER_MS:
             self._latest_ms = now_ms + LAZY_PERIODS_MAX * self._settings.lazy_ms
             self._begin_period(first, now_ms)
@@ -130,7 +130,7 @@ class ThriftyPolicy:
     def _begin_period(self, index: int, now_ms: int) -> None:
         """Give the eager voters `lazy_ms` to acknowledge `index`, and send the batch by then."""
         self._watched_index, self._slow_ms = index, now_ms + self._settings.lazy_ms
-        self.due_ms = min(self._slow_ms, self._latest_ms)
+        self.due_ms = self._slow_ms if self._slow_ms < self._latest_ms else self._latest_ms
 
     def _release_deferred(self, last_index: int) -> tuple[str, ...]:
         """Let the leader send the held-back log entries, up to `last_index`, to all voters.
