@@ -113,7 +113,7 @@ class CacheStream(StreamDispatcher):
             audited = operation.finish_audited(args, started, self.connection.caller)
             task = asyncio.ensure_future(audited)
             return self.finish_when_done(request_id, task, lambda done: done)
-        future = asyncio.ensure_future(started)
+        future = started if type(started) is asyncio.Future else asyncio.ensure_future(started)
         return self.finish_when_done(request_id, future, partial(operation.render, args))
 
     def _keys(self, request_id: int, args: ListKeys, size: int) -> bool:

@@ -177,9 +177,10 @@ class OperationQueue:
         The store uses the stamp to check that this process owns the key's hash slot. Only one batch
         may be in flight at a time.
         """
-        count = min(len(self._waiting), limits.MEMORY_BATCH_OPS_MAX)
-        batch = [self._waiting.popleft() for _ in range(count)]
-        for operation in batch:
+        batch: list[Operation] = []
+        while self._waiting and len(batch) < limits.MEMORY_BATCH_OPS_MAX:
+            operation = self._waiting.popleft()
+            batch.append(operation)
             if operation.kind not in UNSTAMPED:
                 operation.stamp = self._ledger.stamp(operation.slot, operation.version)
         return batch

@@ -101,9 +101,9 @@ class EmbeddedMemory(OperationQueue):
     def _schedule(self) -> None:
         if not self._scheduled and self._in_flight is None and self._loop is not None:
             self._scheduled = True
-            self._loop.call_soon(self._begin)
+            self._loop.call_soon(self.flush)
 
-    def _begin(self) -> None:
+    def flush(self) -> None:
         """Pass the next batch to the SQLite thread, one batch at a time to preserve the order."""
         self._scheduled = False
         if self._in_flight is not None or not len(self) or self._loop is None:
@@ -137,7 +137,7 @@ class EmbeddedMemory(OperationQueue):
                 else:
                     self.finish(operation, *outcome)
         if len(self):
-            self._begin()
+            self.flush()
 
     # --- on the thread ----------------------------------------------------------------------
 

@@ -169,6 +169,9 @@ class Memory(Protocol):
         """
         ...
 
+    def flush(self) -> None:
+        """Start the queued operations now if possible, without waiting for more to batch."""
+
     def warnings(self) -> list[str]:
         """Describe each way in which the store could lose acknowledged writes, if any."""
         ...

@@ -95,6 +95,7 @@ class RedisMemory(OperationQueue):
         """True while a batch is scheduled or in flight, or while `_task` runs. Each of those ends
         with a call of `_send_next`.
         """
+        self._flush_due = False
         self._task: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
@@ -124,12 +125,19 @@ class RedisMemory(OperationQueue):
     def _signal(self) -> None:
         if not self._is_busy and self._loop is not None:
             self._is_busy = True
-            self._loop.call_soon(self._send_next)  # this iteration's operations form one batch
+            # This iteration's operations form one batch, unless the caller flushes them earlier.
+            self._flush_due = True
+            self._loop.call_soon(self.flush)
+
+    def flush(self) -> None:
+        if self._flush_due:
+            self._flush_due = False
+            self._send_next()
 
     def _send_next(self) -> None:
         """Send the next batch, after checking or opening the connection if that is necessary."""
         pipeline, now = self._pipeline, time.monotonic()
-        if self._loop is None or not len(self):
+        if self._loop is None or not self._waiting:
             self._is_busy = False
         elif (
             pipeline is not None
@@ -147,7 +155,9 @@ class RedisMemory(OperationQueue):
 
     def _send(self, pipeline: Pipeline) -> None:
         batch = self.take()
-        commands = [command for operation in batch for command in self._commands(operation)]
+        commands: list[Command] = []
+        for operation in batch:
+            commands += self._commands(operation)
         pipeline.send(commands, partial(self._on_replies, batch))
 
     def _on_replies(self, batch: list[Operation], replies: list[Any], problem: str) -> None:

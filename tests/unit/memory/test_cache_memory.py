@@ -8,6 +8,7 @@ import sqlite3
 import time
 from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from memory_servers import VALKEY, redis_server, run_with_memory, tampered
@@ -56,6 +57,21 @@ def test_write_read_delete__kept_over_a_reopen(url: str) -> None:
 
     written: list[int] = []
     run_with_memory(url, first, second)
+
+
+def test_flush__starts_a_batch_at_once_but_never_a_second_one(url: str) -> None:
+    async def scenario(memory: Memory) -> None:
+        begin = (await memory.acquire_slots("me", 1, [3]))[3]
+        writes = []
+        for number in (1, 2, 3):
+            writes.append(memory.write(3, "k", stored(begin + number)))
+            memory.flush()
+        assert len(memory) == 2
+        assert await asyncio.gather(*writes) == [False, True, True]
+        assert await memory.read(3, "k") == stored(begin + 3)
+
+    with mock.patch("dss.memory.redis.IDLE_S", 600):  # an idle connection is pinged first
+        run_with_memory(url, scenario)
 
 
 def test_batch_in_one_iteration__all_complete_in_order(url: str) -> None:

@@ -365,10 +365,9 @@ class CacheNode:
         produce more effects. The loop still ends, because each request causes a bounded number of
         messages, and every queue is bounded.
         """
-        local: deque[Effect] = deque()
+        local: list[Effect] = []
         self._take(local)
-        while local:
-            effect = local.popleft()
+        for effect in local:  # `_take` extends the list during the loop
             if type(effect) is Send and effect.peer == self.me:
                 self._dispatch(Receive(self.me, self.boot, effect.message), now_ms)
             elif type(effect) is CacheResult and effect.ref in self.loads.reading:
@@ -378,14 +377,14 @@ class CacheNode:
                 continue
             self._take(local)
 
-    def _take(self, effects: deque[Effect]) -> None:
-        effects.extend(self.agent.take_effects())
-        effects.extend(self.directory.take_effects())
+    def _take(self, effects: list[Effect]) -> None:
+        effects += self.agent.take_effects()
+        effects += self.directory.take_effects()
         if self._background_effects:
-            effects.extend(self._background_effects)
+            effects += self._background_effects
             self._background_effects.clear()
         if not self._handover_idle:
-            effects.extend(self.handover.take_effects())
+            effects += self.handover.take_effects()
 
     def check_invariants(self) -> None:
         self.agent.check_invariants()

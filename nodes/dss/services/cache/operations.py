@@ -104,16 +104,14 @@ def put(
     Raises:
         Invalid: `lease_token` is malformed.
     """
-    store = partial(
-        _store, service, item, if_match=if_match, if_none_match=if_none_match, request_id=request_id
-    )
     if not item.tags and not lease_token:
-        return store(item.content_type)
+        return _store(service, item, item.content_type, if_match, if_none_match, 0, request_id)
     lease, at_grant = load_leases.decode_token(lease_token) if lease_token else (0, {})
 
     async def store_tagged() -> CacheResult:
         generations = await tags.current_generations(service, item.tags) | at_grant
-        return await store(tags.tagged_content_type(item.content_type, generations), lease=lease)
+        content_type = tags.tagged_content_type(item.content_type, generations)
+        return await _store(service, item, content_type, if_match, if_none_match, lease, request_id)
 
     return asyncio.ensure_future(store_tagged())
 
@@ -137,20 +135,19 @@ def _store(
     service: CacheService,
     item: Item,
     content_type: str,
-    *,
     if_match: Versions = None,
     if_none_match: Versions = None,
     lease: int = 0,
     request_id: RequestId | None = None,
 ) -> asyncio.Future[CacheResult]:
     """Write one item. If its `ttl_ms` is 0 (expire immediately), delete the key instead."""
+    if item.ttl_ms != 0 and if_match is None and if_none_match is None:
+        return service.write(item.key, PUT, item.value, content_type, item.ttl_ms or 0, claim=lease)
     if item.ttl_ms == 0:
         write = partial(service.write, item.key, DELETE)
     else:
         write = partial(service.write, item.key, PUT, item.value, content_type, item.ttl_ms or 0)
     write = partial(write, if_match=if_match, if_none_match=if_none_match, claim=lease)
-    if item.ttl_ms != 0 and if_match is None and if_none_match is None:
-        return write()
     return asyncio.ensure_future(
         _store_if(service, item, write, if_match, if_none_match, request_id)
     )

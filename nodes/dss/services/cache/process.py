@@ -2,7 +2,8 @@
 
 Events (client misses and writes, peer messages, backing store results) collect in an inbox. The
 first event schedules a callback, `_cycle`, which passes all of them to the core at once. All
-resulting messages for one peer are sent as one batch.
+resulting messages for one peer are sent as one batch. The store's response to the only open
+transaction starts a cycle immediately.
 
 A *restart* here replaces the core inside the running process. The new core has a new boot id, so
 peers treat it as a new process. A restart happens when the peer list changes, or when another node
@@ -32,6 +33,8 @@ from dss.core.mesi.effects import (
     Leave,
     LinkDown,
     LinkUp,
+    MemoryRead,
+    MemoryWritten,
     Receive,
     ReleaseLoadLease,
     Send,
@@ -88,6 +91,15 @@ class CacheProcess:
         cache_list: the peer list that this node announces (see agreement.py).
         clock_ms: CLOCK_BOOTTIME in ms.
     """
+
+    # Slots keep the instance dict below 30 attributes, beyond which CPython's lookups are slower.
+    __slots__ = (
+        "_agent", "_agreement", "_below_level_4", "_clock_ms", "_configured_nodes", "_failure",
+        "_inbox", "_lease_ms", "_level", "_loop", "_next_ref", "_older_nodes", "_peers", "_pending",
+        "_refresh_task", "_rejecting", "_restart_task", "_ring", "_scheduled", "_start_task",
+        "_stopped", "_store_driver", "_target_nodes", "_timer", "_timer_ms", "_transport",
+        "capacity_bytes", "core", "memory", "near", "node_id", "waits",
+    )  # fmt: skip
 
     def __init__(
         self,
@@ -170,7 +182,7 @@ class CacheProcess:
             self.node_id,
             boot_id,
             self.core.epoch,
-            self._enqueue,
+            self._on_store_event,
             self._clock_ms,
         )
 
@@ -410,6 +422,17 @@ class CacheProcess:
         self._inbox.append(event)
         self._schedule()
 
+    def _on_store_event(self, event: Event) -> None:
+        """Handle a result of the backing store, at once if this home has no other transaction."""
+        self._inbox.append(event)
+        # The driver emits these two events from the callbacks of futures, so never during a cycle.
+        is_response = type(event) is MemoryWritten or type(event) is MemoryRead
+        is_alone = self.core.directory.open_transactions == 1 and not self._scheduled
+        if is_response and is_alone and self._agreement.started:
+            self._cycle()
+        else:
+            self._schedule()
+
     def _schedule(self) -> None:
         if not self._scheduled and not self._stopped and self._agreement.started:
             self._scheduled = True
@@ -488,18 +511,19 @@ class CacheProcess:
         outboxes: dict[str, list[CacheMessage]] = {}
         pending = self._pending
         for effect in effects:
-            if isinstance(effect, CacheResult):
+            if type(effect) is CacheResult:
                 future = pending.pop(effect.ref, None)
                 if future is not None and not future.done():
                     future.set_result(effect)
                 elif effect.claim:  # the client has disconnected, so release its load lease
                     self._enqueue(ReleaseLoadLease(effect.key, effect.claim))
-            elif isinstance(effect, Send):
+            elif type(effect) is Send:
                 outboxes.setdefault(effect.peer, []).append(effect.message)
-            elif isinstance(effect, InvalidateNearCopy):
+            elif type(effect) is InvalidateNearCopy:
                 self.near.notify(effect)
             else:
                 self._store_driver.execute(effect, now_ms)
+        self.memory.flush()
         for peer, messages in outboxes.items():
             for body in _encode_batches(messages):
                 self._transport.cast(peer, CAST, body)
