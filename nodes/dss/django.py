@@ -232,7 +232,8 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
     def set(
         self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> None:
-        self.set_many({key: value}, timeout, version)
+        key = self._key(key, version)
+        self._put({key: _stored(key, value)}, self._ttl(timeout))
 
     def set_many(
         self, data: Mapping[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
@@ -244,18 +245,23 @@ class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
     def _put(self, values: dict[str, int | bytes], ttl: float | None) -> list[str]:
         """Store the values, and return the keys that could not be stored."""
         try:
-            self._cache.set_many(values, ttl=ttl)
+            if len(values) == 1:  # `set` takes less CPU time
+                [(key, value)] = values.items()
+                self._cache.set(key, value, ttl=ttl)
+            else:
+                self._cache.set_many(values, ttl=ttl)
         except TooLarge as error:
-            failed: list[str] = error.extra["failed"]
+            failed: list[str] = error.extra.get("failed", list(values))
             self._cache.delete_many(failed)  # readers must not keep getting the old values
             # The error names the key, which may contain a session id, so it is not logged.
             _log.warning("%d values are not cached, because they are too large", len(failed))
             return failed
         except OUTAGE_ERRORS as error:
+            failed = error.extra.setdefault("failed", list(values))
             if not self._errors_are_misses:
                 raise
             _log.warning("not cached, because the cache is unavailable (%s)", error.code)
-            return list(error.extra["failed"])
+            return list(failed)
         return []
 
     def add(

@@ -69,13 +69,8 @@ async def many(requests: CacheRequests, request: Request[T], keys: Sequence[str]
     If any key fails, raise the first error, with all failed keys in its `extra["failed"]`.
     """
     keys = list(dict.fromkeys(keys))
-    if len(keys) == 1:  # every `set` of the Django backend comes here
-        try:
-            return {keys[0]: await request.alone(keys[0])}
-        except Exception as error:
-            return checked({keys[0]: error})
     # the timeout applies per key, so a slow key must not fail others
-    if requests.limits.wait_s is not None:
+    if len(keys) == 1 or requests.limits.wait_s is not None:
         return checked(await one_by_one(keys, request.alone))
     outcomes: dict[str, T | BaseException] = {}
     batches = _batches(request, keys, outcomes)

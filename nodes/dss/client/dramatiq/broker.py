@@ -13,12 +13,12 @@ nacks or rejects it instead.
 from __future__ import annotations
 
 import asyncio
+import os
 import threading
 import time
 from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, Final, TypeVar
-from uuid import uuid4
 
 from dramatiq import Message, Middleware
 from dramatiq.broker import Broker, Consumer
@@ -226,7 +226,7 @@ class DssBroker(Broker):
         `full_s` seconds while the queue is full.
         """
         body, headers = message.encode(), {"actor": message.actor_name}
-        dedup_id = uuid4().hex  # makes it safe to retry after a lost response
+        dedup_id = os.urandom(16).hex()  # makes it safe to retry after a lost response
         in_worker = isinstance(threading.current_thread(), WorkerThread)
         deadline_s = clock_s() + full_s
 

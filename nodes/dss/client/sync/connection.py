@@ -195,7 +195,7 @@ class BlockingConnection(FrameParser):
         interval_s = timeout_s if self._should_stop is None else POLL_S
         while timeout_s > 0:
             left_s = self._deadline_s - now_s()
-            if left_s > 0 and wait(min(left_s, interval_s)):
+            if left_s > 0 and wait(left_s if left_s < interval_s else interval_s):
                 return True
             if left_s <= interval_s or (self._should_stop is not None and self._should_stop()):
                 raise BrokenError("the time limit has passed")

@@ -297,10 +297,10 @@ class LoopThread:
         """Run `work` like `run`, but in the calling thread until it awaits `to_io_thread`.
 
         Until then, `work` must follow the rules for direct calls in affinity.py, and `undo` does
-        not apply.
+        not apply. This method does not detect forks, so the caller must read `client` first.
         """
         try:
-            running = self._now()
+            running = self._running or self._now()
             running.refuse_own_thread()
             context = direct_context()
             context.run(work.send, None)
