@@ -126,8 +126,9 @@ class NodeProcesses(Cluster):
 
     def send(self, names: Iterable[str], number: signal.Signals) -> None:
         for name in names:
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(self.pid(name), number)
+            if pid := self.pid(name):  # pid 0 would signal the whole process group
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(pid, number)
 
     def stop(self, number: signal.Signals = signal.SIGTERM) -> int:
         self.send(self.running(), signal.SIGCONT)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 from cache_seeds import seeds
@@ -18,7 +19,7 @@ BATCH = 3
 
 
 def simulate_watches(seed):
-    """Run one seed, and return the number of watches that are rightly still waiting at its end."""
+    """Run one seed, and return the keys of the watches that are still waiting at its end."""
     world = World(seed, older=0.1 * (seed % 4 == 0), takeover_enabled=True)
     chance, choice = world.random.random, world.random.choice
     nodes, waiting = list(world.nodes.values()), {}
@@ -42,17 +43,23 @@ def simulate_watches(seed):
     world.memory_faults = 0
     world.run_until(world.now + 12_000)
     left = [(key, old) for node, boots, key, old in waiting.values() if node.boots == boots]
-    for key, version in left:
-        assert version == world.memory.version(key), f"seed {seed}: a write to {key} was missed"
-    return len(left)
+    return SimpleNamespace(
+        missed=[key for key, version in left if version != world.memory.version(key)],
+        unchanged=[key for key, version in left if version == world.memory.version(key)],
+    )
 
 
 @pytest.mark.parametrize("first", slow_after(1, range(0, seeds(90), BATCH)))
 def test_faults__a_watch_ends_if_its_key_was_written(first):
-    assert sum(map(simulate_watches, range(first, first + BATCH)))
+    for seed in range(first, first + BATCH):
+        assert not simulate_watches(seed).missed, f"seed {seed}"
+
+
+def test_faults__some_watches_keep_waiting():
+    """A fault may end every watch of a run, so this holds only for some seeds."""
+    assert any(simulate_watches(seed).unchanged for seed in range(BATCH))
 
 
 def test_planted_bug__a_write_that_fires_no_watch_is_found(monkeypatch):
     monkeypatch.setattr(WatchTable, "on_write", lambda self, key: None)
-    with pytest.raises(AssertionError, match="was missed"):
-        sum(map(simulate_watches, range(50)))
+    assert any(simulate_watches(seed).missed for seed in range(50))
