@@ -55,8 +55,8 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.apps", description=__doc__)
     known = ",".join(APPLICATIONS)
     parser.add_argument("--only", default=known, help=f"applications to run, from {known}")
-    parser.add_argument("--seconds", type=float, default=1.5, help="duration of each measurement")
-    parser.add_argument("--rounds", type=int, default=5, help="measurements per workload")
+    parser.add_argument("--seconds", type=float, default=0.75, help="duration of each measurement")
+    parser.add_argument("--rounds", type=int, default=11, help="measurements per workload")
     parser.add_argument("--output", type=Path, default=RESULTS, help="the JSON result file")
     arguments = parser.parse_args()
     if min(arguments.seconds, arguments.rounds) <= 0:
