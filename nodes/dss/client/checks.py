@@ -65,6 +65,8 @@ def check_names(names: Sequence[str]) -> tuple[str, ...]:
 
 def seconds_of(option: str, duration: Duration) -> float:
     """Return a duration in seconds, or raise Invalid. The caller checks the range."""
+    if type(duration) is float or type(duration) is int:
+        return duration
     if isinstance(duration, timedelta):
         return duration.total_seconds()
     return _number(option, duration, "a number of seconds or a timedelta")
@@ -133,9 +135,6 @@ def _integer(option: str, value: float) -> int:
 
 
 def _number(option: str, value: float, expected: str = "a number") -> float:
-    kind = type(value)
-    if kind is float or kind is int:
-        return value
     if isinstance(value, bool) or not isinstance(value, int | float):
         raise Invalid(f"{option} is {expected}, not {type(value).__name__}: {value!r:.60}")
     return value

@@ -78,7 +78,7 @@ class _FastCommand:
         if window.try_number(self.args):
             # A waiting command that holds up others must be renumbered, on the event loop.
             self.outcome = self._locks.channel.request_directly(
-                op, self.args, self.started_s + limit_s, lambda: window.has_queue
+                op, self.args, self.started_s + limit_s, window.has_queue
             )
 
     def _settle(self) -> None:
@@ -121,10 +121,12 @@ class FastAcquire(_FastCommand):
     Attributes:
         is_pending: True if the owner is registered in the session, for a request that may be sent.
         wait: the general path's lock wait, once the request has been renumbered or taken over.
+        fallback_grant: the lock that the general path has returned to the blocking client.
     """
 
     is_pending = False
     wait: LockWait | None = None
+    fallback_grant: Held | None = None
     _is_unsent = False
     _held: Held | None = None
     _is_listed = False

@@ -13,7 +13,6 @@ from typing import Any, ParamSpec, TypeVar
 import msgspec
 
 from dss.base.errors import Conflict, DssError
-from dss.client.affinity import to_io_thread
 from dss.client.clock import clock_s
 from dss.client.context_managers import AsyncOnly
 from dss.client.errors import DeadlockError, LockTimeout
@@ -90,29 +89,25 @@ class LockHandle(AsyncOnly):
         """
         return await self.acquire_as(None)
 
-    async def acquire_as(self, doer: object, fast: FastAcquire | None = None) -> Held:
+    async def acquire_as(self, doer: object) -> Held:
         """Acquire the lock on behalf of `doer`. For the SDK's own use.
 
-        `doer` is the task or thread that enters a `with` block, or None for a plain `acquire`. The
-        blocking client passes `fast`, and starts this coroutine in the calling thread.
+        `doer` is the task that enters a `with` block, or None for a plain `acquire`.
         """
-        is_ordinary = not (self._given_owner or self._owner)
-        if fast is None:
-            self._locks.affinity.check()
-            fast = FastAcquire(self._locks)
+        self._locks.affinity.check()
+        fast = FastAcquire(self._locks)
+        if not (self._given_owner or self._owner):
             self._waiting += 1
             try:
-                if is_ordinary and (held := await fast.attempt(self._request, doer, self._holds)):
+                if held := await fast.attempt(self._request, doer, self._holds):
                     return held
             finally:
                 self._waiting -= 1
-        elif is_ordinary and (held := fast.attempt_directly(self._request, doer, self._holds)):
-            return held
-        await to_io_thread()
-        return await self._acquire(doer, fast if fast.is_pending and fast.take_over() else None)
+        return await self._acquire(doer, fast)
 
-    async def _acquire(self, doer: object, fast: FastAcquire | None) -> Held:
-        """Acquire the lock on the general path. `fast` is the attempt that has failed, if any."""
+    async def _acquire(self, doer: object, attempt: FastAcquire) -> Held:
+        """Acquire the lock on the general path, after `attempt` has failed or was not made."""
+        fast = attempt if attempt.is_pending and attempt.take_over() else None
         if fast is None:
             owners = self._locks.owners
             with self._locks.mutex:
@@ -171,18 +166,17 @@ class LockHandle(AsyncOnly):
         """Release the lock that `acquire` took. Raise LockLost if it had already been lost."""
         await self.release_as(None)
 
-    def release_as(
-        self, doer: object, fast: FastRelease | None = None
-    ) -> Coroutine[Any, Any, None]:
+    def release_as(self, doer: object) -> Coroutine[Any, Any, None]:
         """Release the lock for `doer`, the task or thread that is leaving a `with` block.
 
-        `doer` is None for a plain `release`. The blocking client passes `fast`, and starts the
-        coroutine in the calling thread. For the SDK's own use.
+        `doer` is None for a plain `release`. For the SDK's own use.
         """
-        is_direct = fast is not None
-        if fast is None:
-            self._locks.affinity.check()
-            fast = FastRelease(self._locks)
+        self._locks.affinity.check()
+        fast = FastRelease(self._locks)
+        return self._release(self._select(doer, fast), fast)
+
+    def _select(self, doer: object, fast: FastRelease) -> Held:
+        """Move the acquisition that `doer` releases from `_holds` to `fast`. Thread-safe."""
         while not fast.is_selected:
             holds = self._holds[:]
             is_only_choice = doer is not None and len(holds) == 1
@@ -200,7 +194,7 @@ class LockHandle(AsyncOnly):
                     fast.is_own = not self._given_owner and (caller is None or caller is doer)
         if fast.held is None:
             raise self._not_held()
-        return self._release(fast.held, fast, is_direct)
+        return fast.held
 
     def _index_for(self, doer: object, holds: Holds) -> int:
         """Return the index in `holds` of the acquisition that `doer` releases.
@@ -241,12 +235,10 @@ class LockHandle(AsyncOnly):
             "or never acquired in this process",
         )
 
-    async def _release(self, held: Held, fast: FastRelease, is_direct: bool = False) -> None:
+    async def _release(self, held: Held, fast: FastRelease) -> None:
         """Release a lock that has been removed from `_holds`."""
-        if fast.attempt_directly(held) if is_direct else await fast.attempt(held):
-            return
-        await to_io_thread()
-        await self._finish_release(held, fast)
+        if not await fast.attempt(held):
+            await self._finish_release(held, fast)
 
     async def _finish_release(self, held: Held, fast: FastRelease) -> None:
         """Release a lock on the general path, unless that has already begun."""

@@ -118,9 +118,8 @@ class Window:
         """Remove the `renumber` callback of a command."""
         self._waits.pop(seq, None)
 
-    @property
     def has_queue(self) -> bool:
-        """True if commands are waiting for a sequence number."""
+        """Return True if commands are waiting for a sequence number."""
         return bool(self._releases or self._others)
 
     async def wait_for_number(

@@ -12,7 +12,15 @@ from dss.client.locks.election import Election
 from dss.client.locks.handles import LockHandle
 from dss.client.locks.held import Held
 from dss.client.locks.session_pool import SessionPool
-from dss.client.otel.spans import Attributes, Patch, start_database_call, traced, untraced
+from dss.client.otel.spans import (
+    Attributes,
+    Patch,
+    start_database_call,
+    traced,
+    traced_blocking,
+    untraced,
+)
+from dss.client.sync import locks as blocking
 
 _LOCK: Final = "lock"
 
@@ -20,7 +28,9 @@ _LOCK: Final = "lock"
 def patches() -> Iterator[Patch]:
     """Yield the wrappers for locks. `with` blocks and elections also go through these methods."""
     yield LockHandle, "acquire_as", traced(_start_acquire)
-    yield LockHandle, "_release", traced(lambda handle: _start("release", handle._request.names))
+    yield LockHandle, "_release", traced(_start_release)
+    yield blocking, "_acquire", traced_blocking(_start_acquire)
+    yield blocking, "_release", traced_blocking(_start_release)
     yield Held, "upgrade", traced(lambda held: _start("upgrade", list(held.tokens)))
     yield Held, "downgrade", traced(lambda held: _start("downgrade", list(held.tokens)))
     yield Election, "leader", traced(lambda election: _start("leader", election._request.names))
@@ -36,6 +46,10 @@ def _start_acquire(handle: LockHandle) -> Span:
     if math.isfinite(request.wait_s):
         more["dss.lock.wait_limit_s"] = float(request.wait_s)
     return _start("acquire", request.names, more)
+
+
+def _start_release(handle: LockHandle) -> Span:
+    return _start("release", handle._request.names)
 
 
 def _start(operation: str, names: Sequence[str], more: Attributes | None = None) -> Span:

@@ -14,6 +14,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
 from contextlib import aclosing
+from contextvars import copy_context
 from typing import Any, Final
 
 from opentelemetry import context, trace
@@ -162,6 +163,23 @@ def traced(
                 return result
 
         return _wrap_generator(method, start_span) if inspect.isasyncgenfunction(method) else call
+
+    return wrap
+
+
+def traced_blocking(start_span: Callable[[Any], Span]) -> Wrap:
+    """Return a wrapper like `traced`, for a plain function. `start_span` gets its first argument.
+
+    The function runs in a copy of the context, so that an exception from a signal handler cannot
+    leave instrumentation suppressed in the calling thread.
+    """
+
+    def wrap(function: Function) -> Function:
+        def in_span(*args: Any) -> Any:
+            with sdk_scope(start_span(args[0])):
+                return function(*args)
+
+        return lambda *args: copy_context().run(in_span, *args) if is_enabled() else function(*args)
 
     return wrap
 

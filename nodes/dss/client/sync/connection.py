@@ -72,6 +72,7 @@ class BlockingConnection(FrameParser):
         self._socket = _socket.socket(target.family, socket.SOCK_STREAM)
         self._messages: list[bytes] = []
         self._next_mask = masks().__next__
+        self._request_mask = self._next_mask()
         super().__init__(self._messages.append, self._next_mask, STREAM_OUTBOX_BYTES_MAX)
         self._target = target
         self._on_push = on_push
@@ -157,7 +158,8 @@ class BlockingConnection(FrameParser):
         """
         self._deadline_s, self._should_stop = deadline_s, should_stop
         try:
-            self._send(frame(BINARY, ONE_ITEM + item, self._next_mask()))
+            self._send(frame(BINARY, ONE_ITEM + item, self._request_mask))
+            self._request_mask = self._next_mask()  # while the node is working
             while True:
                 if not self._wait(self._wait_readable, HEARTBEAT_S):
                     self._write(PING, b"")

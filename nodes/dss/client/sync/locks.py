@@ -168,12 +168,34 @@ class _Caller:
 _current_caller: ContextVar[_Caller] = ContextVar("dss-caller")
 
 
+def _acquire(
+    handle: handles.LockHandle, loop: LoopThread, caller: object, fast: FastAcquire
+) -> Held:
+    """Acquire the lock in the calling thread if possible, and otherwise in the I/O thread."""
+    loop.refuse_own_thread()
+    if not (handle._given_owner or handle._owner):
+        inner = fast.attempt_directly(handle._request, caller, handle._holds)
+        if inner is not None:
+            return Held(loop, inner)
+    fast.fallback_grant = loop.run(handle._acquire(caller, fast), handle._discard)
+    return Held(loop, fast.fallback_grant)
+
+
+def _release(
+    handle: handles.LockHandle, loop: LoopThread, inner: held.Held, fast: FastRelease
+) -> None:
+    """Release the lock in the calling thread if possible, and otherwise in the I/O thread."""
+    loop.refuse_own_thread()
+    if not fast.attempt_directly(inner):
+        loop.run(handle._finish_release(inner, fast))
+
+
 class _Holding(Wrapper[T], BlockingOnly):
     """A base for blocking lock handles, which ensures that Ctrl-C never leaves a lock held.
 
     A KeyboardInterrupt between acquiring the lock and entering the caller's `with` block would leak
     the lock. Python runs signal handlers when it enters a function, but not when it returns from
-    one. So once `run_direct` has returned the lock, the methods of this class must return it
+    one. So once `_acquire` has returned the lock, the methods of this class must return it
     without calling any other function.
     """
 
@@ -191,15 +213,13 @@ class _Holding(Wrapper[T], BlockingOnly):
     def _acquire(self, caller: object) -> Held:
         handle = self._handle
         fast = FastAcquire(handle._locks)
-
-        async def acquire() -> Held:
-            return Held(self._loop, await handle.acquire_as(caller, fast))
-
         try:
-            return self._loop.run_direct(acquire(), lambda held: handle._discard(held._inner))
+            return _acquire(handle, self._loop, caller, fast)
         except BaseException:
             if fast.abandon():
                 self._loop.spawn(partial(handle._undo, fast))
+            elif fast.fallback_grant is not None:
+                self._loop.spawn(partial(handle._discard, fast.fallback_grant))
             raise
 
     def __enter__(self) -> Held:
@@ -213,7 +233,7 @@ class _Holding(Wrapper[T], BlockingOnly):
         try:
             handle = self._handle
             fast = FastRelease(handle._locks)
-            self._loop.run_direct(handle.release_as(self._caller(), fast))
+            _release(handle, self._loop, handle._select(self._caller(), fast), fast)
         except BaseException as failure:
             if fast is not None:
                 self._finish_release(fast)
@@ -251,7 +271,7 @@ class LockHandle(_Holding[handles.LockHandle]):
         handle = self._inner
         fast = FastRelease(handle._locks)
         try:
-            self._loop.run_direct(handle.release_as(None, fast))
+            _release(handle, self._loop, handle._select(None, fast), fast)
         except BaseException:
             self._finish_release(fast)
             raise

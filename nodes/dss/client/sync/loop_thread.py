@@ -269,7 +269,12 @@ class LoopThread:
     @property
     def client(self) -> Client:
         """This process's asyncio client. Accessing it after `close` raises Closed."""
-        return self._now().client
+        detect_fork()
+        return (self._running or self._now()).client
+
+    def refuse_own_thread(self) -> None:
+        """Raise Invalid if the caller is the I/O thread."""
+        (self._running or self._now()).refuse_own_thread()
 
     def run(self, work: Coroutine[Any, Any, T], undo: Undo[T] | None = None) -> T:
         """Run `work` in the I/O thread and return its result. Ctrl-C in the caller cancels it.

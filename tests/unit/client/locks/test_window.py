@@ -242,7 +242,7 @@ def test_waits_of_calling_threads_are_registered_late__the_window_still_advances
             window.add_wait(seq, partial(renumber, seq))
         while server.inbox:
             server.respond(1)
-        assert not window.has_queue
+        assert not window.has_queue()
         await release
 
     asyncio.run(scenario())

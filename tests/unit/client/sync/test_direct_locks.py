@@ -188,10 +188,12 @@ def test_threads_share_a_handle__they_exclude_each_other() -> None:
 
 
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
-@pytest.mark.parametrize("wait", [pytest.param(0, marks=pytest.mark.slow), 5])
-def test_interruption_at_any_point__leaves_nothing_behind(wait: float) -> None:
+@pytest.mark.parametrize(
+    ("wait", "owner"), [pytest.param(0, "", marks=pytest.mark.slow), (5, ""), (5, "general path")]
+)
+def test_interruption_at_any_point__leaves_nothing_behind(wait: float, owner: str) -> None:
     def scenario(fake: FakeCluster, client: sync.Client) -> None:
-        handle = client.lock("a", wait=wait)
+        handle = client.lock("a", wait=wait, owner=owner)
         for step in itertools.count(1):
             try:
                 with interrupted_at(step), handle:
