@@ -74,7 +74,8 @@ class SendBatches:
         If the messages are invalid or too many for the queue, return the requests to retry one by
         one instead, so that one request cannot make the others fail.
         """
-        messages, is_merged = _concatenate(requests), len(requests) > 1
+        is_merged = len(requests) > 1
+        messages = _concatenate(requests) if is_merged else requests[0].messages
         try:
             outcomes = await self._service.send(queue, messages)
         except Exception as error:

@@ -205,7 +205,7 @@ class Block:
         for number, column in enumerate(columns):
             if number in values:
                 new = array(TYPECODES[number], values[number])
-                self._allocated(number)[position:position] = new
+                (column or self._allocated(number))[position:position] = new
             elif column:
                 column[position:position] = _ZEROS[number] * len(states)
         self.states[position:position] = states

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import chain, islice, repeat
+from itertools import islice, repeat
 from typing import Final
 
 from dss.base.limits import (
@@ -47,6 +47,19 @@ DEDUP_SWEEP_IDS: Final = 5_000
 """About how many expired deduplication ids one log entry removes."""
 
 _Columns = dict[int, Sequence[int]]
+_DEAD_HEADERS: Final = frozenset(DEAD_HEADERS)
+
+
+def _option_columns(items: Sequence[MessageWithOptions]) -> _Columns:
+    """Return the delays, TTLs and priorities of messages, or no columns if all of them are 0."""
+    for item in items:
+        if item.delay_ms or item.ttl_ms or item.priority:
+            return {
+                blocks.NOT_BEFORE: [each.delay_ms for each in items],
+                blocks.EXPIRES: [each.ttl_ms or 0 for each in items],
+                blocks.PRIORITY: [each.priority for each in items],
+            }
+    return {}
 
 
 class Sends(Partition):
@@ -91,12 +104,7 @@ class Sends(Partition):
                 return self._partition_full()
             if new_ids and not self._has_dedup_capacity(len(new_ids)):
                 return self._too_many_ids(queue)
-            options: _Columns = {
-                blocks.NOT_BEFORE: [item.delay_ms for item in new],
-                blocks.EXPIRES: [item.ttl_ms or 0 for item in new],
-                blocks.PRIORITY: [item.priority for item in new],
-            }
-            self._append(queue, messages, options)
+            self._append(queue, messages, _option_columns(new))
         if new_ids:
             queue.dedup_ids.add(zip(new_ids, new_ids.values(), repeat(self._log_ms)))
             self._schedule_ids(queue)
@@ -111,20 +119,29 @@ class Sends(Partition):
         """
         count, now_ms = len(messages), self._log_ms
         sequences = range(self._sequence + 1, self._sequence + 1 + count)
-        columns: _Columns = {number: values for number, values in options.items() if any(values)}
-        for number in (blocks.NOT_BEFORE, blocks.EXPIRES):
-            if number in columns:
-                columns[number] = [now_ms + each if each else 0 for each in columns[number]]
+        columns: _Columns = {}
+        for number, values in options.items():
+            if any(values):
+                start = 0 if number == blocks.PRIORITY else now_ms
+                columns[number] = [start + each if each else 0 for each in values]
         columns[blocks.SEQUENCE] = sequences
         columns[blocks.SENT] = [now_ms] * count
-        columns[blocks.SIZE] = [len(message.body) for message in messages]
-        headers = [message.headers for message in messages if message.headers]
-        if [message.key for message in messages].count(None) < count:
+        sizes: list[int] = []
+        has_keys = has_headers = has_dead_headers = False
+        for message in messages:
+            sizes.append(len(message.body))
+            if message.key is not None:
+                has_keys = True
+            if message.headers:
+                has_headers = True
+                has_dead_headers = has_dead_headers or not _DEAD_HEADERS.isdisjoint(message.headers)
+        columns[blocks.SIZE] = sizes
+        if has_keys:
             columns[blocks.KEY] = [key_hash(message.key) for message in messages]
-        if headers or blocks.KEY in columns:
+        if has_headers or has_keys:
             columns[blocks.METADATA_SIZE] = list(map(metadata_size, messages))
         queue.messages.append(self._initial_states(queue, columns), columns)
-        if not set(DEAD_HEADERS).isdisjoint(chain.from_iterable(headers)):
+        if has_dead_headers:
             self._index_dead_headers(queue, sequences, messages)
         self.payloads.add(sequences, encode_payloads(messages))
         self._sequence += count

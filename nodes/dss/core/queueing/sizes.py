@@ -123,12 +123,13 @@ def bodies_memory(bodies: list[bytes]) -> int:
 
 def messages_memory(messages: Iterable[Message | MessageWithOptions]) -> int:
     """Estimate the memory of messages while they are being sent."""
-    plain = [item if isinstance(item, Message) else item.message for item in messages]
-    headers = [message.headers for message in plain if message.headers]
-    texts = [message.key for message in plain if message.key]
-    texts += chain(chain.from_iterable(headers), chain.from_iterable(map(dict.values, headers)))
-    metadata = text_bytes("".join(texts)) + sum(map(len, headers)) * _HEADER_BYTES
-    return bodies_memory([message.body for message in plain]) + metadata
+    total = 0
+    for item in messages:
+        message = item if isinstance(item, Message) else item.message
+        total += len(message.body) + IN_FLIGHT_BYTES
+        if message.headers or message.key:
+            total += metadata_size(message) + len(message.headers or ()) * _HEADER_BYTES
+    return total
 
 
 def send_memory(command: Send | SendBodies | SendWithOptions) -> int:

@@ -62,7 +62,7 @@ class Admission:
 
         Implements engine.ports.Admission.
         """
-        if not isinstance(command, Send | SendBodies | SendWithOptions):
+        if not isinstance(command, (Send, SendBodies, SendWithOptions)):
             return None
         added = send_memory(command)
         tight = [report for report in self._capacity.reports() if _is_tight(report, added)]

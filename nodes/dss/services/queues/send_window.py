@@ -11,7 +11,7 @@ queues, each queue may always have one small request in flight, even when the wi
 from __future__ import annotations
 
 import asyncio
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Callable
 from typing import Final
 
@@ -41,7 +41,7 @@ class SendWindow:
         self._in_flight = 0
         self._waiting: deque[asyncio.Event] = deque()
         self._waiting_bytes = 0
-        self._sends: Counter[str] = Counter()
+        self._sends: dict[str, int] = {}
         """The number of sends that are waiting or in flight, by queue."""
 
     async def acquire(self, queue: str, size: int) -> None:
@@ -53,7 +53,7 @@ class SendWindow:
             Overloaded: too many sends are waiting already.
         """
         exempt = size <= SMALL_SEND_BYTES and queue not in self._sends
-        self._sends[queue] += 1
+        self._sends[queue] = self._sends.get(queue, 0) + 1
         if not exempt and (self._waiting or not self._fits(size)):
             try:
                 await self._wait(size)
