@@ -85,6 +85,10 @@ several entries.
 """
 APPEND_BYTES_MAX: Final = 4 * MIB
 """The size of the entries in one append message. A larger message would delay heartbeats."""
+DEFERRED_APPLY_BYTES_MAX: Final = 4 * KIB
+"""A follower batches small committed entries up to this size before it applies them. A larger batch
+would delay its response to the next append request.
+"""
 LAZY_BYTES_MAX: Final = 512 * KIB
 """The leader batches entries for followers that the quorum does not need. It sends a batch once it
 reaches this size, even if LAZY_MS has not passed.

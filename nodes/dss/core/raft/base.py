@@ -35,12 +35,12 @@ class RaftBase:
 
     # Slots keep the instance dict below 30 attributes, beyond which CPython's lookups are slower.
     __slots__ = (
-        "_ack_index", "_apply_paused", "_applying_index", "_backoff_until_ms", "_behind_rejections",
-        "_campaign_term", "_election_ms", "_leader_contact_ms", "_leading", "_out", "_retrying",
-        "_rng", "_state_saved", "_tick_due", "_timeout_ms", "_votes", "applied_index",
-        "commit_index", "counters", "group", "leader", "log", "membership", "node_id", "now_ms",
-        "quiescent", "removed_at", "role", "settings", "synced_index", "term", "trace", "unwritten",
-        "voted_for",
+        "_ack_index", "_apply_due_ms", "_apply_paused", "_applying_index", "_backoff_until_ms",
+        "_behind_rejections", "_campaign_term", "_election_ms", "_leader_contact_ms", "_leading",
+        "_out", "_retrying", "_rng", "_state_saved", "_tick_due", "_timeout_ms", "_votes",
+        "applied_index", "commit_index", "counters", "group", "leader", "log", "membership",
+        "node_id", "now_ms", "quiescent", "removed_at", "role", "settings", "synced_index", "term",
+        "trace", "unwritten", "voted_for",
     )  # fmt: skip
 
     def __init__(
@@ -83,6 +83,7 @@ class RaftBase:
         self._ack_index = -1  # The index to acknowledge at the end of this step, or -1.
         self._state_saved = False  # True if this step has emitted SaveState.
         self._tick_due = False
+        self._apply_due_ms = 0
         self._apply_paused = False  # True if this step has passed on a complete snapshot.
         # State of a follower or candidate.
         self._leader_contact_ms = -NEVER_MS

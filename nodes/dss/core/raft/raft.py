@@ -18,6 +18,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from dss.base import limits
 from dss.core.raft import effects as fx
 from dss.core.raft import messages as msg
 from dss.core.raft.base import CANDIDATE, FOLLOWER, LEADER, LEARNER, NEVER_MS
@@ -84,7 +85,8 @@ class Raft(Follower):
             return NEVER_MS
         leading = self._leading
         if leading is not None:
-            return min(leading.heartbeat_due_ms, leading.thrift.due_ms)
+            heartbeat_ms, batch_ms = leading.heartbeat_due_ms, leading.thrift.due_ms
+            return heartbeat_ms if heartbeat_ms < batch_ms else batch_ms
         passive = self.role == LEARNER or self.removed_at
         return NEVER_MS if passive else self._election_ms
 
@@ -206,9 +208,22 @@ class Raft(Follower):
             leading.replicate(written)
         if self._ack_index >= 0:
             self._send_ack()
-        if self.commit_index > self._applying_index:
+        if self.commit_index > self._applying_index and not (written and self._defers_apply()):
             self._emit_apply()
         return out
+
+    def _defers_apply(self) -> bool:
+        """Return True if a follower that has just appended should apply its entries later.
+
+        No response waits for a follower to apply, and small entries take far less CPU time in a
+        batch. Any step that appends nothing, such as the next heartbeat, applies the batch.
+        """
+        return (
+            self._leading is None
+            and self.now_ms < self._apply_due_ms
+            and self.log.bytes_between(self._applying_index, self.commit_index)
+            < limits.DEFERRED_APPLY_BYTES_MAX
+        )
 
     def _emit_apply(self) -> None:
         applied, align = self.applied_index, self.settings.apply_align_entries
@@ -221,6 +236,7 @@ class Raft(Follower):
         if last > self._applying_index and not self._apply_paused:
             self._out.append(fx.Apply(self.log.slice(self._applying_index + 1, last)))
             self._applying_index = last
+            self._apply_due_ms = self.now_ms + self.settings.lazy_ms
 
     # --- messages --------------------------------------------------------------------------
 

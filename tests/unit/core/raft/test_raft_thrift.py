@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from raft_cluster import Cluster
 
+from dss.base.limits import DEFERRED_APPLY_BYTES_MAX
 from dss.core.raft import effects as fx
 from dss.core.raft import messages as msg
 from dss.core.raft.raft import NEVER_MS
@@ -294,3 +295,31 @@ def test_pre_vote_from_a_lagging_voter__causes_no_campaign_while_the_leader_live
     assert cluster[eager].raft.role == "follower"
     assert cluster[eager].raft.counters["pre_votes"] == 0
     assert cluster["n1"].raft.role == "leader"
+
+
+@pytest.mark.parametrize("trigger", ["time", "size", "heartbeat", "tick"])
+def test_small_entries_in_quick_succession__a_follower_applies_them_in_a_batch(trigger: str):
+    cluster = leading()
+    raft = cluster["n2"].raft
+
+    def applied_by(event: fx.Event) -> list[int]:
+        batches = [each for each in raft.step([event], cluster.now) if type(each) is fx.Apply]
+        return [entry.index for batch in batches for entry in batch.entries]
+
+    def append(payload: bytes = b"x") -> list[int]:
+        last, term = raft.last_index, raft.term
+        entries = (msg.Entry(last + 1, term, msg.COMMAND, 0, payload),)
+        request = msg.AppendRequest(raft.group, term, last, term, last + 1, entries)
+        return applied_by(fx.Receive("n1", request))
+
+    cluster.now += LAZY_MS
+    assert [append(), append(), append()] == [[2], [], []]
+    if trigger == "time":
+        cluster.now += LAZY_MS
+        assert append() == [3, 4, 5]
+    elif trigger == "size":
+        assert append(bytes(DEFERRED_APPLY_BYTES_MAX)) == [3, 4, 5]
+    elif trigger == "heartbeat":
+        assert applied_by(fx.Receive("n1", msg.Heartbeat(raft.group, raft.term, 4))) == [3, 4]
+    else:
+        assert applied_by(fx.Tick()) == [3, 4]
