@@ -5,8 +5,8 @@ one pwrite, and `sync` makes them durable with one fdatasync. docs/internals/dis
 describes the format, and recovery.py reads it back.
 
 All methods run on one thread, with two exceptions. `sync` may run in another thread while the main
-thread buffers records (`append`, `save_state`, …), but not during `write`, `reclaim` or `close`.
-`prepare` may run in another thread at any time.
+thread buffers records (`append`, `save_state`, …), but not during `prepare_write`, `write`,
+`reclaim` or `close`. `prepare` may run in another thread at any time.
 """
 
 from __future__ import annotations
@@ -67,6 +67,8 @@ class Wal:
         self._allows_resets = False
         """True if the current segment's format allows records that clear a group (RESET)."""
         self._durable_offset = self._announced_offset = 0
+        self._synced_record = b""
+        """The first record of the next write, if it is ready. `_seed` already covers it."""
         self._pending: list[tuple[int, tuple[Any, ...]]] = []
         """The buffered records, as (kind, fields). The first field is the group."""
         self._unsynced = False
@@ -170,11 +172,13 @@ class Wal:
         """Write all buffered records with one pwrite per segment, without syncing them."""
         self._check_usable()
         pending, self._pending = self._pending, []
-        parts: list[bytes] = []
-        start = end = self._offset
+        if not pending:
+            return
+        self.prepare_write()
+        parts, self._synced_record = [self._synced_record], b""
+        start = self._offset
+        end = start + len(parts[0])
         try:
-            if pending and self._durable_offset > self._announced_offset:
-                end += self._add_synced_record(parts)
             for kind, fields in pending:
                 if kind == fmt.SNAPSHOT:
                     group, index, term, *_ = fields
@@ -196,20 +200,19 @@ class Wal:
         except (OSError, ValueError, KeyError) as error:
             self._fail("write", error)
 
-    def _add_synced_record(self, parts: list[bytes]) -> int:
-        """Append a SYNCED record to `parts`. It states how much of this segment is already durable.
+    def prepare_write(self) -> None:
+        """Encode the SYNCED record that starts the next write, so that `write` takes less time.
 
-        Return the record's size. If the segment is full, or its format is too old for SYNCED
-        records, append nothing and return 0.
+        The record states how much of this segment is durable. It is omitted if the segment is full,
+        or if its format is too old. This call is optional.
         """
-        payload = synced_records.encode(self._key, self._durable_offset)
-        size = framed_bytes(payload)
-        if not self._allows_synced_records or self._offset + size > self._usable_end:
-            return 0
-        self._announced_offset = self._durable_offset
-        head, self._seed = frame(self._seed, fmt.SYNCED, payload)
-        parts += (head, payload)
-        return size
+        if self._durable_offset > self._announced_offset and self._allows_synced_records:
+            payload = synced_records.encode(self._key, self._durable_offset)
+            if self._offset + framed_bytes(payload) <= self._usable_end:
+                assert not self._synced_record, "the durable offset has advanced without a write"
+                self._announced_offset = self._durable_offset
+                head, self._seed = frame(self._seed, fmt.SYNCED, payload)
+                self._synced_record = head + payload
 
     def _update_group_log(self, kind: int, fields: tuple[Any, ...]) -> None:
         """Update the group's in-memory metadata for a record that is being written."""
@@ -232,7 +235,7 @@ class Wal:
             self._logs[group] = GroupLog(group, args[0])
 
     def _write_parts(self, parts: list[bytes], start: int, end: int) -> None:
-        if not parts:
+        if start == end:
             return
         assert self._file is not None
         parts.append(TERMINATOR)

@@ -387,7 +387,7 @@ def test_segment_of_the_previous_format__is_read_and_appended_to_in_that_format(
     files = SimFiles(Random(1))
     with monkeypatch.context() as former:
         former.setattr(segments, "FORMAT_VERSION", 1)
-        former.setattr(Wal, "_add_synced_record", lambda self, parts: 0)
+        former.setattr(Wal, "prepare_write", lambda self: None)
         wal, _ = open_wal(files)
         wal.create_group(1, ABC)
         for index in range(1, 4):

@@ -365,3 +365,27 @@ def test_newer_format__is_distinguished_from_damage(monkeypatch: pytest.MonkeyPa
     monkeypatch.undo()
     with pytest.raises(ConfigProblem, match="format 4"):
         open_wal(files)
+
+
+def test_prepare_write__changes_no_byte_on_disk(tmp_path: Path) -> None:
+    def contents(calls: int) -> dict[str, bytes]:
+        folder = tmp_path / str(calls)
+        folder.mkdir()
+        wal, _ = open_wal(OsFiles(folder))
+        wal.create_group(1, ABC)
+        for index in range(1, 301):
+            wal.append(1, [entry(index, 1)])
+            wal.write()
+            if index % 7:
+                wal.sync()
+            for _ in range(calls):
+                wal.prepare_write()
+                wal.write()
+            if not index % 50:
+                wal, groups = reopen(wal, OsFiles(folder))
+                assert len(groups[1].entries) == index
+        assert wal.segments > 2
+        wal.close()
+        return {path.name: path.read_bytes() for path in folder.iterdir()}
+
+    assert contents(0) == contents(2)
