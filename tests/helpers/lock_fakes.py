@@ -12,6 +12,7 @@ from dss.api.audit import AuditLog
 from dss.api.callers import Caller
 from dss.base.errors import DssError, NoQuorum, RemoteError, Unavailable
 from dss.base.ids import LOCK_GROUP
+from dss.base.socket_reads import parse_only
 from dss.core.locks.commands import LOG_CODEC
 from dss.core.locks.machine import LockMachine
 from dss.core.machine import PENDING, join_items
@@ -23,6 +24,7 @@ class FakeConsensus:
 
     def __init__(self, machine: LockMachine | None = None, leader: str | None = "lock-1") -> None:
         self.lock_machine = machine or LockMachine()
+        self.run_read = parse_only
         self.leader = leader
         self.bootstrapped = True
         self.index = 0

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Any, Final
 
 import msgspec
@@ -27,11 +26,16 @@ class LockStream:
     Implements `api.stream.StreamSession` and `services.locks.service.LockSink`.
     """
 
-    __slots__ = ("_connection", "_decode", "_ended", "_hinted", "_messages", "_service", "_waits")
+    __slots__ = (
+        "_connection", "_decode", "_ended", "_hinted", "_messages", "_service", "_waits", "flush",
+        "take",
+    )  # fmt: skip
 
     def __init__(self, service: LockService, connection: StreamConnection) -> None:
         self._service = service
         self._connection = connection
+        self.take, self.flush = connection.take, connection.flush
+        connection.wrap_reads(service.run_read)
         self._waits: dict[int, Waiting] = {}
         self._ended = False
         self._messages = 0
@@ -74,10 +78,6 @@ class LockStream:
         self._ended = True
         self._service.stream_ended(self, self._waits)
 
-    def take(self, request_ids: Sequence[int]) -> int:
-        """Accept new requests up to the limit on concurrent requests. Return how many fit."""
-        return self._connection.take(request_ids)
-
     def track_wait(self, request_id: int, command: Waiting) -> None:
         """Record a request that may wait for a lock, so that a disconnect can cancel the wait."""
         self._waits[request_id] = command
@@ -105,7 +105,3 @@ class LockStream:
     def push(self, body: Any) -> None:
         """Queue a push notification for the client."""
         self._connection.push(body)
-
-    def flush(self) -> None:
-        """Send the queued responses and push notifications."""
-        self._connection.flush()

@@ -1,8 +1,8 @@
 """Runs the Raft engine of one process on an asyncio loop, and implements `ports.Consensus`.
 
-The `Host` class runs at most one group commit (one WAL write and fsync for all Raft groups) per
-loop iteration, and decides whether the fsync runs in a thread. It forwards proposals to leaders on
-other nodes. While there is no leader, it holds proposals for up to one election timeout.
+The `Host` class runs group commits (one WAL write and fsync for all Raft groups), and decides
+whether the fsync runs in a thread. It forwards proposals to leaders on other nodes. While there is
+no leader, it holds proposals for up to one election timeout.
 """
 
 from __future__ import annotations
@@ -21,7 +21,9 @@ import msgspec
 from dss.base import limits
 from dss.base.errors import ConfigProblem, StorageFailed, Unavailable
 from dss.base.levels import FEATURE_LEVEL
+from dss.base.socket_reads import ReadRunner
 from dss.consensus.call_sink import CallSink
+from dss.consensus.cycle_scheduler import CycleScheduler
 from dss.consensus.events import RaftEvents
 from dss.consensus.forwarder import Forwarder
 from dss.consensus.graceful_shutdown import GracefulShutdown
@@ -44,16 +46,6 @@ from dss.transport.ports import Peer
 
 log = logging.getLogger("dss.raft")
 
-LINGER_FROM_SUBMISSIONS: Final = 4
-"""A group commit that completes at least this many client batches delays the next group commit.
-
-The delay lets the next requests of those clients share one fsync.
-"""
-LINGER_ITERATIONS: Final = 3
-"""The number of event loop iterations by which a group commit is delayed to batch more requests.
-
-See docs/internals/decisions.md#group-commit.
-"""
 RECLAIM_EVERY_S: Final = 5.0
 SPARE_EVERY_BYTES: Final = limits.WAL_SEGMENT_BYTES // 2
 """Reclaim space and prepare a spare WAL segment each time this many bytes have been written.
@@ -70,18 +62,17 @@ class Host(GroupViews):
         stop_node: called with a reason when the node must stop, after a storage error or a violated
             invariant. Continuing could lose acknowledged writes.
         split_vote: forces split votes, in TEST_MODE only.
-        linger_on_call: if True, a proposal made through `call` delays the next WAL write by
-            LINGER_ITERATIONS event loop iterations, so that related proposals share one fsync. Each
-            write is delayed at most once.
+        linger_on_call: if True, a proposal made through `call` delays the next WAL write by a few
+            event loop iterations, so that related proposals share one fsync.
     """
 
     # Slots keep the instance dict below 30 attributes, beyond which CPython's lookups are slower.
     __slots__ = (
-        "_applied_listeners", "_called", "_calls", "_deferred_tick", "_linger_iterations",
-        "_offloads", "_preparing", "_reclaim_timer", "_role_listeners", "_scheduled", "_shutdown",
-        "_spare_at_bytes", "_stop_node", "_stopped", "_sync_thread", "_syncing", "_timer",
-        "_timer_at_ms", "_wal", "engine", "events", "forwarder", "incarnation", "linger_on_call",
-        "links", "loop", "node_id", "settings", "split_vote", "sync_policy", "sync_seconds",
+        "_applied_listeners", "_calls", "_deferred_tick", "_offloads", "_preparing",
+        "_reclaim_timer", "_role_listeners", "_scheduler", "_shutdown", "_spare_at_bytes",
+        "_stop_node", "_stopped", "_sync_thread", "_syncing", "_timer", "_timer_at_ms", "_wal",
+        "engine", "events", "flush", "forwarder", "incarnation", "linger_on_call", "links", "loop",
+        "node_id", "run_read", "settings", "split_vote", "sync_policy", "sync_seconds",
         "unsupported",
     )  # fmt: skip
 
@@ -107,6 +98,7 @@ class Host(GroupViews):
         self.incarnation = incarnation
         self.settings = settings
         self.links = links
+        self.flush = links.flush
         self.sync_policy = SyncPolicy()
         self.sync_seconds: Histogram | None = None
         self.split_vote = split_vote
@@ -114,12 +106,7 @@ class Host(GroupViews):
         self.unsupported = False
         """True if the node stopped because it does not support a group's feature level."""
         self._wal = wal
-        self._scheduled = False
-        self._linger_iterations = 0
-        """The event loop iterations that remain until the scheduled group commit starts."""
         self.linger_on_call = linger_on_call
-        self._called = False
-        """True if the `call` method has used its one chance to delay the next group commit."""
         self._syncing = False
         self._stopped = False
         self._timer: asyncio.TimerHandle | None = None
@@ -152,6 +139,9 @@ class Host(GroupViews):
             feature_level=feature_level,
             log_budget_bytes=log_budget_bytes,
         )
+        self._scheduler = CycleScheduler(self.loop, self.engine, self._cycle)
+        self.run_read: ReadRunner = self._scheduler.run_read
+        links.run_read = self.run_read
         self.forwarder = Forwarder(self, links, hold_ms=settings.election_max_ms)
         self._shutdown = GracefulShutdown(self, links)
         links.on_raft(self._received)
@@ -169,17 +159,9 @@ class Host(GroupViews):
             return
         self.links.buffer(peer, message)
 
-    def flush(self) -> None:
-        self.links.flush()
-
     def wake(self) -> None:
-        if not self._scheduled and not self._syncing and not self._stopped:
-            self._scheduled = True
-            # Many clients have just received responses. Linger so that their next requests join
-            # this cycle.
-            if self.engine.applier.submissions_completed >= LINGER_FROM_SUBMISSIONS:
-                self._linger_iterations = LINGER_ITERATIONS
-            self.loop.call_soon(self._cycle)
+        if not self._syncing and not self._stopped:
+            self._scheduler.wake()
 
     def soon(self, step: Callable[[], None]) -> None:
         self.loop.call_soon(self._run_step, step)
@@ -230,11 +212,6 @@ class Host(GroupViews):
     # --- cycles and time ----------------------------------------------------------------
 
     def _cycle(self) -> None:
-        if self._linger_iterations:
-            self._linger_iterations -= 1
-            self.loop.call_soon(self._cycle)
-            return
-        self._scheduled = self._called = False
         if self._stopped or self._syncing:
             return
         try:
@@ -306,7 +283,7 @@ class Host(GroupViews):
 
     def _arm(self) -> None:
         """Schedule a call to `_tick` for no later than the Raft engine's next deadline."""
-        at_ms = self.engine.next_tick_ms()
+        at_ms = self.engine.ticker.next_tick_ms()
         if self._timer is not None:
             if self._timer_at_ms <= at_ms:
                 return
@@ -434,8 +411,8 @@ class Host(GroupViews):
     def call(self, group: int, command: msgspec.Struct) -> Awaitable[tuple[int, Any]]:
         if group not in self.engine.groups:
             raise self.no_quorum(group)
-        if self.linger_on_call and not self._called:
-            self._called, self._linger_iterations = True, LINGER_ITERATIONS
+        if self.linger_on_call:
+            self._scheduler.linger()
         rid, future = self._calls.open()
         item = self.machine(group).codec.encode_item(rid, command)
         self.submit(group, (rid,), item, (command,), self._calls)

@@ -62,14 +62,14 @@ class Applier:
         applied = False
         pause_at = self.commands_applied + limits.BATCH_ITEMS_MAX
         pause_at_bytes = group.applied_bytes + limits.APPLY_STEP_BYTES
-        pause_at_effort = effort_of(machine) + limits.APPLY_STEP_EFFORT
-        for position, entry in enumerate(entries):
-            if position and (
+        pause_at_effort = effort_of(machine) + limits.APPLY_STEP_EFFORT if len(entries) > 1 else 0
+        for entry in entries:
+            if applied and (
                 self.commands_applied >= pause_at
                 or group.applied_bytes >= pause_at_bytes
                 or effort_of(machine) >= pause_at_effort
             ):
-                group.to_apply = entries[position:]
+                group.to_apply = entries[entries.index(entry) :]
                 self._engine.hooks.soon(partial(self._resume_applying, group))
                 break
             if entry.index != group.applied_index + 1:
@@ -118,7 +118,6 @@ class Applier:
 
     def _resume_applying(self, group: Group) -> None:
         self.apply(group)
-        self.flush()
         if self._engine.pending:
             self._engine.hooks.wake()
 

@@ -128,6 +128,8 @@ class Engine:
         self._at_end: list[Callable[[], None]] = []
         self.unsynced = False
         self._next_ref = 1
+        self.writes_received = 0
+        """The number of proposals and append requests so far."""
         self.cycles = 0
         self.cycles_finished = 0
         self.mismatched_incarnations = 0
@@ -250,7 +252,8 @@ class Engine:
         """Queue an event for the group's Raft core, and mark the group as having work to do."""
         group.inbox.append(event)
         if not group.dirty:
-            self.mark_dirty(group)
+            group.dirty = True
+            self._dirty.append(group)
 
     def mark_dirty(self, group: Group) -> None:
         """Make the next call of `begin` run the group's Raft core, even if it has no events."""
@@ -277,8 +280,10 @@ class Engine:
             ):
                 continue
             self.push(group, fx.Receive(peer, message))
-            if group.first_leader_commit is None and type(message) is AppendRequest:
-                group.first_leader_commit = message.commit
+            if type(message) is AppendRequest:
+                self.writes_received += 1
+                if group.first_leader_commit is None:
+                    group.first_leader_commit = message.commit
         if self._dirty:
             self.hooks.wake()
 
@@ -322,6 +327,7 @@ class Engine:
                 rids, items, commands = refuse(group, rids, commands, refusals, sink)
                 if not rids:
                     return
+        self.writes_received += 1
         pending = group.pending
         if (
             not pending
@@ -505,6 +511,8 @@ class Engine:
             self.applier.apply(group)
         if self.applier.sinks:
             self.applier.flush()
+        if appended:
+            self.wal.prepare_write()
         self.log_budget.enforce_if_due()
         self.cycles_finished = self.cycles
         at_end, self._at_end = self._at_end, []

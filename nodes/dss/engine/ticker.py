@@ -130,6 +130,6 @@ class Ticker:
             soonest = min(soonest, self._engine.applier.leaderless_deadline_ms(group))
         if raft.role == "leader" and not group.due_in_flight:
             due_ms = group.machine.next_due_ms()
-            if due_ms is not None:
-                soonest = min(soonest, now_ms + due_ms - raft.log_ms(now_ms))
+            if due_ms is not None and (at_ms := now_ms + due_ms - raft.log_ms(now_ms)) < soonest:
+                soonest = at_ms
         return soonest

@@ -91,6 +91,9 @@ class Link(asyncio.Protocol):
         self.transport: asyncio.Transport | None = None
         self.outbox: list[Message] = []
         self.buffer = bytearray()
+        self._needed = 0
+        """The size of the incomplete frame in `buffer`, or 0 if it is unknown."""
+        self._id = id(self)
         self.node_id = dial_to or ""
         """The id of the node that was dialed, or the id that an incoming connection claims."""
         self.welcomed = False
@@ -158,10 +161,15 @@ class Link(asyncio.Protocol):
         self.links.link_lost(self)
 
     def data_received(self, data: bytes) -> None:
+        self.links.run_read(self._id, self._parse, data)
+
+    def _parse(self, data: bytes) -> None:
         # Usually a read contains only complete frames, so the buffer stays empty.
         if self.buffer:
             self.buffer += data
-            data = bytes(self.buffer)
+            if len(self.buffer) < self._needed:
+                return  # copying a large frame after each read would take quadratic time
+            data, self._needed = bytes(self.buffer), 0
             self.buffer.clear()
         position, end = 0, len(data)
         while end - position >= 4 and self.transport is not None:
@@ -173,6 +181,7 @@ class Link(asyncio.Protocol):
                 self.close(f"frame of {size} bytes exceeds the limit of {bound}")
                 return
             if end - position - 4 < size:
+                self._needed = 4 + size
                 break
             body = data[position + 4 : position + 4 + size]
             position += 4 + size
@@ -354,7 +363,7 @@ class Link(asyncio.Protocol):
             self.deadline = None
             if not self.transport.is_closing():
                 self.transport.resume_reading()
-            self.data_received(b"")
+            self._parse(b"")
 
     def _on_frame(self, body: bytes) -> None:
         try:

@@ -19,6 +19,7 @@ from functools import partial
 from typing import Any, Final
 
 from dss.base.limits import PEER_HANDSHAKES_MAX
+from dss.base.socket_reads import ReadRunner, parse_only
 from dss.topology.nodes import NodeSpec
 from dss.transport.accept import (
     ACCEPT_RETRY_S,
@@ -94,6 +95,8 @@ class Links:
         self._flush_due = False
         self._on_link: list[Callable[[str, bool, str], None]] = []
         self._calls = PendingCalls(self.loop)
+        self.run_read: ReadRunner = parse_only
+        """Wraps the processing of each socket read."""
         self._dispatcher = Dispatcher(me.id, self, self._calls, self._warn_once)
         self._server: TcpListener | None = None
         self._unauthenticated: dict[Link, float] = {}

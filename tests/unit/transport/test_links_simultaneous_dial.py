@@ -157,3 +157,25 @@ def test_boot_id_changes_during_a_handshake__no_link_keeps_the_old_one(restarts,
         assert other.peer(name).boot_id == "new boot"
 
     asyncio.run(asyncio.wait_for(scenario(), 60))
+
+
+@pytest.mark.parametrize("size", [1, 3, 7, 1_000])
+def test_frames_arrive_in_pieces__handshake_and_messages_are_complete(size, monkeypatch):
+    def write_in_pieces(end, data):
+        for start in range(0, len(data), size):
+            write(end, data[start : start + size])
+
+    async def scenario():
+        a, b = two_nodes()
+        received, bodies, wire = [], [b"x" * 3_000, b"", b"y" * 100], Wire(a, b)
+        b.on_cast("note", lambda peer, body: received.append(body))
+        await deliver([wire], wire.near.established.done)
+        for body in bodies:
+            a.cast("b", "note", body)
+            a.flush()
+            await deliver([wire], lambda: True)
+            assert received.pop() == body
+
+    write = End.write
+    monkeypatch.setattr(End, "write", write_in_pieces)
+    asyncio.run(asyncio.wait_for(scenario(), 60))

@@ -9,7 +9,7 @@ Source: Ongaro 2014 §6.3.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, TypeVar
 
 from dss.base.errors import DssError
@@ -64,9 +64,12 @@ class LockDeduplication(LockWaitQueues):
         if ack > session.acked_seq:
             # Every stored result is newer than `acked_seq`. With many commands in flight, `ack`
             # advances in small steps, so scanning all results for each command would be slow.
-            is_small_step = ack - session.acked_seq < len(stored)
+            step = ack - session.acked_seq
+            candidates: Iterable[int] = (ack,)
+            if step > 1:
+                candidates = range(ack - step + 1, ack + 1) if step < len(stored) else list(stored)
             freed = 0
-            for seq in range(session.acked_seq + 1, ack + 1) if is_small_step else list(stored):
+            for seq in candidates:
                 if seq <= ack and seq in stored:
                     freed += size_of(stored.pop(seq))
             session.acked_seq = ack

@@ -79,6 +79,7 @@ class LockService:
         self, consensus: Consensus, transport: Transport, *, read_timeout_ms: int = 1_000
     ) -> None:
         self._consensus = consensus
+        self.run_read = consensus.run_read
         self._read_timeout_ms = read_timeout_ms
         self._tasks: dict[asyncio.Task[None], None] = {}
         self.events = LockEvents(consensus)
