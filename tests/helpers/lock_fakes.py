@@ -181,6 +181,9 @@ class ListSink:
         self.pushed: list[Any] = []
         self.flushed: list[list[tuple[int, int, Any]]] = []
 
+    def wrap_reads(self, run_read: Any) -> None:
+        self.run_read = run_read
+
     def take(self, request_ids: Sequence[int]) -> int:
         return min(len(request_ids), self.capacity)
 

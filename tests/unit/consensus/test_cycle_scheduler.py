@@ -4,17 +4,21 @@ import asyncio
 from itertools import count
 
 import pytest
-from raft_world import GROUP, Sink, run_with_hosts
-from waiting import until
+from lock_fakes import FakeTransport, ListSink
+from raft_world import GROUP, Process, Sink, specs
+from waiting import run, until
 
-from dss.consensus.cycle_scheduler import SHORT_READ_BYTES
+from dss.api.lock_stream import LockStream
+from dss.consensus.cycle_scheduler import LINGER_FROM_SUBMISSIONS, SHORT_READ_BYTES
+from dss.core.raft.messages import Configuration, Member
+from dss.services.locks.service import LockService
 
 
 class Clients:
     """Submits commands to the leader from within socket reads."""
 
-    def __init__(self, world):
-        self.leader, self.sink, self._ids = world.leader, Sink(), count(1)
+    def __init__(self, leader):
+        self.leader, self.sink, self._ids = leader, Sink(), count(1)
         self._submitted = 0
 
     @property
@@ -28,7 +32,7 @@ class Clients:
     def read(self, connection, messages=1, size=100):
         """Return True if the read's commands have reached the log when the read ends."""
         before = self.entries
-        self.leader.host.run_read(
+        self.leader.links.run_read(
             connection, lambda _: [self.submit() for _ in range(messages)], bytes(size)
         )
         return self.entries > before
@@ -41,17 +45,21 @@ class Clients:
 
 
 def with_one_writer(scenario):
-    """Run `scenario` after a write from connection 1."""
+    """Run `scenario` after a write from connection 1. The only voter cannot be deposed."""
 
-    async def prepare(world):
-        clients = Clients(world)
+    async def prepare():
+        node = Process("n1", specs("n1"))
+        await node.start(Configuration((Member("n1", "inc-n1"),)))
+        await until(lambda: node.host.is_leader(GROUP))
+        clients = Clients(node)
         await clients.finish()
         assert not clients.read(1)
         await clients.finish()
         await scenario(clients)
         await clients.finish()
+        await node.stop()
 
-    run_with_hosts(prepare)
+    run(prepare())
 
 
 def test_only_writer__all_messages_of_its_read_share_an_immediate_commit():
@@ -82,6 +90,31 @@ def test_more_writes_are_likely__commit_waits_for_the_next_iteration(cause):
             clients.submit()
         await clients.finish()
         assert not clients.read(1, size=SHORT_READ_BYTES + (cause == "long read"))
+
+    with_one_writer(scenario)
+
+
+def test_many_requests_have_just_completed__commit_lingers():
+    async def scenario(clients):
+        assert clients.read(1, messages=LINGER_FROM_SUBMISSIONS)
+        assert not clients.read(1)
+
+    with_one_writer(scenario)
+
+
+def test_sync_runs_in_a_thread__next_read_waits_for_it():
+    async def scenario(clients):
+        clients.leader.host.sync_policy.threaded = True
+        assert [clients.read(1), clients.read(1)] == [True, False]
+
+    with_one_writer(scenario)
+
+
+def test_lock_stream__passes_its_reads_to_the_scheduler():
+    async def scenario(clients):
+        host, connection = clients.leader.host, ListSink()
+        LockStream(LockService(host, FakeTransport()), connection)
+        assert connection.run_read == host.run_read
 
     with_one_writer(scenario)
 

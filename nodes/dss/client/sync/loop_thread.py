@@ -273,7 +273,7 @@ class LoopThread:
         return (self._running or self._now()).client
 
     def refuse_own_thread(self) -> None:
-        """Raise Invalid if the caller is the I/O thread."""
+        """Raise Invalid in the I/O thread. To detect a fork, read `client` first."""
         (self._running or self._now()).refuse_own_thread()
 
     def run(self, work: Coroutine[Any, Any, T], undo: Undo[T] | None = None) -> T:

@@ -215,11 +215,13 @@ class Raft(Follower):
     def _defers_apply(self) -> bool:
         """Return True if a follower that has just appended should apply its entries later.
 
-        No response waits for a follower to apply, and small entries take far less CPU time in a
-        batch. Any step that appends nothing, such as the next heartbeat, applies the batch.
+        No commit waits for a follower to apply, and small entries take far less CPU time in a
+        batch. The batch has no timer: once the appends stop, the next heartbeat applies it. A
+        removed member gets no more heartbeats, so it never defers.
         """
         return (
             self._leading is None
+            and self.membership.is_member
             and self.now_ms < self._apply_due_ms
             and self.log.bytes_between(self._applying_index, self.commit_index)
             < limits.DEFERRED_APPLY_BYTES_MAX

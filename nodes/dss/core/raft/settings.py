@@ -40,8 +40,8 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
 
     0 sends every entry to every voter immediately. Each append request costs the receiver a
     wake-up, an fsync and a response, and batching amortizes that cost
-    (docs/internals/decisions.md#thrifty-replication). A follower also batches small committed
-    entries for this long before it applies them.
+    (docs/internals/decisions.md#thrifty-replication). While small entries keep arriving, a follower
+    also applies them only once per this time.
     """
     lazy_bytes: int = limits.LAZY_BYTES_MAX
     max_inflight: int = limits.INFLIGHT_APPENDS_MAX

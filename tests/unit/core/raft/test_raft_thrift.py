@@ -7,6 +7,7 @@ from raft_cluster import Cluster
 
 from dss.base.limits import DEFERRED_APPLY_BYTES_MAX
 from dss.core.raft import effects as fx
+from dss.core.raft import membership
 from dss.core.raft import messages as msg
 from dss.core.raft.raft import NEVER_MS
 from dss.core.raft.thrift import LAZY_PERIODS_MAX, RESELECT_MS
@@ -297,7 +298,7 @@ def test_pre_vote_from_a_lagging_voter__causes_no_campaign_while_the_leader_live
     assert cluster["n1"].raft.role == "leader"
 
 
-@pytest.mark.parametrize("trigger", ["time", "size", "heartbeat", "tick"])
+@pytest.mark.parametrize("trigger", ["time", "size", "heartbeat", "removal"])
 def test_small_entries_in_quick_succession__a_follower_applies_them_in_a_batch(trigger: str):
     cluster = leading()
     raft = cluster["n2"].raft
@@ -306,9 +307,9 @@ def test_small_entries_in_quick_succession__a_follower_applies_them_in_a_batch(t
         batches = [each for each in raft.step([event], cluster.now) if type(each) is fx.Apply]
         return [entry.index for batch in batches for entry in batch.entries]
 
-    def append(payload: bytes = b"x") -> list[int]:
+    def append(payload: bytes = b"x", kind: int = msg.COMMAND) -> list[int]:
         last, term = raft.last_index, raft.term
-        entries = (msg.Entry(last + 1, term, msg.COMMAND, 0, payload),)
+        entries = (msg.Entry(last + 1, term, kind, 0, payload),)
         request = msg.AppendRequest(raft.group, term, last, term, last + 1, entries)
         return applied_by(fx.Receive("n1", request))
 
@@ -322,4 +323,5 @@ def test_small_entries_in_quick_succession__a_follower_applies_them_in_a_batch(t
     elif trigger == "heartbeat":
         assert applied_by(fx.Receive("n1", msg.Heartbeat(raft.group, raft.term, 4))) == [3, 4]
     else:
-        assert applied_by(fx.Tick()) == [3, 4]
+        others = membership.without(raft.membership.configuration, "n2")
+        assert append(membership.encode(others), msg.CONFIGURATION) == [3, 4, 5]
