@@ -1,8 +1,5 @@
 """A group commit starts at the end of a socket read only if that costs no batching."""
 
-import asyncio
-from itertools import count
-
 import pytest
 from lock_fakes import FakeTransport, ListSink
 from raft_world import GROUP, Process, Sink, specs
@@ -18,7 +15,7 @@ class Clients:
     """Submits commands to the leader from within socket reads."""
 
     def __init__(self, leader):
-        self.leader, self.sink, self._ids = leader, Sink(), count(1)
+        self.leader, self.sink = leader, Sink()
         self._submitted = 0
 
     @property
@@ -27,7 +24,7 @@ class Clients:
 
     def submit(self):
         self._submitted += 1
-        self.leader.submit(self.sink, next(self._ids))
+        self.leader.submit(self.sink, self._submitted)
 
     def read(self, connection, messages=1, size=100):
         """Return True if the read's commands have reached the log when the read ends."""
@@ -40,8 +37,7 @@ class Clients:
     async def finish(self):
         await until(lambda: len(self.sink.responses) == self._submitted)
         assert set(self.sink.statuses.values()) <= {200}
-        while self.leader.host.engine.pending:  # noqa: ASYNC110
-            await asyncio.sleep(0)
+        await until(lambda: not self.leader.host.engine.pending)
 
 
 def with_one_writer(scenario):
