@@ -40,6 +40,16 @@ def test_message__leased_redelivered_and_gone_after_ack(cluster: Cluster) -> Non
     assert empty["messages"] == []
 
 
+def test_change_and_deletion__every_node_reports_them_at_once(cluster: Cluster) -> None:
+    for attempt in range(15):
+        paths = make_queue(cluster, "changing")
+        writer = paths.pop(attempt % 3)
+        assert request("PATCH", writer, {"paused": True}).status == 200
+        assert [request("GET", path).body["paused"] for path in paths] == [True, True]
+        assert request("DELETE", writer).status == 204
+        assert [request("GET", f"{path}/stats").status for path in paths] == [404, 404]
+
+
 def test_long_poll__returns_when_a_message_arrives(cluster: Cluster) -> None:
     one, two, _ = make_queue(cluster, "poll")
     got: list[Any] = []

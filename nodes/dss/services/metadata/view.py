@@ -51,7 +51,7 @@ RETRY_MIN_S: Final = 0.05
 RETRY_MAX_S: Final = 1.0
 ADDRESS_CHECK_INTERVAL_S: Final = 5.0
 CATCH_UP_S: Final = 2.0
-"""How long `propose` waits for this node's copy of the metadata to reflect a committed change."""
+"""How long this node waits for its copy of the metadata to reflect a committed change."""
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode_state = msgspec.msgpack.Decoder(State).decode
@@ -70,7 +70,7 @@ class MetadataView:
         self._next = 0
         self._tasks: list[asyncio.Task[None]] = []
         self._listeners: list[Callable[[], None]] = []
-        self._waiting: list[tuple[int, asyncio.Future[None]]] = []
+        self._updated = asyncio.Event()
         self._link_up = asyncio.Event()
         self._refreshing = asyncio.Lock()
         self._refreshes = 0
@@ -158,7 +158,7 @@ class MetadataView:
         except DssError as error:
             return error.status, error.body()
         if response.status < 400:
-            await self._wait_for_version(response.body["version"])
+            await self.wait_for_version(response.body["version"])
         return response.status, response.body
 
     async def refresh(self) -> bool:
@@ -174,6 +174,13 @@ class MetadataView:
                 status, body = await self.propose(Sync())
                 self._current = status == 200 and self.version >= body["version"]
         return self._current
+
+    async def wait_for_version(self, version: int) -> None:
+        """Wait until this node's metadata has reached `version`, for at most CATCH_UP_S."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(CATCH_UP_S):
+                while self.version < version:
+                    await self._updated.wait()
 
     # --- helpers ------------------------------------------------------------------------
 
@@ -295,25 +302,10 @@ class MetadataView:
         self._transport.learn(self._nodes.peers)
         if state.table:
             self._assigned = assigned_nodes(state.table)
-        waiting, self._waiting = self._waiting, []
-        for version, future in waiting:
-            if future.done():
-                continue
-            if version <= state.version:
-                future.set_result(None)
-            else:
-                self._waiting.append((version, future))
+        self._updated.set()
+        self._updated.clear()
         self._changed()
 
     def _changed(self) -> None:
         for listener in self._listeners:
             listener()
-
-    async def _wait_for_version(self, version: int) -> None:
-        if self.version >= version:
-            return
-        future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._waiting.append((version, future))
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(CATCH_UP_S):
-                await future

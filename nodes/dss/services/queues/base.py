@@ -135,7 +135,7 @@ class QueueBase:
         self._scheduler = Scheduler(partitions, self.polls)
         self._letters = Letters(transport, partitions)
         levels = Levels(transport, view, partitions, config)
-        self._registry = Registry(view, partitions, levels, config.node_id)
+        self._registry = Registry(transport, view, partitions, levels, config.node_id)
         self._maintenance = Maintenance(
             transport, partitions, view, self._registry, lambda: view.queue_nodes
         )

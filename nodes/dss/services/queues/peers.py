@@ -1,4 +1,4 @@
-"""RPC helpers for the reads that combine the responses of several queue nodes."""
+"""RPC helpers for the operations that call several queue nodes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,11 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 async def call_each(
-    transport: Transport, nodes: Iterable[str], method: str, request: object
+    transport: Transport,
+    nodes: Iterable[str],
+    method: str,
+    request: object,
+    timeout_ms: int = CALL_TIMEOUT_MS,
 ) -> tuple[dict[str, bytes], list[str]]:
     """Call `method` on all `nodes` at once. Return the responses by node, and who refused the call.
 
@@ -29,7 +33,7 @@ async def call_each(
     result, so that the caller does not wait for it again.
     """
     nodes, body = list(nodes), _encode(request)
-    calls = [transport.call(node, method, body, CALL_TIMEOUT_MS) for node in nodes]
+    calls = [transport.call(node, method, body, timeout_ms) for node in nodes]
     results = await asyncio.gather(*calls, return_exceptions=True)
     responses, refused = {}, []
     for node, result in zip(nodes, results, strict=True):

@@ -2,6 +2,10 @@
 
 The metadata Raft group on the lock nodes commits each change first. The change is then applied to
 all partitions.
+
+Each queue node reads definitions from its own copy of the metadata, which can lag by a Raft
+heartbeat. A lookup that finds no queue refreshes that copy, so a new queue is visible at once. A
+lookup cannot detect an outdated definition, so a change or deletion waits for the other nodes.
 """
 
 from __future__ import annotations
@@ -23,12 +27,16 @@ from dss.core.meta.commands import (
 )
 from dss.core.queueing.commands import Drop, QueueSettings
 from dss.engine.levels import is_too_new
-from dss.services.metadata.view import MetadataView
+from dss.services.metadata.view import CATCH_UP_S, MetadataView
 from dss.services.queues.levels import LAYOUT_LEVEL, Levels
 from dss.services.queues.partitions import Partitions
+from dss.services.queues.peers import call_each, serve
 from dss.services.queues.receiver import as_kind, unknown_queue
 from dss.services.queues.reconcile import configure
+from dss.transport.ports import Transport
 
+CATCH_UP: Final = "queue.catch_up"
+"""The RPC that returns once a queue node's copy of the metadata has reached the given version."""
 PRESERVED_SETTINGS: Final = ("ordered", "partitions", "paused")
 """The settings that `put` preserves unless the caller sets them explicitly. `ordered` and
 `partitions` cannot change, and an application that declares its queue at startup must not resume a
@@ -40,12 +48,21 @@ class Registry:
     """Reads and changes the queue definitions in the metadata, and applies them to partitions."""
 
     def __init__(
-        self, view: MetadataView, partitions: Partitions, levels: Levels, node_id: str
+        self,
+        transport: Transport,
+        view: MetadataView,
+        partitions: Partitions,
+        levels: Levels,
+        node_id: str,
     ) -> None:
+        self._transport = transport
         self._levels = levels
         self._view = view
         self._partitions = partitions
         self._me = node_id
+
+    def start(self) -> None:
+        serve(self._transport, CATCH_UP, int, self._view.wait_for_version)
 
     async def put(
         self, name: str, settings: QueueSettings, named: tuple[str, ...] = PRESERVED_SETTINGS
@@ -100,10 +117,22 @@ class Registry:
         target = command.settings.dead_letter_queue
         if target is not None:
             await self._check_dead_letter_queue(command.name, target)
+        previous = self._view.queues.get(command.name)
         body = _checked(*await self._propose(command))
         entry = as_kind(QueueEntry, body["queue"])
         await self._configure(entry)
+        if not body["created"] and entry != previous:
+            await self._wait_for_peers(entry.version)
         return entry, bool(body["created"])
+
+    async def _wait_for_peers(self, version: int) -> None:
+        """Wait until the other queue nodes have the metadata of `version`.
+
+        Otherwise a client's next request, if it goes to another node, could find the old
+        definition. The change is already committed, so a node that fails to respond is ignored.
+        """
+        nodes = self._view.queue_nodes
+        await call_each(self._transport, nodes, CATCH_UP, version, round(CATCH_UP_S * 1_000))
 
     async def _configure(self, entry: QueueEntry) -> None:
         """Apply a queue's definition to all partitions, because dead letters can arrive in any.
@@ -159,7 +188,7 @@ class Registry:
 
     async def delete(self, name: str) -> None:
         """Delete a queue and all its messages. Raises RemoteError 404 `unknown_queue`."""
-        await self._delete(DeleteQueue(name))
+        await self._wait_for_peers(await self._delete(DeleteQueue(name)))
 
     async def expire(self, entry: QueueEntry) -> None:
         """Delete a queue that has been idle for its `expires_ms`.
@@ -169,11 +198,13 @@ class Registry:
         """
         await self._delete(ExpireQueue(entry.name, entry.version))
 
-    async def _delete(self, command: DeleteQueue | ExpireQueue) -> None:
+    async def _delete(self, command: DeleteQueue | ExpireQueue) -> int:
+        """Delete a queue, and return the metadata version that reflects the deletion."""
         body = _checked(*await self._view.propose(command))
         drop = Drop(command.name, as_kind(QueueEntry, body["queue"]).incarnation)
         partitions = range(self._partitions.count)
         await asyncio.gather(*(self._partitions.submit(each, drop) for each in partitions))
+        return int(body["version"])
 
     async def get(self, name: str) -> QueueEntry:
         """Return a queue's definition. On a miss, refresh this node's metadata and check again.

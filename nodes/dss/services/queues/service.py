@@ -87,6 +87,7 @@ class QueueService(Settlements, Management):
 
     async def start(self) -> None:
         self.capacity.start()
+        self._registry.start()
         self._receiver.start()
         self._peeker.start()
         self._letters.start()

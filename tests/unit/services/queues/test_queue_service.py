@@ -25,6 +25,7 @@ from dss.services.queues.balancing import AGE_TOLERANCE_MS
 from dss.services.queues.base import Outcome
 from dss.services.queues.leased import Leased
 from dss.services.queues.receiver import RECEIVE
+from dss.services.queues.registry import CATCH_UP
 from dss.services.queues.scheduler import STALL_TIMEOUT_S, InFlightSends
 from dss.services.queues.sender import DRAINED_MESSAGES
 from dss.services.queues.service import QueueService
@@ -568,6 +569,50 @@ def test_deleted_and_recreated__old_messages_gone_everywhere() -> None:
         await services[2].put("jobs", SPREAD)
         assert ok(await services[1].send("jobs", body(99)))
         assert bodies(await services[0].receive("jobs", 100, 0, None)) == [99]
+
+    run_with_services(scenario)
+
+
+@pytest.mark.parametrize("deletes", [False, True])
+def test_change_or_deletion__returns_once_the_other_nodes_have_it(monkeypatch, deletes) -> None:
+    async def scenario(world: World, services: list[QueueService]) -> None:
+        one, two, _ = services
+        await one.put("jobs", QueueSettings())
+        await two.get("jobs")
+        adopt, states = two._view._adopt, []
+        monkeypatch.setattr(two._view, "_adopt", states.append)
+        pause = QueueSettings(paused=True)
+        request = asyncio.create_task(
+            one.delete("jobs") if deletes else one.change("jobs", pause, ("paused",))
+        )
+        await until(lambda: ("queue-2", CATCH_UP) in world.nodes["queue-1"].transport.called)
+        await asyncio.wait([request], timeout=0.05)
+        assert not request.done()
+        adopt(states[-1])
+        await request
+        assert two.paused_queues() == ({} if deletes else {"jobs": True})
+
+    run_with_services(scenario)
+
+
+def test_creation_or_unchanged_settings__wait_for_no_other_node() -> None:
+    async def scenario(world: World, services: list[QueueService]) -> None:
+        for _ in range(2):
+            await services[0].put("jobs", SPREAD)
+        assert ("queue-2", CATCH_UP) not in world.nodes["queue-1"].transport.called
+
+    run_with_services(scenario)
+
+
+def test_other_nodes_are_cut_off_or_older__a_change_and_a_deletion_succeed() -> None:
+    async def scenario(world: World, services: list[QueueService]) -> None:
+        await services[0].put("jobs", QueueSettings())
+        world.link("queue-2", up=False)
+        del world.nodes["queue-3"].transport.calls[CATCH_UP]
+        entry, _ = await services[0].change("jobs", QueueSettings(paused=True), ("paused",))
+        assert entry.settings.paused
+        await services[0].delete("jobs")
+        assert services[0].queue_names() == []
 
     run_with_services(scenario)
 
