@@ -5,6 +5,7 @@ Exit with code 1 if a bug goes undetected.
 
 from __future__ import annotations
 
+import argparse
 import multiprocessing
 import os
 import sys
@@ -13,8 +14,14 @@ from simulation.zoo.search import SEEDS, ZOO, search_quietly
 
 
 def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m simulation.zoo", description=__doc__)
+    parser.add_argument("bugs", nargs="*", metavar="BUG", help="a bug's name; default: all bugs")
+    bugs = parser.parse_args().bugs or list(ZOO)
+    if unknown := [bug for bug in bugs if bug not in ZOO]:
+        parser.error(
+            f"no planted bug is named {unknown[0]!r}. Choose from: {', '.join(sorted(ZOO))}"
+        )
     hidden = 0
-    bugs = sys.argv[1:] or list(ZOO)
     with multiprocessing.get_context("spawn").Pool(os.cpu_count()) as pool:
         for bug, found in pool.imap_unordered(search_quietly, bugs):
             hidden += found is None

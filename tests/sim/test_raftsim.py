@@ -19,7 +19,7 @@ RECORDED = {
     "acked_message_frees_its_dedup_id": 37,
     "acknowledge_before_fsync": 13,
     "append_skips_the_term_check": 1,
-    "results_lost_in_a_snapshot": 23,
+    "results_lost_in_a_snapshot": 7,
     "member_added_below_the_level": 8,
     "applies_during_snapshot_encoding": 5,
     "batch_acknowledges_its_first": 229,
@@ -41,14 +41,14 @@ RECORDED = {
     "key_order_lost_in_a_snapshot": 229,
     "expired_message_is_delivered": 229,
     "stale_response_confirms_a_read": 6,
-    "lease_by_a_local_clock": 8,
+    "lease_by_a_local_clock": 22,
     "leased_message_lost_in_a_snapshot": 229,
-    "leaves_before_removal_commits": 164,
+    "leaves_before_removal_commits": 99,
     "deletes_replica_while_voting": 1,
     "level_changes_at_a_restart": 2,
     "many_takes_a_part": 7,
     "new_leader_gives_no_full_ttl": 3,
-    "old_members_count_again": 64,
+    "old_members_count_again": 115,
     "stale_receipt_is_accepted": 9,
     "old_terms_count_as_committed": 134,
     "oldest_is_the_victim": 4,
@@ -61,21 +61,21 @@ RECORDED = {
     "redriven_message_keeps_its_tries": 229,
     "release_counts_as_an_attempt": 229,
     "only_newest_duplicate_gets_the_result": 21,
-    "restart_trusts_the_page_cache": 13,
+    "restart_trusts_the_page_cache": 52,
     "retry_unblocks_its_key": 15,
     "semaphore_off_by_one": 3,
     "snapshot_loses_the_last_command": 6,
-    "stale_read": 6,
+    "stale_read": 12,
     "token_lost_in_a_snapshot": 5,
     "torn_tail_drops_what_was_durable": 61,
     "tries_lost_in_a_snapshot": 229,
     "unconfirmed_never_passes_on": 7,
-    "upgrade_beside_another_reader": 13,
+    "upgrade_beside_another_reader": 21,
     "upgrade_keeps_its_token": 5,
     "vote_not_persisted": 1,
     "window_drops_a_result": 7,
     "wiped_voter_votes_again": 8,
-    "leased_message_is_withdrawn": 229,
+    "leased_message_is_withdrawn": 15,
     "file_freed_before_snapshot_is_durable": 9,
     "file_is_not_synced": 229,
     "eviction_before_file_is_durable": 9,
@@ -171,3 +171,11 @@ def test_make_zoo__finds_a_named_bug():
     found = subprocess.run(search_it, capture_output=True, text=True)
     assert found.returncode == 0, found.stderr
     assert "1 passed, 0 failed" in found.stdout
+
+
+def test_make_zoo__lists_the_bugs_after_an_unknown_name():
+    search_it = [sys.executable, "-m", "simulation.zoo", "double_vot"]
+    refused = subprocess.run(search_it, capture_output=True, text=True)
+    assert refused.returncode == 2
+    assert "no planted bug is named 'double_vot'" in refused.stderr
+    assert "double_vote" in refused.stderr
