@@ -59,7 +59,7 @@ def test_thousands_of_locks_and_waits__all_granted_and_all_free_again(cluster: C
 
             async def work(number: int) -> None:
                 for _ in range(SESSION_WAITS // 8):
-                    async with second.lock(f"short/{number % 3}"):
+                    async with second.lock(f"short/{number % 3}", wait=60):
                         pass
 
             await asyncio.gather(*map(work, range(8)))
