@@ -34,6 +34,7 @@ class Chaos:
         self.active = True
         self.counts: Counter[str] = Counter()
         self.rng = self._rng = sim.world.rng("chaos")
+        self._wall_rng = sim.world.rng("wall clocks")
         self.members = MemberChanges(self)
         self._was_calm = False
         self._kinds = list(sim.plan.kinds)
@@ -161,6 +162,12 @@ class Chaos:
         for node in self.sim.nodes.values():
             self.died(node)
 
+    def outage(self, duration_ms: float) -> None:
+        """Cut the power of all nodes, and restart them after `duration_ms`."""
+        for node in self.sim.nodes.values():
+            node.crash()
+        self.sim.world.after(duration_ms, self._heal_all)
+
     def new_leader(self, node: SimNode) -> None:
         """Possibly crash a new leader before it has replicated its log (Raft paper, fig. 8)."""
         plan = self.sim.plan
@@ -239,6 +246,7 @@ class Chaos:
     def _clock_jump(self) -> None:
         node = self._pick()
         node.jump(self._rng.choice([50.0, 1_000.0, 20_000.0]))
+        node.wall_skew_ms = self._wall_rng.uniform(-5_000.0, 5_000.0)
 
     # --- network ---
 
@@ -392,11 +400,11 @@ class Chaos:
         self._heal_all()
 
     def _heal_all(self) -> None:
-        """Heal the network and the disks, and resume or restart every node that has its data."""
+        """Heal the network, disks and clocks, and resume or restart each node that has its data."""
         for node in self.sim.nodes.values():
             node.wal_files.heal()
             node.snapshot_files.heal()
-            node.stall_ms = 0.0
+            node.stall_ms = node.wall_skew_ms = 0.0
             if node.paused:
                 node.resume()
             if not node.alive:

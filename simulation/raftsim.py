@@ -3,7 +3,7 @@
 A `Simulation` runs one seed. It draws random parameters (plan.py), runs the workloads while it
 injects faults (chaos.py), heals everything, and then requires the cluster to converge. Raft's
 invariants are checked after every engine iteration on every node (invariants.py), and each workload
-checks its own guarantees.
+checks its own guarantees. After the faults, timers and requests must be on time (timeliness.py).
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from simulation.queueing.load import QueueWorkload
 from simulation.queueing.replica import ObservedPartition, logical_state
 from simulation.simnode import SimNode, incarnation_of
 from simulation.tally_load import TallyWorkload
+from simulation.timeliness import Timeliness, interrupt_quiet_timers
 from simulation.upgrades import Upgrades
 from simulation.witness import Observed, ObservedInPieces, Witness
 from simulation.workload import Workload
@@ -135,12 +136,19 @@ class Simulation:
         healed = self.world.now
         self._converge()
         self.converge_ms = self.world.now - healed
+        for gid in self.workloads:
+            Timeliness(self, gid).start()
         self._check_liveness()
         self.payload_files.check_repaired()
         self._wait_until_quiet()
         self.payload_files.check_repaired()
         self.payload_files.check_reclaimed()
+        if self.plan.has_queues:
+            self.chaos.outage(1_000.0)  # Downtime before a delay must not shorten that delay.
         self._converge()
+        interrupt_quiet_timers(self)
+        self._wait_for_timers()
+        self._wait_until_quiet()
         self._check_final_state()
 
     def _deliver(self, sender: str, receiver: str, payload: Any) -> None:
@@ -167,6 +175,13 @@ class Simulation:
                     workload.probe(leader)
                 self.world.run_until(self.world.now + 200.0)
             assert workload.acknowledged > before, "no command is acknowledged after the heal"
+
+    def _wait_for_timers(self) -> None:
+        """Run without clients until all timers have fired. `Timeliness` fails on a late one."""
+        until = self.world.now + QUIET_MS_MAX
+        while any(any(workload.timers()) for workload in self.workloads.values()):
+            assert self.world.now < until, "a timer never fired"
+            self.world.run_until(self.world.now + 200.0)
 
     def _wait_until_quiet(self) -> None:
         until = self.world.now + QUIET_MS_MAX

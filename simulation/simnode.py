@@ -37,6 +37,10 @@ RECLAIM_CHANCE = 0.01
 A real node frees them on a timer.
 """
 SLOW_THREAD_CHANCE = 0.05
+EPOCH_MS = 1_800_000_000_000
+"""The Unix time at which every run starts."""
+WALL_ERROR_MS = 50
+"""How far a node's monotonic clock may drift from its wall clock before the node notices."""
 
 
 class SimNode:
@@ -50,6 +54,7 @@ class SimNode:
         keeps_disk: after leaving, the node drops only its groups' data instead of being wiped.
         joins_ms: the earliest time at which a new node is added to the groups.
         stall_ms: extra latency that is currently added to every fsync.
+        wall_skew_ms: how far the node's wall clock is ahead of the true time.
         supported_level: the newest data format version that the node's software supports. A change
             takes effect at the next start (upgrades.py).
         generation: increases at every start and crash, which invalidates scheduled actions.
@@ -77,6 +82,8 @@ class SimNode:
         """How many times this node has left each Raft group and deleted that group's data."""
         self.joins_ms = 0.0
         self.stall_ms = 0.0
+        self.wall_skew_ms = 0.0
+        self._wall_offset_ms = 0
         self.supported_level = FEATURE_LEVEL
         self.generation = 0
         self.engine: Engine | None = None
@@ -112,6 +119,12 @@ class SimNode:
 
     def now_ms(self) -> int:
         return int(self.offset_ms + self.sim.world.now * self.drift)
+
+    def wall_offset_ms(self) -> int:
+        offset_ms = EPOCH_MS + int(self.sim.world.now + self.wall_skew_ms) - self.now_ms()
+        if abs(offset_ms - self._wall_offset_ms) >= WALL_ERROR_MS:
+            self._wall_offset_ms = offset_ms
+        return self._wall_offset_ms
 
     def send(self, peer: str, message: GroupMessage) -> None:
         if type(message) is VoteResponse and message.granted and not message.pre:

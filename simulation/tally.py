@@ -73,6 +73,12 @@ class Tally:
     def due(self, log_ms: int) -> list[Any]:
         return []
 
+    def checkpoint(self, logged_ms: int) -> None:
+        return None
+
+    def clock_update(self, log_ms: int, wall_ms: int) -> None:
+        return None
+
     def snapshot(self) -> bytes:
         return msgspec.msgpack.encode(_State(self.idents, self.chain, self.noops, self.level))
 

@@ -121,6 +121,12 @@ class TallyWorkload:
     def probe(self, node: SimNode) -> None:
         self._propose(node)
 
+    def start_timers(self, duration_ms: int) -> None:
+        """Do nothing: this state machine has no timers."""
+
+    def timers(self) -> tuple[()]:
+        return ()
+
     def quiet(self) -> bool:
         return True
 

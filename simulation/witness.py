@@ -142,6 +142,12 @@ class Observed:
     def due(self, log_ms: int) -> list[Any]:
         return self.inner.due(log_ms)
 
+    def checkpoint(self, logged_ms: int) -> Any | None:
+        return self.inner.checkpoint(logged_ms)
+
+    def clock_update(self, log_ms: int, wall_ms: int) -> Any | None:
+        return self.inner.clock_update(log_ms, wall_ms)
+
     def snapshot(self) -> bytes:
         return self.inner.snapshot()
 

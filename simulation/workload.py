@@ -3,11 +3,20 @@
 from __future__ import annotations
 
 from collections import Counter
-from typing import Protocol
+from collections.abc import Iterable
+from typing import NamedTuple, Protocol
 
 from dss.core.machine import Machine
 from simulation.simnode import SimNode
 from simulation.witness import EntryChecks
+
+
+class Timer(NamedTuple):
+    """A deadline in a reference model: in Unix time if `on_wall_clock`, and else in log time."""
+
+    name: str
+    due_ms: int
+    on_wall_clock: bool = False
 
 
 class Workload(Protocol):
@@ -38,6 +47,12 @@ class Workload(Protocol):
 
     def probe(self, node: SimNode) -> None:
         """Send `node` one command that a healthy Raft group must acknowledge."""
+
+    def start_timers(self, duration_ms: int) -> None:
+        """Start one timer of each kind, and send no further requests."""
+
+    def timers(self) -> Iterable[Timer]:
+        """Return the timers that have not fired, according to the reference model."""
 
     def quiet(self) -> bool:
         """Return True once no sessions, leases or other expiring state remain."""

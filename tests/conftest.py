@@ -75,12 +75,16 @@ def restore_log_levels() -> Iterator[None]:
 
 
 @pytest.fixture
-def released(tmp_path: Path) -> Path:
-    """Return a directory with the released `dss` package, taken from the repository's history."""
-    if TLS_EVERYWHERE:
+def released(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
+    """Return a directory with a released `dss` package, taken from the repository's history.
+
+    An indirect parameter selects another commit than RELEASED.
+    """
+    commit = getattr(request, "param", RELEASED)
+    if TLS_EVERYWHERE and commit == RELEASED:
         pytest.skip(f"the release {RELEASED} has no TLS")
-    packed = subprocess.run(["git", "-C", ROOT, "archive", RELEASED, "nodes"], capture_output=True)
+    packed = subprocess.run(["git", "-C", ROOT, "archive", commit, "nodes"], capture_output=True)
     if packed.returncode:
-        pytest.skip(f"the repository has no commit {RELEASED}: fetch its whole history")
+        pytest.skip(f"the repository has no commit {commit}: fetch its whole history")
     subprocess.run(["tar", "-x", "-C", tmp_path], input=packed.stdout, check=True)
     return tmp_path / "nodes"

@@ -43,6 +43,7 @@ from dss.consensus.level_upgrader import LevelUpgrader
 from dss.consensus.members import RaftMembers
 from dss.consensus.seeding import Seeding, check_restorable, recover_interrupted_restore
 from dss.consensus.split_vote import SplitVote, split_vote_settings
+from dss.consensus.wall_clock import WallClock
 from dss.core.locks.machine import LockMachine
 from dss.core.meta.machine import MetaMachine
 from dss.core.raft.settings import RaftSettings
@@ -437,7 +438,7 @@ class Node:
         serve_bootstrap_status(host, links, self._seeding)
         queue_metrics.register(self.registry, queues)
         self._nodes = view.nodes
-        self._services += [monitor, view, queues, LevelUpgrader(host)]
+        self._services += [WallClock(host), monitor, view, queues, LevelUpgrader(host)]
         self._routes += queues_api.routes(queues)
         return lambda: node_status.queue_status(queues)
 

@@ -17,7 +17,7 @@ from __future__ import annotations
 import hashlib
 import math
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from random import Random
 from typing import TYPE_CHECKING, Any, Final
 
@@ -25,6 +25,7 @@ import msgspec
 
 from dss.core.locks.commands import (
     KEYED_CODEC,
+    Acquire,
     GetLock,
     Keyed,
     SessionCreate,
@@ -42,6 +43,7 @@ from simulation.locks.history import History
 from simulation.locks.model import Hold, HolderId, conflicts
 from simulation.locks.rules import LockRules
 from simulation.simnode import SimNode
+from simulation.workload import Timer
 
 if TYPE_CHECKING:
     from simulation.raftsim import Simulation
@@ -122,8 +124,26 @@ class LockWorkload:
             self.probe(node)
 
     def probe(self, node: SimNode) -> None:
+        self._create_session(node, self.sim.plan.ttl_ms)
+
+    def start_timers(self, duration_ms: int) -> None:
+        """Let one session hold a lock until it expires, and a second one wait for that lock."""
+        for node in self.sim.leaders(self.gid):
+            for _ in range(2):
+                session = self._create_session(node, duration_ms)
+                self._propose(
+                    node, Acquire(name="quiet", session=session, wait_ms=duration_ms - 500)
+                )
+
+    def timers(self) -> Iterable[Timer]:
+        return self._rules.timers()
+
+    def _create_session(self, node: SimNode, ttl_ms: int) -> str:
         ident = f"{self.sim.world.seed:08x}{self.next_number():024x}"
-        command = SessionCreate(self.sim.plan.ttl_ms, "", ident)
+        self._propose(node, SessionCreate(ttl_ms, "", ident))
+        return ident
+
+    def _propose(self, node: SimNode, command: msgspec.Struct) -> None:
         node.run_now(lambda: node.propose(self.gid, self.next_number(), command, self))
 
     def respond(self, request_id: int, status: int, body: Any) -> None:

@@ -20,9 +20,10 @@ The checker shares only the command structs with the real state machine.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 
+from dss.base.levels import TIMERS_LEVEL
 from dss.core.locks.commands import (
     KEYED_CODEC,
     Acquire,
@@ -53,9 +54,13 @@ from simulation.locks.acquires import (
 )
 from simulation.locks.deduplication import DedupId
 from simulation.locks.model import Hold, HolderId, Wait
+from simulation.workload import Timer
 
 DUPLICATES_MAX: Final = 8
 """The maximum number of attempts of one acquire that can share its wait queue position."""
+
+GRACE_MS: Final = 4_000
+"""How long a new leader lets every session live. See docs/guides/guarantees.md."""
 
 
 class LockRules(AcquireRules):
@@ -86,6 +91,20 @@ class LockRules(AcquireRules):
     def sessions(self) -> int:
         return len(self._sessions)
 
+    def timers(self) -> Iterator[Timer]:
+        for name, session in self._sessions.items():
+            yield Timer(f"session {name}", self._expiry_ms(session))
+        for wait in self.model.waits.values():
+            yield Timer(f"wait {wait.number}", wait.deadline_ms)
+        for lock in self.model.locks.values():
+            for hold in lock.holders.values():
+                if hold.confirm_by_ms:
+                    yield Timer(f"grant {hold.token}", hold.confirm_by_ms)
+
+    def _expiry_ms(self, session: LockSession) -> int:
+        grace_ms = session.ttl_ms if self._level < TIMERS_LEVEL else min(session.ttl_ms, GRACE_MS)
+        return max(session.deadline_ms, self._floor_ms + grace_ms)
+
     # --- the log ---
 
     def leader_changed(self, index: int, log_ms: int) -> None:
@@ -95,6 +114,8 @@ class LockRules(AcquireRules):
     def level_raised(self, index: int, log_ms: int, level: int) -> None:
         assert log_ms >= self._log_ms, f"log time went back at {index}"
         self._log_ms = log_ms
+        for session in self._sessions.values():
+            session.deadline_ms = self._expiry_ms(session)
         self._level = level
         for session in self._sessions.values():
             for key, (number, since_ms, _) in session.reservations.items():
@@ -319,7 +340,7 @@ class LockRules(AcquireRules):
             session = self._sessions.get(name)
             if session is None or session.renewals != renewals:
                 continue
-            if max(session.deadline_ms, self._floor_ms + session.ttl_ms) <= self._log_ms:
+            if self._expiry_ms(session) <= self._log_ms:
                 self._ending[name] = None
 
     def _remove_ended_sessions(self) -> None:

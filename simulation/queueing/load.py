@@ -9,11 +9,12 @@ module checks the guarantees that clients can observe:
 * A client cannot settle another consumer's message if the receipt has a secret.
 * A send that is retried with the same `dedup_id` adds no second message.
 * A consumer gets the body, key and headers that were sent, also if they are read from a file.
+* A delay on the wall clock does not end early, unless a node's clock jumps.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -34,9 +35,10 @@ from dss.core.queueing.receives import with_payload
 from dss.core.queueing.records import CAUSES
 from simulation.queueing import users
 from simulation.queueing.model import PartitionModel
-from simulation.queueing.queue_model import QueueModel
+from simulation.queueing.queue_model import ModelMessage, QueueModel, event_ms
 from simulation.queueing.users import PLAIN, Result, User
-from simulation.simnode import SimNode
+from simulation.simnode import WALL_ERROR_MS, SimNode
+from simulation.workload import Timer
 
 if TYPE_CHECKING:
     from simulation.raftsim import Simulation
@@ -71,6 +73,9 @@ class QueueWorkload:
         """For each dedup_id, the sequence number that every send with it must return."""
         self._acked: dict[int, float] = {}
         """The time at which each message's ack was confirmed, by sequence number."""
+        self._not_before: dict[bytes, float] = {}
+        """The earliest time at which each delayed message may become visible, by body."""
+        self.model.delay_ended = self._check_delay
 
     # --- workload.Workload ---
 
@@ -114,6 +119,17 @@ class QueueWorkload:
 
         self._request(node, command, sent)
 
+    def start_timers(self, duration_ms: int) -> None:
+        self._spawn(users.timer_starter(self, duration_ms))
+
+    def timers(self) -> Iterator[Timer]:
+        for queue in self.model.queues.values():
+            for sequence, message in queue.messages.items():
+                if due_ms := event_ms(message):
+                    yield Timer(f"message {sequence}", due_ms)
+                if message.visible_at_ms:
+                    yield Timer(f"message {sequence}", message.visible_at_ms, on_wall_clock=True)
+
     def quiet(self) -> bool:
         """Return True once all queues are empty and all simulated clients have finished.
 
@@ -151,6 +167,14 @@ class QueueWorkload:
     def next_body(self) -> bytes:
         self._numbers += 1
         return b"%d" % self._numbers + b"." * (self._numbers % 5 * 10)
+
+    def record_delay(self, body: bytes, delay_ms: int) -> None:
+        if delay_ms and "clock_jump" not in self.sim.plan.kinds:
+            self._not_before[body] = self.now + delay_ms
+
+    def _check_delay(self, message: ModelMessage) -> None:
+        early_ms = self._not_before.get(message.body, 0.0) - self.now
+        assert early_ms <= 2 * WALL_ERROR_MS, f"a delay ends {early_ms:.0f} ms early: {message}"
 
     def record_sent(self, command: Send | SendWithOptions, body: Any) -> None:
         self.acknowledged += 1

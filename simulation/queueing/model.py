@@ -39,6 +39,7 @@ from dss.core.queueing.commands import (
     SendWithOptions,
     Sent,
     SentWithOptions,
+    SetClock,
     Settled,
     Withdraw,
     Withdrawn,
@@ -80,6 +81,10 @@ class PartitionModel:
         self._token = 0
         self._expired_by_receives = 0
         self.now_ms = 0
+        self._wall_offset_ms = 0
+        """Unix time minus log time, or 0 until a leader has recorded the wall clock."""
+        self.delay_ended: Callable[[ModelMessage], None] = lambda message: None
+        """Called when a message's delay on the wall clock ends."""
 
     def leader_changed(self, index: int, log_ms: int) -> None:
         """Do nothing: a leader change does not affect visibility timeouts.
@@ -92,7 +97,7 @@ class PartitionModel:
         if self._level < QUEUES_LEVEL <= level:
             for queue in self.queues.values():
                 queue.dead = dict(sorted(queue.dead.items()))
-        if (self._level, level) == (QUEUES_LEVEL, BACKLOG_LEVEL):
+        if self._level == QUEUES_LEVEL:
             self.counts["backlog_at_level_4"] += self.message_count()
         self._level = level
 
@@ -124,7 +129,10 @@ class PartitionModel:
             self.counts[type(command).__name__] += 1
             if isinstance(command, Expire):
                 continue
-            if isinstance(command, Configure):
+            if isinstance(command, SetClock):
+                assert self._level >= SetClock.since_level, f"{command} at level {self._level}"
+                self._wall_offset_ms = command.wall_ms - log_ms
+            elif isinstance(command, Configure):
                 self._configure(command)
             elif not self._queues_exist(command):
                 assert status in (404, 503), f"{command}: {status}, and there is no queue"
@@ -142,7 +150,12 @@ class PartitionModel:
         Below BACKLOG_LEVEL, the timers of one millisecond fire together, even beyond the limit.
         """
         left, times = self._due_items_max, 0
-        while due := sorted(one for each in self.queues.values() for one in each.due(self.now_ms)):
+        queues, wall_ms = self.queues.values(), self.now_ms + self._wall_offset_ms
+        while True:
+            in_log_time = sorted(one for each in queues for one in each.due(self.now_ms))
+            due = in_log_time or sorted(one for each in queues for one in each.due_delays(wall_ms))
+            if not due:
+                return
             times += 1
             if left <= 0 or (times > DUE_TIMES_MAX and self._level >= BACKLOG_LEVEL):
                 self.counts["timers_postponed"] += 1
@@ -152,12 +165,21 @@ class PartitionModel:
                 left -= 1
                 queue = self.queues[name]
                 message = queue.messages[sequence]
-                if event_ms(message) != when:
+                if not in_log_time:
+                    self._end_delay(queue, sequence)
+                elif event_ms(message) != when:
                     continue  # An earlier timer has unblocked the message.
-                if ttl_is_next(message):
+                elif ttl_is_next(message):
                     self._expire(queue, sequence)
                 else:
                     self._requeue(queue, sequence, "expired" if message.leased else "nacked")
+
+    def _end_delay(self, queue: QueueModel, sequence: int) -> None:
+        self.counts["wall_clock_delays"] += 1
+        self.delay_ended(queue.messages[sequence])
+        queue.messages[sequence].visible_at_ms = 0
+        if not queue.is_blocked(sequence):
+            self._requeue(queue, sequence, "nacked")
 
     def _sweep_order(self, sequences: Iterable[int]) -> list[int]:
         """Return `sequences`, given in order of arrival, in the order that a sweep takes them."""
@@ -186,6 +208,8 @@ class PartitionModel:
         message.leased, message.until_ms = False, 0
         if message.failed >= queue.settings.max_deliveries:
             self._dead_letter(queue, sequence, cause, reason)
+        elif delay_ms and self._wall_offset_ms:
+            message.visible_at_ms = self.now_ms + self._wall_offset_ms + delay_ms
         elif delay_ms:
             message.until_ms = self.now_ms + delay_ms
 
@@ -239,11 +263,14 @@ class PartitionModel:
         message = ModelMessage(
             sent.body,
             sent.key,
-            not_before_ms=now_ms + delay_ms if delay_ms else 0,
             expires_ms=now_ms + item.ttl_ms if item.ttl_ms else 0,
             priority=item.priority,
             headers=sent.headers,
         )
+        if delay_ms and self._wall_offset_ms:
+            message.visible_at_ms = now_ms + self._wall_offset_ms + delay_ms
+        elif delay_ms:
+            message.not_before_ms = now_ms + delay_ms
         [self.sent[self._newest]] = encode_payloads([sent])
         queue.add(self._newest, message, now_ms)
         return self._newest

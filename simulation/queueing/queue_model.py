@@ -19,6 +19,7 @@ class ModelMessage(msgspec.Struct):
             not count.
         not_before_ms: the earliest delivery time that the producer requested. It is copied to
             `until_ms` once no earlier message with the same ordering key blocks this one.
+        visible_at_ms: the Unix time at which a delay on the wall clock ends, or 0.
         secret: the secret of the message's latest delivery, or 0 if that had none.
         dead_headers: the headers that the message got when it moved to a dead-letter queue.
     """
@@ -35,6 +36,7 @@ class ModelMessage(msgspec.Struct):
     dead_headers: dict[str, str] | None = None
     headers: dict[str, str] | None = None
     secret: int = 0
+    visible_at_ms: int = 0
 
 
 class ModelDeadLetter(msgspec.Struct, frozen=True):
@@ -99,7 +101,7 @@ class QueueModel:
         found = [
             (-message.priority, sequence)
             for sequence, message in self.messages.items()
-            if not message.until_ms and self._key_heads.get(message.key or "", sequence) == sequence
+            if not message.until_ms and not message.visible_at_ms and not self.is_blocked(sequence)
         ]
         return min(found)[1] if found and not self.settings.paused else None
 
@@ -114,6 +116,18 @@ class QueueModel:
             if (message.until_ms or message.expires_ms)
             and 0 < (when := event_ms(message)) <= now_ms
         ]
+
+    def due_delays(self, wall_ms: int) -> list[tuple[int, int, str]]:
+        """Like `due`, for the delays on the wall clock."""
+        return [
+            (message.visible_at_ms, sequence, self.name)
+            for sequence, message in self.messages.items()
+            if 0 < message.visible_at_ms <= wall_ms
+        ]
+
+    def is_blocked(self, sequence: int) -> bool:
+        """Return True if the message waits for an earlier one with the same ordering key."""
+        return self._key_heads.get(self.messages[sequence].key or "", sequence) != sequence
 
 
 def ttl_is_next(message: ModelMessage) -> bool:

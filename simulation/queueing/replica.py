@@ -45,7 +45,8 @@ def logical_state(machine: QueueMachine, log_ms: int) -> bytes:
         )
         for name, queue in sorted(machine._queues.items())
     ]
-    return msgspec.msgpack.encode((machine.level, machine._sequence, machine._token, queues))
+    head = (machine.level, machine._sequence, machine._token, machine._wall_offset_ms)
+    return msgspec.msgpack.encode((head, queues))
 
 
 class ObservedPartition(ObservedInPieces):

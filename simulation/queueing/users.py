@@ -100,6 +100,7 @@ def _waiting(load: QueueWorkload, names: Sequence[str]) -> int:
 
 def _message(load: QueueWorkload, delay_ms: int) -> Message:
     body = load.next_body()
+    load.record_delay(body, delay_ms)
     headers = {"number": body.decode()} if load.rng.random() < 0.3 else None
     return Message(body, headers=headers, key=load.rng.choice(KEYS), delay_ms=delay_ms)
 
@@ -354,6 +355,15 @@ def redriver(load: QueueWorkload) -> User:
     while True:
         yield load.rng.expovariate(1.0) * 200.0
         yield Redrive(DEAD)
+
+
+def timer_starter(load: QueueWorkload, duration_ms: int) -> User:
+    """Start a lease, a retry backoff, a delay and a TTL that all last `duration_ms`."""
+    yield Send(PLAIN, 1, (_message(load, 0), _message(load, 0), _message(load, duration_ms)))
+    status, taken = yield _receive(load, PLAIN, 2, duration_ms)
+    if status == 200 and taken:
+        yield Nack(PLAIN, _receipts(taken[:1]), duration_ms)
+    yield SendWithOptions(PLAIN, 1, (MessageWithOptions(_message(load, 0), ttl_ms=duration_ms),))
 
 
 def drainer(load: QueueWorkload) -> User:

@@ -78,11 +78,8 @@ def expiry_is_unconditional() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def new_leader_gives_no_full_ttl() -> Iterator[None]:
-    """Planted bug: a new leader does not restart session TTLs.
-
-    The time without a leader then counts against each session's TTL.
-    """
+def new_leader_gives_no_grace_period() -> Iterator[None]:
+    """Planted bug: a new leader gives sessions no grace period."""
     original = LockMachine.leader_changed
 
     def broken(self: LockMachine, index: int, log_ms: int) -> None:
@@ -160,7 +157,7 @@ def keepalive_acknowledged_at_once() -> Iterator[None]:
 BUGS: Final[tuple[Callable[[], contextlib.AbstractContextManager[None]], ...]] = (
     grant_after_the_session_ended,
     expiry_is_unconditional,
-    new_leader_gives_no_full_ttl,
+    new_leader_gives_no_grace_period,
     lease_by_a_local_clock,
     token_lost_in_a_snapshot,
     keepalive_acknowledged_at_once,

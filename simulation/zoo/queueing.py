@@ -19,7 +19,7 @@ from dss.core.queueing.queue import Queue
 from dss.core.queueing.receipts import SECRET_MIN
 from dss.core.queueing.records import BACKLOG_LEVEL, LEASED, NO_FAILURE, READY, Record
 from dss.core.queueing.settlements import AnyAck
-from dss.core.queueing.timers import Timers
+from dss.core.queueing.timers import TimerHeap
 
 
 def _after_restore(damage: Callable[[QueueMachine, Queue], None]) -> Any:
@@ -332,12 +332,12 @@ def snapshot_reuses_a_changed_block() -> Iterator[None]:
 @contextlib.contextmanager
 def simultaneous_timers_exceed_the_limit() -> Iterator[None]:
     """Planted bug: fire all timers of one millisecond in one entry, as feature level 3 does."""
-    original = Timers.first_due
+    original = TimerHeap.first_due
 
-    def broken(self: Timers, now_ms: int, limit: int | None) -> Any:
+    def broken(self: TimerHeap, now_ms: int, limit: int | None) -> Any:
         return original(self, now_ms, None)
 
-    with mock.patch.object(Timers, "first_due", broken):
+    with mock.patch.object(TimerHeap, "first_due", broken):
         yield
 
 

@@ -14,7 +14,7 @@ from typing import Final
 from simulation.moving.world import Moving
 from simulation.plan import seeds_with
 from simulation.raftsim import Simulation
-from simulation.zoo import consensus, levels, lock_modes, locks, moving, payloads, queueing
+from simulation.zoo import consensus, levels, lock_modes, locks, moving, payloads, queueing, timers
 
 SECONDS: Final = 20.0
 """The simulated duration of each seed."""
@@ -33,11 +33,13 @@ ZOO: dict[str, Callable[[], contextlib.AbstractContextManager[None]]] = {
         *queueing.BUGS,
         *payloads.BUGS,
         *moving.BUGS,
+        *timers.LOCK_BUGS,
+        *timers.QUEUE_BUGS,
     )
 }
 SHOWS_IN: Final = {
-    **{bug.__name__: "locks" for bug in (*locks.BUGS, *lock_modes.BUGS)},
-    **{bug.__name__: "queues" for bug in (*queueing.BUGS, *payloads.BUGS)},
+    **{bug.__name__: "locks" for bug in (*locks.BUGS, *lock_modes.BUGS, *timers.LOCK_BUGS)},
+    **{bug.__name__: "queues" for bug in (*queueing.BUGS, *payloads.BUGS, *timers.QUEUE_BUGS)},
 }
 """For bugs that only one workload can detect, the name of that workload."""
 

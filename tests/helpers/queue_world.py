@@ -378,6 +378,9 @@ class FakeConsensus:
         learners = [member.node_id for member in found.configuration.learners]
         return found.leader if self.node_id in [*found.machines, *learners] else None
 
+    def awaits_level(self, group: int) -> bool:
+        return False
+
     def is_leader(self, group: int) -> bool:
         return self.leader_of(group) == self.node_id
 

@@ -62,12 +62,12 @@ class Sink:
 class Process:
     """One test node: its peer links, Raft runtime, simulated disk and a minimal state machine."""
 
-    def __init__(self, name, nodes, *, disk=None, level=FEATURE_LEVEL):
+    def __init__(self, name, nodes, *, disk=None, level=FEATURE_LEVEL, role=""):
         self.name = name
         self.reasons = []
         self.machine = Tally()
         self.disk = disk or SimFiles(random.Random(1))
-        self.links = make_links(name, nodes, level=level)
+        self.links = make_links(name, nodes, level=level, role=role)
         wal, recovered = Wal.open(self.disk, segment_bytes=65_536)
         self.host = Host(
             node_id=name,

@@ -47,7 +47,7 @@ RECORDED = {
     "deletes_replica_while_voting": 1,
     "level_changes_at_a_restart": 2,
     "many_takes_a_part": 7,
-    "new_leader_gives_no_full_ttl": 3,
+    "new_leader_gives_no_grace_period": 3,
     "old_members_count_again": 115,
     "stale_receipt_is_accepted": 9,
     "old_terms_count_as_committed": 134,
@@ -98,6 +98,11 @@ RECORDED = {
     "secret_is_used_below_level_4": 9,
     "secret_lost_in_a_snapshot": 229,
     "delivery_count_replaces_the_secret": 229,
+    "quiet_partition_forgets_time": 9,
+    "quiet_lock_group_forgets_time": 3,
+    "delay_ignores_downtime": 9,
+    "delay_counts_earlier_downtime": 9,
+    "failed_wait_gets_no_response": 3,
 }
 """For each planted bug, the seed on which `make zoo` detected it.
 

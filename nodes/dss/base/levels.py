@@ -13,13 +13,17 @@ from typing import Final
 
 BASE_LEVEL: Final = 1
 """The initial feature level of a Raft group, also assumed for a node that announces none."""
-FEATURE_LEVEL: Final = 4
+FEATURE_LEVEL: Final = 5
 """The highest feature level that this release supports. It supports all lower ones too."""
 
 CACHE_HAND_OVER_LEVEL: Final = 3
 """The lowest feature level at which a stopping cache node passes its keys to another node."""
 CACHE_WATCH_LEVEL: Final = 4
 """The lowest feature level at which a cache node supports watches on keys, and request ids."""
+TIMERS_LEVEL: Final = 5
+"""The lowest feature level at which delays follow the wall clock, and a leader change does not
+restart the TTLs of lock sessions.
+"""
 
 LEVELS: Final[dict[int, str]] = {
     1: "everything before there were levels",
@@ -31,5 +35,6 @@ LEVELS: Final[dict[int, str]] = {
     4: "queues: payloads on disk, a number of partitions per queue, max_bytes, receipts that "
     "cannot be guessed, and a message whose TTL expires after a failed attempt becomes a dead "
     "letter; cache: waiting for a key without polling, deduplication of retried writes",
+    5: "queues: delays count downtime; locks: a leader change does not restart session TTLs",
 }
 """The features that each level adds. Every level up to FEATURE_LEVEL must have an entry."""

@@ -339,6 +339,14 @@ EXPIRY_BATCH_MAX: Final = 500
 """How many sessions and waits one log entry may expire, so that it applies within milliseconds."""
 EXPIRY_RETRY_MS: Final = 1_000
 """An expiry command is proposed again if it has not been applied within this time."""
+CHECKPOINT_EVERY_MS: Final = 2_000
+"""How often the leader of a quiet Raft group logs the time while a timer is pending. A leader
+change loses at most one and a half of these intervals.
+"""
+SESSION_GRACE_MS: Final = 4_000
+"""After a leader change, a client has at least this long, or its TTL if that is shorter, to renew
+its session with the new leader. The value is a replicated rule of feature level 5.
+"""
 WAIT_EDGES_MAX: Final = 1_000
 WAIT_EDGES_STEPS_MAX: Final = 10_000
 """The wait-for graph that a node reports has at most 1,000 edges. Building it visits at most 10,000

@@ -11,6 +11,7 @@
 * `monitor.py`: the base class for background monitors
 * `isolation.py`: detects that this node can reach neither a leader nor a quorum
 * `bridge.py`: transfers leadership to a better-connected node during a partial partition
+* `wall_clock.py`: the median of the queue nodes' clocks, which times delayed messages
 * `bootstrap.py`: creates the lock nodes' groups when a cluster first starts
 * `members.py`: lists, adds and removes the members of those groups
 * `export.py`: copies a group's state for a backup

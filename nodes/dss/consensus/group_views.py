@@ -23,6 +23,10 @@ from dss.transport.links import Links
 
 CHANGE_TIMEOUT_MS: Final = 5_000
 """How long to wait for a membership change, which takes only a single commit."""
+LEVEL_WAIT_MS: Final = 15_000
+"""How long a new group may take to reach its members' feature level. The level cannot rise while a
+member is down, and that must not keep the other nodes from becoming ready.
+"""
 STOP_POLL_S: Final = 0.5
 
 _Result = TypeVar("_Result")
@@ -109,6 +113,13 @@ class GroupViews:
     def is_leader(self, group: int) -> bool:
         local = self.engine.groups.get(group)
         return local is not None and local.raft.role == "leader"
+
+    def awaits_level(self, group: int) -> bool:
+        local = self.engine.groups[group]
+        if local.bootstrapped_ms is None or self.now_ms() - local.bootstrapped_ms > LEVEL_WAIT_MS:
+            return False
+        supported = [peer.feature_level for peer in map(self.links.peer, local.members) if peer]
+        return local.machine.level < min([self.engine.feature_level, *supported])
 
     def machine(self, group: int) -> Any:
         return self.engine.groups[group].machine

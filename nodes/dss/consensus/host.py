@@ -30,6 +30,7 @@ from dss.consensus.graceful_shutdown import GracefulShutdown
 from dss.consensus.group_views import GroupViews
 from dss.consensus.split_vote import SplitVote
 from dss.consensus.sync_policy import SyncPolicy
+from dss.consensus.wall_clock import unix_ms
 from dss.core.machine import Machine
 from dss.core.raft.messages import Configuration, GroupMessage, VoteRequest
 from dss.core.raft.settings import RaftSettings
@@ -73,7 +74,7 @@ class Host(GroupViews):
         "_stop_node", "_stopped", "_sync_thread", "_syncing", "_timer", "_timer_at_ms", "_wal",
         "engine", "events", "flush", "forwarder", "incarnation", "linger_on_call", "links", "loop",
         "node_id", "run_read", "settings", "split_vote", "sync_policy", "sync_seconds",
-        "unsupported",
+        "unsupported", "wall_offset",
     )  # fmt: skip
 
     def __init__(
@@ -105,6 +106,8 @@ class Host(GroupViews):
         self._stop_node = stop_node
         self.unsupported = False
         """True if the node stopped because it does not support a group's feature level."""
+        self.wall_offset = unix_ms() - self.now_ms()
+        """Unix time minus `now_ms`. On a queue node, `WallClock` keeps the value current."""
         self._wal = wal
         self.linger_on_call = linger_on_call
         self._syncing = False
@@ -152,6 +155,9 @@ class Host(GroupViews):
 
     def now_ms(self) -> int:
         return time.monotonic_ns() // 1_000_000
+
+    def wall_offset_ms(self) -> int:
+        return self.wall_offset
 
     def send(self, peer: str, message: GroupMessage) -> None:
         if self.split_vote is not None and isinstance(message, VoteRequest):

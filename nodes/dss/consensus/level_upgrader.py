@@ -17,8 +17,10 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("dss.raft")
 
-POLL_INTERVAL_S: Final = 0.5
-"""How often a leader checks whether all members support a higher feature level."""
+POLL_INTERVAL_S: Final = 0.2
+"""How often a leader checks whether all members support a higher feature level. A new cluster is
+not ready before that check.
+"""
 
 
 class LevelUpgrader:

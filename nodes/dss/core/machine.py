@@ -82,7 +82,7 @@ class Machine(Protocol):
     def leader_changed(self, index: int, log_ms: int) -> None:
         """Handle the no-op entry that a new leader appends.
 
-        Restart any leases, such as the TTLs of lock sessions, at their full length from `log_ms`.
+        A machine may extend leases here, so that their holders have time to find the new leader.
         """
         ...
 
@@ -108,6 +108,22 @@ class Machine(Protocol):
         older releases might be unable to decode them. A late or duplicate proposal must have no
         effect, so each command must carry a condition. For example, a command that expires a
         session applies only if the session has not been renewed since the proposal.
+        """
+        ...
+
+    def checkpoint(self, logged_ms: int) -> Any | None:
+        """Return a command without any effect if a timer is still running at `logged_ms`.
+
+        `logged_ms` is the time of the last log entry, from which a new leader would continue. The
+        leader proposes the command to record the current time. Every release must be able to
+        decode the command.
+        """
+        ...
+
+    def clock_update(self, log_ms: int, wall_ms: int) -> Any | None:
+        """Return a command that records that the Unix time is `wall_ms` at log time `log_ms`.
+
+        Return None if the machine already knows that, or does not use the wall clock.
         """
         ...
 

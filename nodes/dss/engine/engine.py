@@ -151,6 +151,8 @@ class Engine:
         """Start a new Raft group. The caller must already have added its `state` to the WAL."""
         self.unsynced = True
         self._start(state, machine)
+        if state.configuration.voters:
+            self.groups[state.group].bootstrapped_ms = self.hooks.now_ms()
         self.hooks.wake()
 
     def open_group(self, gid: int, machine: Machine) -> bool:
@@ -466,7 +468,7 @@ class Engine:
             group.dirty = False
             events, group.inbox = group.inbox, []
             if group.pending:
-                self._take_pending(group, events)
+                self._take_pending(group, events, now_ms)
             self._execute_effects(group, group.raft.step(events, now_ms), now_ms)
             self.ticker.changed_groups[group] = None
             if group.incoming is not None:
@@ -534,7 +536,12 @@ class Engine:
         self._execute_effects(group, group.raft.step([event], now_ms), now_ms)
         self.hooks.flush()
 
-    def _take_pending(self, group: Group, events: list[fx.Event]) -> None:
+    def _take_pending(self, group: Group, events: list[fx.Event], now_ms: int) -> None:
+        # The wall clock must be correct before any other command is applied. Otherwise the first
+        # delay after an outage would count from the start of the outage, and end too early.
+        if (update := self.ticker.clock_update(group, now_ms)) is not None:
+            item = group.machine.codec.encode_item(0, update)
+            group.pending.insert(0, Proposal([0], [(1, NULL_SINK)], [update], [item], len(item)))
         for proposal in group.pending:
             ref = self._next_ref
             self._next_ref += 1

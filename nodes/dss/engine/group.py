@@ -48,6 +48,9 @@ class EngineHooks(Protocol):
     def now_ms(self) -> int:
         """Return the monotonic time in milliseconds."""
 
+    def wall_offset_ms(self) -> int:
+        """Return Unix time minus `now_ms`. Each change of the value costs a log entry per group."""
+
     def send(self, peer: str, message: GroupMessage) -> None:
         """Buffer a message for `peer` until the next `flush`."""
 
@@ -119,6 +122,7 @@ class Group:
         "applied_bytes",
         "applied_index",
         "applied_log_ms",
+        "bootstrapped_ms",
         "changes",
         "changes_by_ref",
         "configuration",
@@ -177,6 +181,7 @@ class Group:
         self.synced_upto: tuple[int, int] | None = None
         self.applied_index = 0
         self.applied_log_ms = 0
+        self.bootstrapped_ms: int | None = None  # None unless this process bootstrapped the group.
         self.first_leader_commit: int | None = None
         self.leaderless_since_ms: int | None = None  # None while a leader is known.
         self.due_in_flight = False

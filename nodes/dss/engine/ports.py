@@ -110,6 +110,10 @@ class Consensus(Protocol):
 
     def is_leader(self, group: int) -> bool: ...
 
+    def awaits_level(self, group: int) -> bool:
+        """Return True if `group` was just bootstrapped, and its feature level is about to rise."""
+        ...
+
     def machine(self, group: int) -> Any:
         """Return the local state machine of `group`. Raise KeyError if there is no such group."""
         ...

@@ -2,13 +2,19 @@
 
 The caller (a real node or the simulator) provides the clock, and calls `tick` at the time that
 `next_tick_ms` returns.
+
+A new leader continues from the time in the last log entry. While a state machine has a timer, the
+leader of a quiet group therefore writes *checkpoints*: entries that only record the time. Without
+them, each leader change would restart the timer (docs/internals/consensus.md#log-time).
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
+from dss.base.levels import TIMERS_LEVEL
+from dss.base.limits import CHECKPOINT_EVERY_MS
 from dss.core.raft import effects as fx
 from dss.core.raft.messages import NODE_HEARTBEAT
 from dss.engine.group import NULL_SINK, Group
@@ -24,6 +30,7 @@ class Ticker:
         self._engine = engine
         self._contact_ms: dict[str, int] = {}
         self._node_heartbeat_due_ms = 0
+        self._checkpoint_due_ms = 0
         self._next_ms: int | None = None
         """The cached result of `next_tick_ms`, or None if all groups must be scanned again."""
         self.changed_groups: dict[Group, None] = {}
@@ -41,6 +48,9 @@ class Ticker:
         """
         self._next_ms = None
         now_ms = self._engine.hooks.now_ms()
+        # All groups write their checkpoints in the same tick, so that they share one sync.
+        if checkpoint_due := self._checkpoint_due_ms <= now_ms:
+            self._checkpoint_due_ms = now_ms + CHECKPOINT_EVERY_MS
         for group in self._engine.groups.values():
             raft = group.raft
             if raft.next_deadline_ms <= now_ms:
@@ -51,7 +61,7 @@ class Ticker:
             ):
                 self._engine.applier.on_leaderless_timeout(group, now_ms)
             if raft.role == "leader" and not group.due_in_flight:
-                self._propose_due(group, now_ms)
+                self._propose_due(group, now_ms, checkpoint_due)
         if self._engine.settings.quiesce_after and self._node_heartbeat_due_ms <= now_ms:
             self._check_quiescent_peers(now_ms)
         if self._engine.pending:
@@ -83,18 +93,33 @@ class Ticker:
             self._engine.hooks.send(peer, NODE_HEARTBEAT)
         self._engine.hooks.flush()
 
-    def _propose_due(self, group: Group, now_ms: int) -> None:
-        machine = group.machine
-        due_ms = machine.next_due_ms()
-        if due_ms is None:
+    def _propose_due(self, group: Group, now_ms: int, checkpoint_due: bool) -> None:
+        due_ms = group.machine.next_due_ms()
+        if due_ms is None and not checkpoint_due:
             return
         log_ms = group.raft.log_ms(now_ms)
-        if due_ms > log_ms:
-            return
-        commands = machine.due(log_ms)
-        if not commands:
-            return
-        encode = machine.codec.encode_item
+        is_quiet = log_ms - group.raft.log.last_log_ms >= CHECKPOINT_EVERY_MS // 2
+        if due_ms is not None and due_ms <= log_ms and (commands := group.machine.due(log_ms)):
+            self._propose(group, commands)
+        # Any proposal also updates the wall clock, by which a timer may already be due.
+        elif (checkpoint_due and is_quiet) or self.clock_update(group, now_ms) is not None:
+            self._checkpoint(group)
+
+    def _checkpoint(self, group: Group) -> None:
+        """Propose an entry that records the time, unless the group has no timer."""
+        command = group.machine.checkpoint(group.raft.log.last_log_ms)
+        if command is not None:
+            self._propose(group, [command])
+
+    def clock_update(self, group: Group, now_ms: int) -> Any | None:
+        """Return the command that corrects the group's wall clock at `now_ms`, if it needs one."""
+        if group.level < TIMERS_LEVEL:
+            return None
+        wall_ms = now_ms + self._engine.hooks.wall_offset_ms()
+        return group.machine.clock_update(group.raft.log_ms(now_ms), wall_ms)
+
+    def _propose(self, group: Group, commands: list[Any]) -> None:
+        encode = group.machine.codec.encode_item
         group.due_in_flight = True
         self._engine.propose(
             group.gid,

@@ -62,6 +62,11 @@ class IdempotencyKeys:
         return entries.get(key)
 
     @property
+    def until_ms(self) -> int:
+        """When the newest key expires, or 0 if there is none."""
+        return next(reversed(self._entries.values())).until_ms if self._entries else 0
+
+    @property
     def full(self) -> bool:
         return (
             len(self._entries) >= IDEMPOTENCY_KEYS_MAX or self.bytes >= IDEMPOTENCY_KEYS_BYTES_MAX

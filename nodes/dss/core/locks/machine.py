@@ -17,7 +17,7 @@ The rules (docs/guides/locks.md, docs/guides/guarantees.md):
 * A session ends by `session.end` or by expiry. An expiry is ignored if the session's deadline has
   not passed, or if the session was renewed after the expiry was proposed. When a session ends, its
   waits end first, then its locks are released.
-* A new leader restarts the TTL of every session. `_floor_ms` stores the time of that restart.
+* A new leader gives every session a grace period, which starts at `_floor_ms`.
 * A command with a sequence number or idempotency key is executed once. Retries get the same result.
 
 Source: Gray & Reuter 1992 ch. 7-8 (lock queues); Burrows 2006 (Chubby: sessions, sequencers);
@@ -30,6 +30,7 @@ from collections.abc import Callable, Iterator, Sequence
 from heapq import heappop
 from typing import Any, Final
 
+from dss.base.levels import TIMERS_LEVEL
 from dss.base.limits import (
     DEADLOCK_EDGES_ENTRY_MAX,
     EXPIRY_BATCH_MAX,
@@ -133,7 +134,7 @@ class LockMachine(LockRevocations):
         return wakes
 
     def leader_changed(self, index: int, log_ms: int) -> None:
-        """Restart every session's TTL at `log_ms`, so that a failover does not expire sessions.
+        """Start every session's grace period at `log_ms`, so that a failover expires none.
 
         This stores a single timestamp that applies to all sessions, instead of updating each one.
         """
@@ -156,6 +157,10 @@ class LockMachine(LockRevocations):
         """
         self._index = index
         self._now_ms = log_ms
+        if self.level < TIMERS_LEVEL <= level:
+            # The grace period shrinks, but clients may already have been given its old end.
+            for session in self._sessions.values():
+                session.deadline_ms = self.session_deadline_ms(session)
         self.level = level
         for session in self._sessions.values():
             for reservation in (session.reservations or {}).values():
@@ -413,6 +418,13 @@ class LockMachine(LockRevocations):
         if tokens:
             commands.append(ExpireGrants(tokens))
         return commands
+
+    def checkpoint(self, logged_ms: int) -> ExpireWaits | None:
+        """See core.machine.Machine.checkpoint. Every wait and grant belongs to a session."""
+        return ExpireWaits([]) if self._sessions or self.keys.until_ms > logged_ms else None
+
+    def clock_update(self, log_ms: int, wall_ms: int) -> None:
+        return None
 
     # --- reads --------------------------------------------------------------------------
 

@@ -9,7 +9,8 @@ from typing import Any
 
 import msgspec
 
-from dss.base.levels import BASE_LEVEL
+from dss.base.levels import BASE_LEVEL, TIMERS_LEVEL
+from dss.base.limits import SESSION_GRACE_MS
 from dss.base.session_ids import short_id
 from dss.core.locks.history import History, Hold
 from dss.core.locks.idempotency_keys import IdempotencyKeys
@@ -151,10 +152,13 @@ class LockState:
     def session_deadline_ms(self, session: Session) -> int:
         """Return the earliest time at which the session may expire.
 
-        The time is on the leader's clock as recorded in the Raft log. A new leader restarts every
-        session's TTL, so the deadline is never less than one TTL after the last leader change.
+        The time is on the leader's clock as recorded in the Raft log. No session expires in the
+        grace period after a leader change, which is a whole TTL below TIMERS_LEVEL.
         """
-        floor_ms = self._floor_ms + session.ttl_ms
+        grace_ms = session.ttl_ms
+        if grace_ms > SESSION_GRACE_MS and self.level >= TIMERS_LEVEL:
+            grace_ms = SESSION_GRACE_MS
+        floor_ms = self._floor_ms + grace_ms
         return floor_ms if floor_ms > session.deadline_ms else session.deadline_ms
 
     def label(self, session_id: str, owner: str) -> str:

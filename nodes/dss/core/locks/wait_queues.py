@@ -94,8 +94,7 @@ class LockWaitQueues(LockState):
         return self._grant_result(hold, lock, session)
 
     def _grant_result(self, hold: Hold, lock: Lock, session: Session) -> Result:
-        floor_ms, deadline_ms = self._floor_ms + session.ttl_ms, session.deadline_ms
-        left_ms = (floor_ms if floor_ms > deadline_ms else deadline_ms) - self._now_ms
+        left_ms = self.session_deadline_ms(session) - self._now_ms
         body = {
             "token": hold.token,
             "mode": lock.mode,

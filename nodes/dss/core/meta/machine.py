@@ -114,6 +114,12 @@ class MetaMachine:
     def due(self, log_ms: int) -> list[Any]:
         return []
 
+    def checkpoint(self, logged_ms: int) -> None:
+        return None
+
+    def clock_update(self, log_ms: int, wall_ms: int) -> None:
+        return None
+
     def snapshot(self) -> bytes:
         return _state_encoder.encode(self.state())
 

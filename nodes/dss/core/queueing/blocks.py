@@ -27,9 +27,9 @@ else:
 
 (
     SEQUENCE, SENT, SIZE, METADATA_SIZE, DUE, RECEIPT, TRIES, PRIORITY, NOT_BEFORE, EXPIRES, KEY,
-    FAILURE, UNCOUNTED,
-) = range(13)  # fmt: skip
-TYPECODES: Final = "qqIIqQIBqqQQq"
+    FAILURE, UNCOUNTED, VISIBLE_AT,
+) = range(14)  # fmt: skip
+TYPECODES: Final = "qqIIqQIBqqQQqq"
 """The `array` type of each column. The columns are the leading fields of `Record`."""
 
 READY_CODE: Final = 8
@@ -41,7 +41,7 @@ ROW_OVERHEAD_BYTES: Final = 16
 """About how much more space a payload takes in a file than its body, key and headers."""
 
 Deadline = tuple[int, int]
-"""A row's (`due_ms`, sequence number). Timers fire in this order."""
+"""A row's (`due_ms` or `visible_at_ms`, sequence number). Timers fire in this order."""
 
 _TRIM_ROWS: Final = 32
 """An array keeps its capacity when items are deleted a few at a time. A shrinking block therefore
@@ -66,6 +66,8 @@ class PackedBlock(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A bit mask of the columns that `data` contains."""
     data: bytes
     """The columns as little-endian integers, one after another, compressed with zlib."""
+    earliest_visible: Deadline | None = None
+    """Like `earliest`, for the VISIBLE_AT column. A snapshot omits the field if it is None."""
 
     def unpack(self) -> list[Column]:
         data, columns = memoryview(zlib.decompress(self.data)), []
@@ -98,17 +100,17 @@ class Block:
     Attributes:
         first: the first row's sequence number.
         states: one byte per row. See READY_CODE.
-        timer: the key of the block's entry in the timer heap, which timers.py maintains.
+        timers: by column, the key of the block's entry in that column's heap (timers.py).
     """
 
-    __slots__ = ("_columns", "_packed", "first", "states", "timer")
+    __slots__ = ("_columns", "_packed", "first", "states", "timers")
 
     def __init__(self, packed: PackedBlock | None = None) -> None:
         self._packed = packed
         self._columns = None if packed else [_ABSENT] * len(TYPECODES)
         self.first = packed.first if packed else 0
         self.states = bytearray(packed.states if packed else b"")
-        self.timer: Any = None
+        self.timers: dict[int, tuple[Deadline, int]] = {}
 
     def __len__(self) -> int:
         return len(self.states)
@@ -152,14 +154,14 @@ class Block:
         """Return the position of the first row whose sequence number is at least `sequence`."""
         return bisect_left(self.columns[SEQUENCE], sequence)
 
-    def earliest(self, at_least: Deadline | None = None) -> Deadline | None:
-        """Return the earliest deadline of any row, or None if no row has one.
+    def earliest(self, column: int = DUE, at_least: Deadline | None = None) -> Deadline | None:
+        """Return the earliest deadline in the column DUE or VISIBLE_AT, or None if no row has one.
 
         `at_least` is a known lower bound, which usually saves a scan of the block.
         """
         if self._packed is not None:
-            return self._packed.earliest
-        due, sequences = self.columns[DUE], self.columns[SEQUENCE]
+            return self._packed.earliest if column == DUE else self._packed.earliest_visible
+        due, sequences = self.columns[column], self.columns[SEQUENCE]
         if at_least is not None:
             try:
                 return at_least[0], sequences[due.index(at_least[0], self.position(at_least[1]))]
@@ -176,9 +178,13 @@ class Block:
         return columns
 
     def set(self, number: int, position: int, value: int) -> None:
-        """Set one value of column `number`."""
-        if value or self._edit()[number]:
+        """Set one value of column `number`. Free the column if all its values are then 0."""
+        if value:
             self._allocated(number)[position] = value
+        elif (column := self._edit()[number]) and column[position]:
+            column[position] = 0
+            if not any(reversed(column)):  # Rows are usually cleared from the front.
+                self.columns[number] = _ABSENT
 
     def assign(self, number: int, start: int, values: Iterable[int]) -> None:
         """Overwrite consecutive values of column `number`, from position `start`."""
@@ -222,9 +228,9 @@ class Block:
                 columns[:] = [column[:] if column else _ABSENT for column in columns]
 
     def clear(self) -> None:
-        """Free the rows and cancel the timer. The timer heap may refer to the block for a while."""
+        """Free the rows and cancel the timers. A timer heap may refer to the block for a while."""
         self._packed, self._columns, self.states = None, [_ABSENT] * len(TYPECODES), bytearray()
-        self.timer = None
+        self.timers.clear()
 
     def take_rows(self, source: Block, start: int) -> None:
         """Move the rows of `source` from position `start` on to the end of this block."""
@@ -248,6 +254,7 @@ class Block:
                 bytes(self.states),
                 sum(1 << number for number in present),
                 zlib.compress(b"".join([_little_endian(columns[each]) for each in present]), 1),
+                self.earliest(VISIBLE_AT),
             )
         return self._packed
 

@@ -14,6 +14,7 @@ from typing import Annotated, ClassVar
 
 import msgspec
 
+from dss.base.levels import TIMERS_LEVEL
 from dss.base.limits import (
     BATCH_ITEMS_MAX,
     BODY_BYTES_MAX,
@@ -437,6 +438,17 @@ class Expire(msgspec.Struct, frozen=True, omit_defaults=True):
     """
 
 
+class SetClock(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Record the Unix time at this command's log entry. Only the leader proposes this.
+
+    The partition derives the wall-clock time of later entries from their log time.
+    """
+
+    since_level: ClassVar[int] = TIMERS_LEVEL
+
+    wall_ms: int
+
+
 QUEUE_OPS: dict[str, type[msgspec.Struct]] = {
     "configure": Configure,
     "drop": Drop,
@@ -457,6 +469,7 @@ QUEUE_OPS: dict[str, type[msgspec.Struct]] = {
     "redrive": Redrive,
     "drop_dead": DropDead,
     "expire": Expire,
+    "set_clock": SetClock,
 }
 
 

@@ -65,7 +65,7 @@ class DeadLetters(Partition):
             self._enqueue_letter(target, record, moved)
             return
         record.state, record.due_ms = DEAD, now_ms or UNKNOWN_MS
-        record.not_before_ms = record.expires_ms = 0
+        record.not_before_ms = record.expires_ms = record.visible_at_ms = 0
         record.failure = replace(failure, cause=cause, reason=reason)
         queue.dead.add(record)
 
@@ -87,7 +87,7 @@ class DeadLetters(Partition):
         record.metadata_size += headers_size(failure.headers) - headers_size(record.failure.headers)
         record.failure = failure
         record.discount_tries(record.tries)
-        record.not_before_ms = record.expires_ms = 0
+        record.not_before_ms = record.expires_ms = record.visible_at_ms = 0
         if queue.keys is not None:
             record.priority = 0
         self._enqueue(queue, record)

@@ -30,6 +30,7 @@ from dss.core.queueing.blocks import (
     TRIES,
     TYPECODES,
     UNCOUNTED,
+    VISIBLE_AT,
     Block,
     Column,
     PackedBlock,
@@ -323,9 +324,10 @@ class MessageIndex:
         sequences = values[SEQUENCE]
         if self.arrival is not None:
             self.arrival.update(dict.fromkeys(sequences))
-        if DUE in values and self._timers is not None:
-            deadlines = (each for each in zip(values[DUE], sequences, strict=True) if each[0])
-            self._timers.watch(block, self._queue, min(deadlines, default=None))
+        for heap in self._timers or ():
+            if heap.column in values:
+                rows = zip(values[heap.column], sequences, strict=True)
+                heap.watch(block, self._queue, min((row for row in rows if row[0]), default=None))
         self._use_columns(sum(1 << column for column in _OPTIONAL_COLUMNS if column in values))
         self._count_states(states, 1, sequences[0])
         self._count(len(states), sum(values.get(SIZE, ())), sum(values.get(METADATA_SIZE, ())))
@@ -334,8 +336,7 @@ class MessageIndex:
         """Add a block from a snapshot, after all other rows. Load the failures first."""
         block = Block(packed)
         self.blocks.append(block)
-        if self._timers is not None:
-            self._timers.watch(block, self._queue, packed.earliest)
+        self._watch(block)
         self._use_columns(packed.present & sum(1 << column for column in _OPTIONAL_COLUMNS))
         self._count_states(packed.states, 1, packed.first)
         self._count(len(packed.states), packed.size, packed.metadata_size)
@@ -343,7 +344,7 @@ class MessageIndex:
     # --- changing and removing -----------------------------------------------------------
 
     def update(self, record: Record) -> None:
-        """Store the state, deadline, delivery counts and `not_before_ms` of an existing row.
+        """Store the state, deadlines and delivery counts of an existing row.
 
         If the row is no longer leased, its receipt number is erased.
         """
@@ -354,6 +355,10 @@ class MessageIndex:
         span.block.set(UNCOUNTED, span.start, record.uncounted)
         span.block.set(NOT_BEFORE, span.start, record.not_before_ms)
         span.block.set(DUE, span.start, record.due_ms)
+        span.block.set(VISIBLE_AT, span.start, record.visible_at_ms)
+        if record.visible_at_ms and self._timers is not None:
+            deadline = (record.visible_at_ms, record.sequence)
+            self._timers.wall.watch(span.block, self._queue, deadline)
         self._set_states(span, state_code(record.state, record.priority), record.due_ms)
 
     def set_failure(self, sequence: int, failure: Failure) -> None:
@@ -383,7 +388,7 @@ class MessageIndex:
         block.set_states(span.start, span.end, code)
         self._count_code(code, count, sequence)
         if due_ms and self._timers is not None:
-            self._timers.watch(block, self._queue, (due_ms, sequence))
+            self._timers.log.watch(block, self._queue, (due_ms, sequence))
 
     def remove(self, span: Span) -> None:
         block, start, end = span.block, span.start, span.end
@@ -415,8 +420,11 @@ class MessageIndex:
 
     def _move_rows(self, source: Block, start: int, target: Block) -> None:
         target.take_rows(source, start)
-        if self._timers is not None:
-            self._timers.watch(target, self._queue, target.earliest())
+        self._watch(target)
+
+    def _watch(self, block: Block) -> None:
+        for heap in self._timers or ():
+            heap.watch(block, self._queue, block.earliest(heap.column))
 
     def clear(self) -> None:
         """Remove all rows."""

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
-from itertools import pairwise
+from itertools import pairwise, product
 
 from dss.core.payloads import PayloadBuffer
-from dss.core.queueing.blocks import CODES, SEQUENCE, state_code
+from dss.core.queueing.blocks import CODES, DUE, SEQUENCE, VISIBLE_AT, state_code
 from dss.core.queueing.commands import decode_payload
 from dss.core.queueing.index import BLOCK_ROWS, MessageIndex
 from dss.core.queueing.queue import Queue
@@ -39,18 +39,20 @@ def check_queue(queue: Queue, newest: int, payloads: PayloadBuffer) -> int:
             assert 0 <= record.tries <= record.deliveries, (context, record)
             assert (record.state == LEASED) == (record.receipt_number > 0), (context, record)
             assert (record.state == DEAD) == (index is queue.dead), (context, record)
+            assert not record.visible_at_ms or record.state in (DELAYED, BEHIND), (context, record)
             if index is queue.dead:
                 assert queue.messages.find(record.sequence) is None, (context, record)
             else:
-                has_timer = record.expires_ms > 0 or record.state in (LEASED, DELAYED)
+                is_hidden = record.state in (LEASED, DELAYED) and not record.visible_at_ms
+                has_timer = record.expires_ms > 0 or is_hidden
                 assert (record.due_ms > 0) == has_timer, (context, record)
                 assert record.state != LEASED or record.tries > 0, (context, record)
             if record.sequence > payloads.spilled:
                 _check_payload(record, payloads, context)
                 buffered += 1
-    for block in queue.messages.blocks:
-        earliest = block.earliest()
-        assert earliest is None or block.timer[0] <= earliest, f"{context}: a timer is missing"
+    for block, column in product(queue.messages.blocks, (DUE, VISIBLE_AT)):
+        earliest, timer = block.earliest(column), block.timers.get(column)
+        assert not earliest or (timer and timer[0] <= earliest), f"{context}: a timer is missing"
     _check_keys(queue, context)
     sent_ms = [entry[2] for entry in queue.dedup_ids.entries(-1)]
     assert sent_ms == sorted(sent_ms), context

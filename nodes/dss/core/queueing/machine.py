@@ -4,10 +4,11 @@ A message is READY, LEASED, DELAYED or, in an ordered queue, BEHIND an earlier m
 key. Visible messages of equal priority are delivered in FIFO order. Messages with the same key
 share a partition, so they keep their order.
 
-Leases, delays and TTLs are measured in log time (the leader's clock as recorded in the Raft log). A
-timer fires when the first log entry at or after its deadline is applied, before that entry's
-commands run. If no entry arrives, the leader proposes an `Expire` command (see `due`). Log time
-does not advance during a failover, so a lease may end late, but never early.
+Leases and TTLs are measured in log time (the leader's clock as recorded in the Raft log). Log time
+does not advance during a failover, so a lease may end late, but never early. Delays follow the wall
+clock, which the leader records with `SetClock`. A timer fires when the first log entry at or after
+its deadline is applied, before that entry's commands run. If no entry arrives, the leader proposes
+an `Expire` command (see `due`).
 
 The machine holds only an index of the messages. It puts their payloads into a buffer, from which
 the engine spills them to files (core/payloads.py). No state change depends on a payload, so it does
@@ -49,14 +50,15 @@ from dss.core.queueing.commands import (
     Send,
     SendBodies,
     SendWithOptions,
+    SetClock,
     Withdraw,
     queue_codec,
 )
 from dss.core.queueing.invariants import check_queue
-from dss.core.queueing.partition import DONE, problem
+from dss.core.queueing.partition import DONE, NEVER_MS, problem
 from dss.core.queueing.queue import Queue
 from dss.core.queueing.receives import Receives
-from dss.core.queueing.records import BACKLOG_LEVEL, LEASED, QUEUES_LEVEL, Counters, Record
+from dss.core.queueing.records import BACKLOG_LEVEL, DELAYED, LEASED, QUEUES_LEVEL, Counters, Record
 from dss.core.queueing.sends import DEDUP_SWEEP_IDS, Sends
 from dss.core.queueing.settlements import Settlements
 
@@ -65,7 +67,7 @@ SNAPSHOT_BUFFER_BYTES: Final = MIB
 _UNUSED: Final = Counters()
 _REPLACED: Final = (
     "level", "payloads", "_sequence", "_token", "_queues", "_in_use", "_totals", "_timers",
-    "_expire_proposed_ms", "_became_ready", "_dedup_sweep_ms",
+    "_expire_proposed_ms", "_became_ready", "_dedup_sweep_ms", "_wall_offset_ms",
 )  # fmt: skip
 """The attributes that are replaced when a snapshot is restored."""
 
@@ -100,6 +102,7 @@ class QueueMachine(Sends, Receives, Settlements):
             Redrive: self._redrive,
             DropDead: self._drop_dead,
             Expire: self._expire,
+            SetClock: self._set_clock,
         }
 
     # --- Machine ---
@@ -118,10 +121,11 @@ class QueueMachine(Sends, Receives, Settlements):
         return []
 
     def leader_changed(self, index: int, log_ms: int) -> None:
-        """Do nothing.
+        """Forget an `Expire` command that this node proposed in an earlier term.
 
         Leases need no extension, because the clock that times them stops while there is no leader.
         """
+        self._expire_proposed_ms = None
 
     def set_level(self, index: int, log_ms: int, level: int) -> None:
         """Raise the feature level. See core.machine.Machine.set_level."""
@@ -138,7 +142,9 @@ class QueueMachine(Sends, Receives, Settlements):
     def next_due_ms(self) -> int | None:
         if self._expire_proposed_ms is not None:
             return self._expire_proposed_ms + EXPIRY_RETRY_MS
-        due_ms = self._timers.next_ms()
+        due_ms, visible_at_ms = self._timers.log.next_ms(), self._timers.wall.next_ms()
+        if visible_at_ms is not None:
+            due_ms = min(due_ms or NEVER_MS, self._to_log_ms(visible_at_ms))
         if due_ms is not None:
             return min(due_ms, self._dedup_sweep_ms)
         return self._dedup_sweep_ms if self._totals.dedup_ids else None
@@ -149,6 +155,16 @@ class QueueMachine(Sends, Receives, Settlements):
             return []
         self._expire_proposed_ms = log_ms
         return [Expire()]
+
+    def checkpoint(self, logged_ms: int) -> Expire | None:
+        return None if self.next_due_ms() is None else Expire()
+
+    def clock_update(self, log_ms: int, wall_ms: int) -> SetClock | None:
+        return None if wall_ms - log_ms == self._wall_offset_ms else SetClock(wall_ms)
+
+    def _to_log_ms(self, wall_ms: int) -> int:
+        assert self._wall_offset_ms is not None
+        return wall_ms - self._wall_offset_ms
 
     def snapshot(self) -> bytes:
         return b"".join(self.snapshot_pieces())
@@ -162,7 +178,7 @@ class QueueMachine(Sends, Receives, Settlements):
         queues = [self._queues[name] for name in sorted(self._queues)]
         state = (self._sequence, queues, self.level, self._token, self.payloads)
         if self.can_spill:
-            return snapshots.state_pieces(*state)
+            return snapshots.state_pieces(*state, self._wall_offset_ms)
         return legacy_snapshots.state_pieces(*state, self._log_ms)
 
     def restore(self, data: SnapshotData) -> None:
@@ -197,6 +213,7 @@ class QueueMachine(Sends, Receives, Settlements):
                 self._in_use[queue.name] = queue
         if isinstance(state, snapshots.PartitionState):
             spilled, payloads = state.spilled, snapshots.load_payloads(state)
+            self._wall_offset_ms = state.wall_offset_ms
         else:
             spilled, payloads = 0, {each: payloads[each] for each in sorted(payloads)}
         self.payloads = PayloadBuffer(spilled, state.sequence, payloads)
@@ -275,6 +292,12 @@ class QueueMachine(Sends, Receives, Settlements):
             return None
         span = found.messages.next_ready(1)
         return None if span is None else (found.messages.top_priority, span.values(SENT)[0])
+
+    def hidden_until_ms(self, record: Record) -> int | None:
+        """Return the log time at which a message stops being leased or delayed, if it is either."""
+        if record.state == DELAYED and record.visible_at_ms:
+            return min(record.due_ms or NEVER_MS, self._to_log_ms(record.visible_at_ms))
+        return record.due_ms if record.state in (LEASED, DELAYED) else None
 
     @property
     def messages_held(self) -> int:

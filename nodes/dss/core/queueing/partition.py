@@ -53,7 +53,7 @@ class Partition:
         Every partition has every queue, so periodic work visits only these. Not replicated.
         """
         self._totals = Totals()
-        self._timers = Timers()
+        self._timers = Timers.empty()
         self._dedup_sweep_ms = NEVER_MS
         """When expired deduplication ids are next removed, on the leader's clock as recorded in the
         Raft log. It may differ between replicas.
@@ -68,6 +68,8 @@ class Partition:
         messages). No client will get them, so they must be released.
         """
         self._log_ms = 0
+        self._wall_offset_ms: int | None = None
+        """Unix time minus log time. Until `SetClock` has set it, delays use log time."""
         self._expired_early = 0
         """How many messages the current log entry's receives have expired ahead of their timers."""
         self.effort = 0
@@ -93,14 +95,24 @@ class Partition:
         record.state, record.due_ms = READY, record.expires_ms
         self._became_ready[queue.name] = None
 
-    def _delay(self, record: Record, until_ms: int) -> None:
-        """Hide `record` until `until_ms`, or until its TTL expires if that is sooner."""
+    def _delay(self, record: Record, delay_ms: int) -> None:
+        """Hide `record` for `delay_ms`. Its TTL may expire meanwhile."""
+        if self._wall_offset_ms is None:
+            self._hide_until(record, self._log_ms + delay_ms)
+        else:
+            record.visible_at_ms = self._log_ms + self._wall_offset_ms + delay_ms
+            record.state, record.due_ms = DELAYED, record.expires_ms
+
+    def _hide_until(self, record: Record, until_ms: int) -> None:
+        """Hide `record` until log time `until_ms`, or until its TTL expires if that is sooner."""
         record.state, record.due_ms = DELAYED, min(until_ms, record.expires_ms or until_ms)
 
     def _activate(self, queue: Queue, record: Record) -> None:
         """Make an unblocked message visible, or delay it if its delay has not ended yet."""
-        if record.not_before_ms > self._log_ms:
-            self._delay(record, record.not_before_ms)
+        if record.visible_at_ms:
+            record.state, record.due_ms = DELAYED, record.expires_ms
+        elif record.not_before_ms > self._log_ms:
+            self._hide_until(record, record.not_before_ms)
         else:
             self._make_ready(queue, record)
 
@@ -134,7 +146,7 @@ class Partition:
 
         `head` must not be leased. If it is delayed, it keeps the remainder of its delay.
         """
-        if head.state == DELAYED:
+        if head.state == DELAYED and not head.visible_at_ms:
             head.not_before_ms = head.due_ms
         self._block(queue, head)
         queue.messages.update(head)

@@ -112,7 +112,7 @@ class Record(msgspec.Struct, gc=False):
     """A copy of one message's row in a `MessageIndex`. Changing the copy does not change the row.
 
     Times are on the leader's clock as recorded in the Raft log, and 0 means none. Each field up to
-    `uncounted` is a column of blocks.py, so the order of the fields is part of the disk format.
+    `visible_at_ms` is a column of blocks.py, so the order of the fields is part of the disk format.
     """
 
     sequence: int
@@ -146,6 +146,10 @@ class Record(msgspec.Struct, gc=False):
     uncounted: int = 0
     """The deliveries that `tries` omits, because they were released or the count was reset. Unlike
     the delivery count itself, this is usually 0, so its column usually takes no memory.
+    """
+    visible_at_ms: int = 0
+    """The Unix time at which the message's delay ends. From feature level 5, a new delay is stored
+    here instead of in `due_ms` and `not_before_ms`, so that it also counts downtime.
     """
     state: int = READY
     failure: Failure = NO_FAILURE

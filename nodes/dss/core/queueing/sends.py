@@ -123,6 +123,8 @@ class Sends(Partition):
         for number, values in options.items():
             if any(values):
                 start = 0 if number == blocks.PRIORITY else now_ms
+                if number == blocks.NOT_BEFORE and self._wall_offset_ms is not None:
+                    number, start = blocks.VISIBLE_AT, now_ms + self._wall_offset_ms
                 columns[number] = [start + each if each else 0 for each in values]
         columns[blocks.SEQUENCE] = sequences
         columns[blocks.SENT] = [now_ms] * count
@@ -151,7 +153,7 @@ class Sends(Partition):
     def _initial_states(self, queue: Queue, columns: _Columns) -> bytes:
         """Return the state bytes of new rows, and add the rows' deadlines to `columns`."""
         sequences, keys = columns[blocks.SEQUENCE], queue.keys
-        used = (blocks.PRIORITY, blocks.NOT_BEFORE, blocks.EXPIRES, blocks.KEY)
+        used = (blocks.PRIORITY, blocks.NOT_BEFORE, blocks.VISIBLE_AT, blocks.EXPIRES, blocks.KEY)
         if columns.keys().isdisjoint(used if keys else used[:-1]):
             self._became_ready[queue.name] = None
             return bytes((blocks.READY_CODE,)) * len(sequences)
@@ -159,7 +161,10 @@ class Sends(Partition):
         record = Record(0, 0, 0)
         rows = zip(sequences, *(columns.get(number) or repeat(0) for number in used), strict=False)
         for row in rows:
-            record.sequence, record.priority, record.not_before_ms, record.expires_ms, key = row
+            (
+                record.sequence, record.priority, record.not_before_ms, record.visible_at_ms,
+                record.expires_ms, key,
+            ) = row  # fmt: skip
             record.key = key
             if keys is not None and key in keys.heads:
                 self._block(queue, record)

@@ -22,6 +22,7 @@ from dss.core.queueing.commands import (
     Nack,
     Reject,
     Release,
+    SetClock,
     Settled,
 )
 from dss.core.queueing.dead_letters import DeadLetters
@@ -29,7 +30,15 @@ from dss.core.queueing.index import Span
 from dss.core.queueing.partition import DONE, ROW_EFFORT, unknown_queue
 from dss.core.queueing.queue import Queue
 from dss.core.queueing.receipts import ReceiptRange
-from dss.core.queueing.records import BACKLOG_LEVEL, EXPIRED, LEASED, NACKED, REJECTED, Record
+from dss.core.queueing.records import (
+    BACKLOG_LEVEL,
+    BEHIND,
+    EXPIRED,
+    LEASED,
+    NACKED,
+    REJECTED,
+    Record,
+)
 
 AnyAck = Ack | AckRanges | AckReceiptRanges
 _Range = tuple[int, list[int]]
@@ -125,28 +134,47 @@ class Settlements(DeadLetters):
     def _expire(self, command: Expire) -> Result:
         return DONE  # `apply` has already fired the timers.
 
+    def _set_clock(self, command: SetClock) -> Result:
+        self._wall_offset_ms = command.wall_ms - self._log_ms
+        return DONE
+
     # --- timers --------------------------------------------------------------------------
 
     def _fire_timers(self) -> None:
         """Fire up to DUE_ITEMS_MAX due timers, in order of time and then of sequence number.
 
         Below feature level 4, all timers of one millisecond fire together, even beyond that limit.
-        From that level on, the timers have at most DUE_TIMES_MAX different deadlines.
+        From that level on, the timers have at most DUE_TIMES_MAX different deadlines. Timers
+        in log time fire before those on the wall clock.
         """
         fired = times = 0
         while fired < DUE_ITEMS_MAX and (times < DUE_TIMES_MAX or self.level < BACKLOG_LEVEL):
             limit = DUE_ITEMS_MAX - fired if self.level >= BACKLOG_LEVEL else None
-            due_ms, messages = self._timers.first_due(self._log_ms, limit)
+            due_ms, messages = self._timers.log.first_due(self._log_ms, limit)
+            on_wall_clock = not messages
+            if on_wall_clock and self._wall_offset_ms is not None:
+                wall_ms = self._log_ms + self._wall_offset_ms
+                due_ms, messages = self._timers.wall.first_due(wall_ms, limit)
             if not messages:
                 break
             fired += len(messages)
             times += 1
             for sequence, name in messages:
                 record = self._queues[name].messages[sequence]
+                if on_wall_clock:
+                    self._end_delay(self._queues[name], record)
                 # An earlier timer may have unblocked this message, and so changed its deadline.
-                if record.due_ms == due_ms:
+                elif record.due_ms == due_ms:
                     self._on_timer(self._queues[name], record)
         self.effort += ROW_EFFORT * fired
+
+    def _end_delay(self, queue: Queue, record: Record) -> None:
+        """Handle the end of a delay on the wall clock. The message may still wait for its key."""
+        record.visible_at_ms = 0
+        if record.state == BEHIND:
+            queue.messages.update(record)
+        else:
+            self._requeue(queue, record, 0, NACKED, "")
 
     def _on_timer(self, queue: Queue, record: Record) -> None:
         """Handle the end of a message's visibility timeout, delay or TTL."""
@@ -169,7 +197,7 @@ class Settlements(DeadLetters):
             self._dead_letter(queue, record, cause, reason)
             return
         if delay_ms:
-            self._delay(record, self._log_ms + delay_ms)
+            self._delay(record, delay_ms)
         else:
             self._make_ready(queue, record)
         queue.messages.update(record)

@@ -59,6 +59,8 @@ class PartitionState(msgspec.Struct, frozen=True, array_like=True):
     queues: list[QueueState]
     payloads: list[msgspec.Raw]
     """The payloads of the newer messages, as encoded (sequence number, payload) pairs."""
+    wall_offset_ms: int | None = None
+    """Unix time minus log time. It is omitted below feature level 5."""
 
 
 _decode = msgspec.msgpack.Decoder(PartitionState).decode
@@ -67,14 +69,21 @@ _decode_payload = msgspec.msgpack.Decoder(tuple[int, bytes]).decode
 
 
 def state_pieces(
-    sequence: int, queues: Collection[Queue], level: int, token: int, payloads: PayloadBuffer
+    sequence: int,
+    queues: Collection[Queue],
+    level: int,
+    token: int,
+    payloads: PayloadBuffer,
+    wall_offset_ms: int | None,
 ) -> Iterator[bytes]:
     """Return an encoded `PartitionState` in chunks of bounded size, which a thread may produce."""
     # Read the buffer's state now: a spill may end while the thread runs.
     spilled, buffered = payloads.spilled, array_pieces(len(payloads), payloads.items())
+    tail = [] if wall_offset_ms is None else [msgspec.msgpack.encode(wall_offset_ms)]
 
     def pieces() -> Iterator[bytes]:
-        yield begin_array((FORMAT, sequence, level, token, spilled), 2) + array_header(len(queues))
+        yield begin_array((FORMAT, sequence, level, token, spilled), 2 + len(tail))
+        yield array_header(len(queues))
         for queue in queues:
             head = (queue.name, queue.incarnation, queue.version, queue.settings, queue.counters)
             yield begin_array((*head, queue.dedup_ids.expired_ms), 3)
@@ -82,6 +91,7 @@ def state_pieces(
             yield from _index_pieces(queue.dead)
             yield from array_pieces(queue.dedup_ids.chunk_count, queue.dedup_ids.chunks(), bytes)
         yield from buffered
+        yield from tail
 
     return pieces()
 
@@ -89,7 +99,13 @@ def state_pieces(
 def _index_pieces(index: MessageIndex) -> Iterator[bytes]:
     yield array_header(2)
     yield from array_pieces(len(index.failures), index.failures.counted())
-    yield from array_pieces(len(index.blocks), (block.pack() for block in index.blocks))
+    yield from array_pieces(len(index.blocks), (_fields(block.pack()) for block in index.blocks))
+
+
+def _fields(block: PackedBlock) -> tuple[object, ...]:
+    """Return the fields to store, which below feature level 5 never include the last one."""
+    fields = msgspec.structs.astuple(block)
+    return fields if block.earliest_visible else fields[:-1]
 
 
 def decode_state(data: SnapshotData) -> PartitionState | legacy_snapshots.PartitionState:

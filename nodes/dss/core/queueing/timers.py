@@ -8,36 +8,39 @@ Cancelling a timer therefore needs no heap operation: an entry is corrected when
 from __future__ import annotations
 
 from heapq import heapify, heappop, heappush
-from typing import Final
+from typing import Final, NamedTuple
 
-from dss.core.queueing.blocks import DUE, SEQUENCE, Block, Deadline
+from dss.core.queueing.blocks import DUE, SEQUENCE, VISIBLE_AT, Block, Deadline
 
 _Entry = tuple[tuple[Deadline, int], Block, str]
-"""((lower bound, tie-breaker), block, queue name). It is stale unless its first item is the block's
-`timer`. The block does not refer to the whole entry, because that cycle would keep a replaced state
-in memory until the next garbage collection.
+"""((lower bound, tie-breaker), block, queue name). It is stale unless its first item is in
+`Block.timers`. The block does not refer to the whole entry, because that cycle would keep a
+replaced state in memory until the next garbage collection.
 """
 
 _SLACK: Final = 64
 
 
-class Timers:
-    """Finds the messages with the earliest deadlines among all queues of a partition."""
+class TimerHeap:
+    """Finds the earliest deadlines in one column, among all queues of a partition."""
 
-    def __init__(self) -> None:
+    def __init__(self, column: int) -> None:
+        self.column = column
         self._heap: list[_Entry] = []
         self._serial = 0
         self._compact_at = _SLACK
 
     def watch(self, block: Block, queue: str, deadline: Deadline | None) -> None:
         """Record that a row of `block` now has `deadline`."""
-        if deadline is None or (block.timer is not None and block.timer[0] <= deadline):
+        column = self.column
+        timer = block.timers.get(column)
+        if deadline is None or (timer is not None and timer[0] <= deadline):
             return
         self._serial += 1
-        block.timer = (deadline, self._serial)
-        heappush(self._heap, (block.timer, block, queue))
+        timer = block.timers[column] = (deadline, self._serial)
+        heappush(self._heap, (timer, block, queue))
         if len(self._heap) > self._compact_at:
-            self._heap = [entry for entry in self._heap if entry[0] is entry[1].timer]
+            self._heap = [entry for entry in self._heap if entry[0] is entry[1].timers.get(column)]
             heapify(self._heap)
             self._compact_at = 2 * len(self._heap) + _SLACK
 
@@ -45,13 +48,13 @@ class Timers:
         """Return the earliest deadline, or None if no message has one."""
         while self._heap:
             timer, block, queue = self._heap[0]
-            bound = timer[0]
-            exact = block.earliest(bound) if timer is block.timer else None
+            bound, is_current = timer[0], timer is block.timers.get(self.column)
+            exact = block.earliest(self.column, bound) if is_current else None
             if exact == bound:
                 return bound[0]
             heappop(self._heap)
-            if timer is block.timer:
-                block.timer = None
+            if is_current:
+                del block.timers[self.column]
                 self.watch(block, queue, exact)
         return None
 
@@ -73,7 +76,7 @@ class Timers:
             if len(found) == limit and sequence > found[-1][0]:
                 break
             visited.append(heappop(self._heap))
-            due, sequences = block.columns[DUE], block.columns[SEQUENCE]
+            due, sequences = block.columns[self.column], block.columns[SEQUENCE]
             position = -1
             for _ in range(due.count(due_ms)):
                 position = due.index(due_ms, position + 1)
@@ -83,3 +86,14 @@ class Timers:
         for entry in visited:
             heappush(self._heap, entry)
         return due_ms, sorted(found)
+
+
+class Timers(NamedTuple):
+    """A partition's timers on each of its clocks: log time, and the wall clock."""
+
+    log: TimerHeap
+    wall: TimerHeap
+
+    @classmethod
+    def empty(cls) -> Timers:
+        return cls(TimerHeap(DUE), TimerHeap(VISIBLE_AT))

@@ -239,6 +239,7 @@ class MetadataService:
         command = AnnounceAddress(self._config.node_id, address_of(self._config.me), "lock")
         while True:
             self._announce(command)
+            self._make_table()  # The wait for the feature level can end without a log entry.
             await self._forget_departed()
             await asyncio.sleep(ANNOUNCE_INTERVAL_S)
 
@@ -287,7 +288,8 @@ class MetadataService:
     def _make_table(self) -> None:
         """Make the initial assignment of partitions once all queue nodes have registered.
 
-        Only the leader of the metadata Raft group does this.
+        Only the leader of the metadata Raft group does this. The table lets the queue nodes become
+        ready, so the group must first reach the feature level that queue settings need.
         """
         machine = self._machine()
         if (
@@ -295,6 +297,7 @@ class MetadataService:
             or machine.table
             or self._making_table
             or not self._consensus.is_leader(META_GROUP)
+            or self._consensus.awaits_level(META_GROUP)
         ):
             return
         nodes = [node.id for node in self._config.queue_nodes]

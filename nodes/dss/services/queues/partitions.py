@@ -182,6 +182,8 @@ class Partitions:
         ]
         if leaderless:
             return f"{len(leaderless)} of {len(assigned)} partitions have no leader yet"
+        if any(self._consensus.awaits_level(partition_group(each)) for each in self.machines):
+            return "waiting for the new partitions to reach their members' feature level"
         return None
 
     def _check_caught_up(self) -> tuple[list[int], int]:

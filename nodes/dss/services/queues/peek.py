@@ -18,11 +18,10 @@ from dss.base.limits import RECEIVE_BYTES_MAX
 from dss.core.meta.commands import QueueEntry
 from dss.core.queueing.commands import Message, decode_payload
 from dss.core.queueing.failures import moved_death
+from dss.core.queueing.machine import QueueMachine
 from dss.core.queueing.records import (
     CAUSES,
     DEAD,
-    DELAYED,
-    LEASED,
     STATES,
     Record,
     with_dead_headers,
@@ -286,12 +285,13 @@ class Peeker:
         if not records:
             return []
         log_ms = self._partitions.log_ms(partition)
-        queue = self._partitions.machines[partition].queue(request.queue)
+        machine = self._partitions.machines[partition]
+        queue = machine.queue(request.queue)
         payloads = await self._payloads.read(partition, [record.sequence for record in records])
         await asyncio.sleep(0)
         index = index_of(queue, request.dead, request.wanted) if queue is not None else None
         items = (
-            _item(partition, one, payloads.get(one.sequence), log_ms)
+            _item(machine, one, payloads.get(one.sequence), log_ms)
             for one in records
             if one.sequence in payloads or (index is not None and index.find(one.sequence))
         )
@@ -319,14 +319,15 @@ def _fitting(items: Iterable[PeekedItem], bytes_left: int) -> Iterator[PeekedIte
         yield one
 
 
-def _item(partition: int, record: Record, payload: bytes | None, log_ms: int) -> PeekedItem:
+def _item(machine: QueueMachine, record: Record, payload: bytes | None, log_ms: int) -> PeekedItem:
     message, failure = _UNREADABLE, record.failure
     if payload is not None:
         message = with_dead_headers(decode_payload(payload), failure.headers)
     is_dead = record.state == DEAD
     moved = None if is_dead else moved_death(failure)
+    until_ms = machine.hidden_until_ms(record)
     return PeekedItem(
-        partition,
+        machine.partition,
         record.sequence,
         STATES[record.state],
         record.deliveries,
@@ -337,7 +338,7 @@ def _item(partition: int, record: Record, payload: bytes | None, log_ms: int) ->
         message.headers,
         message.key,
         record.priority,
-        due_ms=max(0, record.due_ms - log_ms) if record.state in (LEASED, DELAYED) else None,
+        due_ms=None if until_ms is None else max(0, until_ms - log_ms),
         dead_ms=max(0, log_ms - record.died_ms) if is_dead and record.died_ms else None,
         cause=moved.cause if moved else CAUSES[failure.cause],
         reason=(moved.reason if moved else failure.reason) or None,

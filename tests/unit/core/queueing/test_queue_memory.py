@@ -47,9 +47,11 @@ def apply(machine, command, log_ms=10**9):
     return body
 
 
-def machine_with(level=4, **settings):
+def machine_with(level=5, **settings):
     machine = QueueMachine(0)
     machine.set_level(0, 0, level)
+    if level >= c.SetClock.since_level:
+        apply(machine, c.SetClock(1_800_000_000_000))
     apply(machine, c.Configure("q", 1, 1, c.QueueSettings(**settings)))
     return machine
 
@@ -83,7 +85,7 @@ KINDS = {
 }
 
 
-@pytest.mark.parametrize("level", [3, 4])
+@pytest.mark.parametrize("level", [3, 5])
 @pytest.mark.parametrize("ordered", [False, True])
 @pytest.mark.parametrize("kind", KINDS)
 def test_estimate__covers_the_allocations_and_is_less_than_twice_as_much(

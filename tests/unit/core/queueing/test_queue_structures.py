@@ -57,7 +57,7 @@ class IndexRun:
 
     def __init__(self, seed):
         self.rng = random.Random(seed)
-        self.totals, self.timers = Totals(), Timers()
+        self.totals, self.timers = Totals(), Timers.empty()
         self.indexes = {name: self.new_index(name) for name in "ab"}
         self.models = {name: {} for name in "ab"}
         self.unused = []
@@ -156,14 +156,14 @@ def test_index_and_timers__match_a_dict_of_records(seed):
         due = sorted((one.due_ms, one.sequence, q) for one, q in run.everything() if one.due_ms)
         first_ms = due[0][0] if due else None
         expected = [(sequence, q) for at_ms, sequence, q in due if at_ms == first_ms <= now_ms]
-        assert run.timers.first_due(now_ms, limit) == (
+        assert run.timers.log.first_due(now_ms, limit) == (
             first_ms if expected else 0,
             expected[:limit],
         )
-        assert run.timers.next_ms() == first_ms
+        assert run.timers.log.next_ms() == first_ms
     for rows in run.indexes.values():
         rows.clear()
-    assert (run.totals, run.timers.next_ms()) == (Totals(), None)
+    assert (run.totals, run.timers.log.next_ms()) == (Totals(), None)
 
 
 @seeds
@@ -184,7 +184,7 @@ def test_live_payloads__match_the_records_in_each_range(seed):
 
 
 def test_deadline_moves_earlier_many_times__the_timer_heap_stays_small():
-    timers, block = Timers(), Block()
+    timers, block = Timers.empty().log, Block()
     for due_ms in range(5_000, 0, -1):
         timers.watch(block, "q", (due_ms, 1))
     assert len(timers._heap) < 100

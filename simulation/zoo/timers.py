@@ -1,0 +1,72 @@
+"""Planted bugs that make timers fire at the wrong time, or leave requests without a response."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from typing import Any, Final
+from unittest import mock
+
+from dss.core.locks.machine import LockMachine
+from dss.core.machine import Wake
+from dss.core.queueing.machine import QueueMachine
+from dss.engine.waits import Waits
+
+
+@contextlib.contextmanager
+def quiet_partition_forgets_time() -> Iterator[None]:
+    """Planted bug: a partition writes no checkpoints, so a leader change restarts its timers."""
+    with mock.patch("dss.engine.ticker.CHECKPOINT_EVERY_MS", 10**9):
+        yield
+
+
+@contextlib.contextmanager
+def quiet_lock_group_forgets_time() -> Iterator[None]:
+    """Planted bug: the lock group writes no checkpoints, so a leader change restarts its timers."""
+    with mock.patch.object(LockMachine, "checkpoint", return_value=None):
+        yield
+
+
+@contextlib.contextmanager
+def delay_ignores_downtime() -> Iterator[None]:
+    """Planted bug: only a partition's first leader records the wall clock."""
+    original = QueueMachine.clock_update
+
+    def broken(self: QueueMachine, log_ms: int, wall_ms: int) -> Any:
+        return original(self, log_ms, wall_ms) if self._wall_offset_ms is None else None
+
+    with mock.patch.object(QueueMachine, "clock_update", broken):
+        yield
+
+
+@contextlib.contextmanager
+def delay_counts_earlier_downtime() -> Iterator[None]:
+    """Planted bug: update the wall clock only once the partition has a delayed message."""
+    original = QueueMachine.clock_update
+
+    def broken(self: QueueMachine, log_ms: int, wall_ms: int) -> Any:
+        is_needed = self._wall_offset_ms is None or self._timers.wall.next_ms() is not None
+        return original(self, log_ms, wall_ms) if is_needed else None
+
+    with mock.patch.object(QueueMachine, "clock_update", broken):
+        yield
+
+
+@contextlib.contextmanager
+def failed_wait_gets_no_response() -> Iterator[None]:
+    """Planted bug: a node responds to a waiting lock request only if the lock is granted."""
+    original = Waits.resolve
+
+    def broken(self: Waits, wake: Wake) -> Any:
+        return original(self, wake) if wake.status == 200 else None
+
+    with mock.patch.object(Waits, "resolve", broken):
+        yield
+
+
+QUEUE_BUGS: Final = (
+    quiet_partition_forgets_time,
+    delay_ignores_downtime,
+    delay_counts_earlier_downtime,
+)
+LOCK_BUGS: Final = (quiet_lock_group_forgets_time, failed_wait_gets_no_response)

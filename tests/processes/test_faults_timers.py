@@ -1,0 +1,151 @@
+"""The timers of a quiet queue on real nodes, across restarts, a restore and an upgrade."""
+
+import contextlib
+import signal
+import time
+from pathlib import Path
+
+import pytest
+from cluster_process import dss, request
+from fault_cluster import FaultCluster
+from fault_restarts import levels, rolling_restart
+
+from dss.backup.locations import Folder
+from dss.backup.restore import write_seed
+from dss.base.levels import FEATURE_LEVEL
+from dss.client.sync import connect
+from dss.topology.config import load_node_config
+
+pytestmark = pytest.mark.faults
+
+ROOT = Path(__file__).parents[2]
+HOUR_S = 3_600
+LATE_S = 5
+
+
+@contextlib.contextmanager
+def nodes(path, **env):
+    cluster = FaultCluster(path, 3, role="queue", env={"PARTITIONS": "3", **env})
+    try:
+        yield cluster
+    finally:
+        cluster.stop()
+    assert not any("Traceback" in line for lines in cluster.logs.values() for line in lines)
+
+
+@contextlib.contextmanager
+def jobs(cluster):
+    with connect(cluster.urls("queue")) as client:
+        yield client.queue("jobs")
+
+
+def seconds_left(cluster, body):
+    """Return the time until the lease or delay of the message with this body ends."""
+
+    def peek():
+        reply = request("GET", f"{cluster.url('queue-1')}/v1/queues/jobs/messages")
+        return reply.status == 200 and [one for one in reply.body["items"] if one["body"] == body]
+
+    return cluster.until(peek, f"{body} is listed")[0]["due_ms"] / 1_000
+
+
+def kill_all(cluster):
+    for name in cluster.all_names():
+        cluster.kill(name)
+
+
+def test_rolling_restart__a_delay_keeps_its_time_and_the_other_timers_their_uptime(tmp_path):
+    with nodes(tmp_path) as cluster:
+        cluster.start()
+        with jobs(cluster) as queue:
+            queue.create(dedup_window=25)
+            due = time.time() + HOUR_S
+            queue.send("reminder", at=due)
+            first = queue.send("offer", ttl=25, dedup_id="offer")
+            time.sleep(24)
+            rolling_restart(cluster)
+            time.sleep(1 + LATE_S)
+            assert queue.receive() == []
+            assert queue.send("offer", dedup_id="offer") != first
+        assert time.time() + seconds_left(cluster, "reminder") == pytest.approx(due, abs=2)
+
+
+@pytest.mark.parametrize("how", [pytest.param("restart", marks=pytest.mark.smoke), "restore"])
+def test_downtime__ends_a_delay_but_no_dedup_window(tmp_path, how):
+    with nodes(tmp_path / "old") as cluster, nodes(tmp_path / "new") as restored:
+        cluster.start()
+        assert levels(cluster) == {FEATURE_LEVEL}, "a ready node has all features"
+        with jobs(cluster) as queue:
+            queue.create(dedup_window=12, max_bytes=1_000_000)
+            first = queue.send("reminder", delay=12, dedup_id="once")
+            due = time.monotonic() + 12
+        if how == "restore":
+            env = {"DSS_ENDPOINTS": cluster.url("lock-1")}
+            made = dss("backup", "--to", str(tmp_path / "backups"), env=env)
+            assert made.returncode == 0, made.stderr
+            [manifest] = (tmp_path / "backups").glob("*/manifest.json")
+            for name in restored.all_names():
+                write_seed(Folder(manifest.parent), load_node_config(restored.env_of(name)))
+        kill_all(cluster)
+        time.sleep(max(0, due - time.monotonic()))
+        back = restored if how == "restore" else cluster
+        back.start()
+        with jobs(back) as queue:
+            assert queue.send("reminder", dedup_id="once") == first
+            assert [message.body for message in queue.receive(wait=3)] == ["reminder"]
+
+
+def test_new_cluster_with_a_late_node__has_all_features_once_any_queue_node_is_ready(tmp_path):
+    with nodes(tmp_path) as cluster:
+        cluster.isolate(["queue-3"])
+        cluster.start(wait=False)
+        url = cluster.url("queue-1")
+        cluster.until(
+            lambda: "feature level" in str(request("GET", f"{url}/readyz").body), "it waits"
+        )
+        cluster.heal()
+        cluster.until(lambda: request("GET", f"{url}/readyz").status == 200, "it is ready")
+        reply = request("PUT", f"{url}/v1/queues/jobs", {"max_bytes": 1_000_000, "partitions": 1})
+        assert reply.status == 201, reply.body
+
+
+def test_new_cluster_with_an_unreachable_node__becomes_ready_without_it(tmp_path):
+    with nodes(tmp_path) as cluster:
+        cluster.isolate(["queue-3"])
+        cluster.start(wait=False)
+        url = cluster.url("queue-1")
+        cluster.until(lambda: request("GET", f"{url}/readyz").status == 200, "it is ready", 60)
+        assert request("PUT", f"{url}/v1/queues/jobs", {}).status == 201
+
+
+@pytest.mark.parametrize("released", ["b578516"], indirect=True)
+def test_upgrade_from_level_4__older_nodes_apply_checkpoints_and_delays_survive(released, tmp_path):
+    def restart(name, path):
+        cluster.send([name], signal.SIGTERM)
+        assert cluster.wait_for_exit(name) == 0, cluster.report()
+        cluster.env_of(name)["PYTHONPATH"] = str(path)
+        cluster.start_node(name)
+        cluster.wait_ready()
+
+    def logged_ms():
+        return cluster.raft_groups(older[0])[0]["applied_log_ms"]
+
+    env = {"PYTHONPATH": str(released), "FEATURE_LEVEL_MAX": "newest", "PARTITIONS": "1"}
+    with nodes(tmp_path / "data", **env) as cluster:
+        cluster.start()
+        cluster.until(lambda: levels(cluster) == {4}, "the feature level rises")
+        with jobs(cluster) as queue:
+            queue.create()
+            queue.send("older", delay=HOUR_S)
+        sent = time.monotonic()
+        [row] = request("GET", f"{cluster.url('queue-1')}/v1/partitions?detail=true").body["items"]
+        preferred, *older = row["replicas"]
+        restart(preferred, ROOT / "nodes")
+        start_ms = logged_ms()
+        cluster.until(lambda: logged_ms() > start_ms + 10_000, "checkpoints reach older nodes", 60)
+        restart(preferred, released)
+        for name in cluster.all_names():
+            restart(name, ROOT / "nodes")
+        cluster.until(lambda: levels(cluster) == {FEATURE_LEVEL}, "the feature level rises")
+        counted_s = HOUR_S - seconds_left(cluster, "older")
+        assert 10 < counted_s < time.monotonic() - sent + 1
