@@ -12,6 +12,7 @@ x-hardened: &hardened
 
 x-node: &node
   <<: *hardened
+  extends: {file: settings-guard.yml, service: "settings${REDIS_PASSWORD:+${CLUSTER_SECRET:+${RAFT_PEERS:+${QUEUE_NODES:+${CACHE_PEERS:+-present}}}}}"}
   image: dss-node:0.1.0
   user: "10001:10001"
   tmpfs: ["/tmp:size=16m,mode=1777"]
@@ -141,6 +142,7 @@ services:
 
   redis:
     <<: *hardened
+    extends: {file: settings-guard.yml, service: "settings${REDIS_PASSWORD:+-present}"}
     image: redis:7.2.15-bookworm
     user: "999:999"
     # Pass the password in a file, because other processes can read command-line arguments.
@@ -154,7 +156,7 @@ services:
           --appendfsync always --maxmemory ${REDIS_MAXMEMORY_MIB:-256}mb --maxmemory-policy ${REDIS_MAXMEMORY_POLICY:-noeviction} --save '' \
           $$REDIS_TLS_ARGS
     environment:
-      REDIS_PASSWORD: "${REDIS_PASSWORD:?is not set; cp .env.example .env}"
+      REDIS_PASSWORD: "${REDIS_PASSWORD-}"
     tmpfs: ["/tmp:size=16m,mode=1777"]
     networks: [internal]
     volumes: ["redis-data:/data"]
@@ -171,6 +173,8 @@ services:
 
   prometheus:
     <<: *hardened
+    # Prometheus needs no secret. This only keeps a failing `up` from pulling its image.
+    extends: {file: settings-guard.yml, service: "settings${REDIS_PASSWORD:+-present}"}
     image: prom/prometheus:v2.53.3
     user: "65534:65534"
     command:
@@ -197,6 +201,7 @@ services:
 
   grafana:
     <<: *hardened
+    extends: {file: settings-guard.yml, service: "settings${REDIS_PASSWORD:+-present}"}
     image: grafana/grafana:12.4.15
     user: "472:0"
     environment:
@@ -246,3 +251,9 @@ volumes:
   redis-data: {}
   prometheus-data: {}
   grafana-data: {}
+  # Used only if a required variable has no value: see settings-guard.yml.
+  missing-settings:
+    external: true
+    name: >-
+      DSS settings are missing. Pass --env-file .env (if you have no .env, copy .env.example).
+      Required: REDIS_PASSWORD, CLUSTER_SECRET, RAFT_PEERS, QUEUE_NODES, CACHE_PEERS

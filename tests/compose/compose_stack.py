@@ -110,10 +110,16 @@ class Stack:
         return [name for name in services() if name not in self.excluded]
 
     def compose(self, *args: str, timeout: float = 120.0) -> subprocess.CompletedProcess[str]:
+        return self.without_env_file("--env-file", str(self.env_file), *args, timeout=timeout)
+
+    def without_env_file(
+        self, *args: str, timeout: float = 120.0
+    ) -> subprocess.CompletedProcess[str]:
+        # With COMPOSE_PROJECT_NAME instead of -p, `ps` and `down` would ignore an invalid file.
         return run_command(
             "docker", "compose", "-p", self.project, "-f", str(COMPOSE_FILE),
             *["-f", str(COMPOSE_FILE.with_suffix(".tls.yml"))] * self.tls,
-            "--env-file", str(self.env_file), *args, timeout=timeout,
+            *args, timeout=timeout,
         )  # fmt: skip
 
     def run_checked(self, *args: str, timeout: float = 120.0) -> str:

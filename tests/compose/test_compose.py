@@ -41,6 +41,7 @@ QUEUE = [f"http://127.0.0.1:{port}" for port in (8011, 8012, 8013)]
 CACHE = [f"http://127.0.0.1:{port}" for port in (8021, 8022)]
 PROMETHEUS = "http://127.0.0.1:9090"
 GRAFANA = "http://127.0.0.1:3000"
+MISSING_SETTINGS = "DSS settings are missing. Pass --env-file .env"
 
 
 @pytest.fixture(scope="module")
@@ -90,6 +91,54 @@ def stack(built: Stack) -> Iterator[Stack]:
 def test_compose_file__accepted_and_has_eleven_services(built: Stack) -> None:
     assert sorted(built.run_checked("config", "--services").split()) == sorted(services())
     assert len(services()) == 11
+
+
+@pytest.fixture
+def unstarted(built: Stack, tmp_path: Path) -> Iterator[Stack]:
+    """Yield a project that has neither containers nor an `.env` file."""
+    stack = Stack("dss-e2e-unstarted", tmp_path / ".env")
+    yield stack
+    stack.without_env_file("down", "-v")
+
+
+@pytest.mark.smoke
+@pytest.mark.parametrize("tls", [False, True])
+def test_no_env_file__ps_logs_and_down_work_and_up_fails(unstarted: Stack, tls: bool) -> None:
+    unstarted.tls = tls
+    for command in ("ps", "logs", "down"):
+        result = unstarted.without_env_file(command)
+        assert result.returncode == 0, result.stderr
+    for command in ("up", "up -d"):
+        result = unstarted.without_env_file(*command.split())
+        assert result.returncode != 0
+        assert MISSING_SETTINGS in result.stderr
+    assert unstarted.leftovers("container") == []
+
+
+@pytest.mark.parametrize(
+    ("name", "service"),
+    [("REDIS_PASSWORD", "redis"), ("CLUSTER_SECRET", "cache-1"), ("RAFT_PEERS", "lock-2"),
+     ("REDIS_PASSWORD", "grafana")],
+)  # fmt: skip
+def test_one_empty_setting__up_creates_no_container(
+    unstarted: Stack, name: str, service: str
+) -> None:
+    unstarted.write_env(**{name: ""})
+    result = unstarted.compose("up", "-d", service)
+    assert result.returncode != 0
+    assert MISSING_SETTINGS in result.stderr
+    assert name in result.stderr
+    assert unstarted.leftovers("container") == []
+
+
+def test_shell_variables__replace_the_env_file(
+    unstarted: Stack, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    unstarted.write_env()
+    expected = unstarted.run_checked("config")
+    for name, value in unstarted.env.items():
+        monkeypatch.setenv(name, value)
+    assert unstarted.without_env_file("config").stdout == expected
 
 
 def test_broken_raft_peers__every_start_exits_78_with_one_error_line(
@@ -148,6 +197,17 @@ def test_all_services__up_healthy_hardened_and_published_on_loopback_only(stack:
         assert inspected["Config"]["User"].split(":")[0] not in ("", "0", "root"), name
         for bindings in inspected["NetworkSettings"]["Ports"].values():
             assert {binding["HostIp"] for binding in bindings or []} <= {"127.0.0.1"}, name
+
+
+@pytest.mark.smoke
+def test_running_stack_without_env_file__is_listed_and_up_changes_nothing(stack: Stack) -> None:
+    containers = set(stack.leftovers("container"))
+    refused = stack.without_env_file("up", "-d")
+    assert refused.returncode != 0
+    assert MISSING_SETTINGS in refused.stderr
+    assert set(stack.leftovers("container")) == containers
+    assert stack.without_env_file("ps").stdout.count("(healthy)") == len(stack.names)
+    assert "lock-1" in stack.without_env_file("logs").stdout
 
 
 @pytest.mark.smoke
@@ -279,7 +339,7 @@ def test_grafana__provisioned_and_its_files_valid(stack: Stack) -> None:
 def test_down__leaves_nothing_running_and_up_again_finds_the_data(stack: Stack) -> None:
     sent = http("POST", f"{QUEUE[0]}/v1/queues/e2e/messages", {"body": "kept", "key": "k"})
     assert sent.status == 201, sent.body
-    stack.down(volumes=False)
+    assert stack.without_env_file("down").returncode == 0
     assert stack.leftovers("container") == []
     assert stack.leftovers("network") == []
     stack.up()

@@ -1,7 +1,7 @@
 """Generate the repository's derived files from the code. Run it with `make generate`.
 
 * `main.py`: the command, and the list of all generated files
-* `render_compose.py`: docker/docker-compose.yml and its TLS override
+* `render_compose.py`: docker/docker-compose.yml, its settings guard and its TLS override
 * `render_env.py`: .env.example and docs/configuration.md
 * `render_manifests.py`: manifests/
 * `render_chart.py`: the Helm chart, with its values in `chart_values.py` and the conversion of

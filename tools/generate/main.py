@@ -23,7 +23,13 @@ from dss.topology.render_prometheus import (
 )
 from tools.generate.render_chart import chart_files
 from tools.generate.render_cli import render_cli_page
-from tools.generate.render_compose import TLS_MOUNT, render_compose, render_compose_tls
+from tools.generate.render_compose import (
+    GUARD_FILE,
+    TLS_MOUNT,
+    render_compose,
+    render_compose_guard,
+    render_compose_tls,
+)
 from tools.generate.render_env import render_configuration_page, render_env
 from tools.generate.render_fields import render_fields_page
 from tools.generate.render_limits import render_limits_page
@@ -39,6 +45,7 @@ def generated_files(cluster: DSSCluster) -> dict[str, str]:
         {
             ".env.example": render_env(cluster),
             "docker/docker-compose.yml": render_compose(cluster),
+            f"docker/{GUARD_FILE}": render_compose_guard(),
             "docker/prometheus/prometheus.yml": render_prometheus(cluster),
             "docker/docker-compose.tls.yml": render_compose_tls(cluster),
             "docker/prometheus/prometheus-tls.yml": render_prometheus(

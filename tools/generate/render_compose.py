@@ -1,6 +1,10 @@
 """Render docker/docker-compose.yml (the nodes, Redis, Prometheus and Grafana) and its TLS override.
 
 The files are built from text templates, so that they can use YAML anchors and comments.
+
+Required settings do not use `${NAME:?message}`, because that also fails `ps`, `logs` and `down`.
+Nor is a check inside the containers enough: `up -d` would replace the running ones and report
+success. Instead, each service extends a template of GUARD_FILE, which explains the mechanism.
 """
 
 from __future__ import annotations
@@ -17,7 +21,32 @@ from dss.topology.model import (
     ensure_valid,
 )
 from dss.topology.render_prometheus import HEADER
-from dss.topology.variables import BY_NAME, QUEUE_MIB, VARIABLES
+from dss.topology.variables import BY_NAME, PEER_LISTS, QUEUE_MIB, VARIABLES
+
+GUARD_FILE: Final = "settings-guard.yml"
+
+_NODE_REQUIRES: Final = ("REDIS_PASSWORD", "CLUSTER_SECRET", *PEER_LISTS)
+
+_GUARD: Final = """\
+# Each service of docker-compose.yml extends `settings-present` if its required variables have
+# values, and `settings` otherwise. The latter mounts an external volume that cannot exist, and
+# whose name is the error message. `up` looks for the volume before it changes any container,
+# while `ps`, `logs` and `down` ignore it.
+services:
+  settings-present: {}
+  settings:
+    pull_policy: never # Report the error without downloading images first.
+    volumes: ["missing-settings:/missing-settings"]
+"""
+
+_GUARD_VOLUME: Final = f"""\
+  # Used only if a required variable has no value: see {GUARD_FILE}.
+  missing-settings:
+    external: true
+    name: >-
+      DSS settings are missing. Pass --env-file .env (if you have no .env, copy .env.example).
+      Required: {", ".join(_NODE_REQUIRES)}
+"""
 
 _NODE: Final = """\
 x-hardened: &hardened
@@ -30,6 +59,7 @@ x-hardened: &hardened
 
 x-node: &node
   <<: *hardened
+  extends: {guard}
   image: {image}
   user: "10001:10001"
   tmpfs: ["/tmp:size=16m,mode=1777"]
@@ -74,6 +104,7 @@ _BUILD: Final = """
 _SUPPORT: Final = """\
   redis:
     <<: *hardened
+    extends: {redis_guard}
     image: {redis}
     user: "999:999"
     # Pass the password in a file, because other processes can read command-line arguments.
@@ -87,7 +118,7 @@ _SUPPORT: Final = """\
           --appendfsync always --maxmemory {maxmemory}mb --maxmemory-policy {policy} --save '' \\
           $$REDIS_TLS_ARGS
     environment:
-      REDIS_PASSWORD: "${{REDIS_PASSWORD:?is not set; cp .env.example .env}}"
+      REDIS_PASSWORD: "${{REDIS_PASSWORD-}}"
     tmpfs: ["/tmp:size=16m,mode=1777"]
     networks: [internal]
     volumes: ["redis-data:/data"]
@@ -104,6 +135,8 @@ _SUPPORT: Final = """\
 
   prometheus:
     <<: *hardened
+    # Prometheus needs no secret. This only keeps a failing `up` from pulling its image.
+    extends: {redis_guard}
     image: {prometheus}
     user: "65534:65534"
     command:
@@ -128,6 +161,7 @@ _SUPPORT: Final = """\
 
   grafana:
     <<: *hardened
+    extends: {redis_guard}
     image: {grafana}
     user: "472:0"
     environment:
@@ -235,6 +269,11 @@ def render_compose_tls(cluster: DSSCluster) -> str:
     )
 
 
+def render_compose_guard() -> str:
+    """Return the file that makes `up` fail if a required setting is missing."""
+    return HEADER + _GUARD
+
+
 def render_compose(cluster: DSSCluster) -> str:
     """Return the text of the Compose file. Raise ConfigProblem if `cluster` is invalid."""
     ensure_valid(cluster)
@@ -242,6 +281,7 @@ def render_compose(cluster: DSSCluster) -> str:
     names = [variable.name for variable in VARIABLES if variable.scope == "cluster"]
     nodes = "\n".join(_member(member, first=member is members[0]) for member in members)
     support = _SUPPORT.format(
+        redis_guard=_guard("REDIS_PASSWORD"),
         redis=cluster.redis.image,
         maxmemory=_setting("REDIS_MAXMEMORY_MIB"),
         policy=_setting("REDIS_MAXMEMORY_POLICY"),
@@ -253,6 +293,7 @@ def render_compose(cluster: DSSCluster) -> str:
         grafana_port=GRAFANA_PORT,
     )
     head = _NODE.format(
+        guard=_guard(*_NODE_REQUIRES),
         image=cluster.image,
         port=HTTP_PORT,
         environment="\n".join(f"  {name}: ${{{name}-}}" for name in names),
@@ -263,7 +304,16 @@ def render_compose(cluster: DSSCluster) -> str:
         "docker compose -f docker/docker-compose.yml --env-file .env up --build -d\n"
         f"name: {cluster.name}\n\n{head}\nservices:\n{nodes}\n{support}{_NETWORKS}"
         + "".join(f"  {name}-data: {{}}\n" for name in volumes)
+        + _GUARD_VOLUME
     )
+
+
+def _guard(*required: str) -> str:
+    """Return the `extends` value of a service that must not start without these variables."""
+    suffix = "-present"
+    for name in reversed(required):
+        suffix = f"${{{name}:+{suffix}}}"
+    return f'{{file: {GUARD_FILE}, service: "settings{suffix}"}}'
 
 
 def _setting(name: str) -> str:

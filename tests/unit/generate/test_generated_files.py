@@ -21,7 +21,7 @@ from dss.topology.envfile import parse_env
 from dss.topology.model import DSSCluster, cluster_of
 from dss.topology.render_local import render_local
 from dss.topology.stack import check_env_file
-from dss.topology.variables import VARIABLES
+from dss.topology.variables import EXAMPLE_SECRETS, VARIABLES
 from tools.generate.main import generated_files, main, stale_files
 from tools.generate.render_env import render_configuration_page, render_env
 from tools.generate.render_limits import reasons, render_limits_page
@@ -175,7 +175,17 @@ def test_compose_redis__durable_never_evicts_needs_a_password() -> None:
     script = redis["command"][-1]
     for needed in ("requirepass", "--appendonly yes", "--appendfsync always", "noeviction"):
         assert needed in script
-    assert redis["environment"]["REDIS_PASSWORD"].startswith("${REDIS_PASSWORD:?")
+
+
+def test_compose_secrets__have_no_default_and_guard_each_service_that_uses_them() -> None:
+    assert ":?" not in FILES["docker/docker-compose.yml"] + FILES["docker/docker-compose.tls.yml"]
+    for name, service in compose()["services"].items():
+        assert "${REDIS_PASSWORD:+" in service["extends"]["service"], name
+        for variable, default in re.findall(r"\$\{(\w+):?-([^}]*)", str(service)):
+            # Released env files may rely on the documented default of Grafana's first login.
+            if variable in EXAMPLE_SECRETS and variable != "GRAFANA_ADMIN_PASSWORD":
+                assert not default, name
+                assert f"${{{variable}:+" in service["extends"]["service"], name
 
 
 def test_compose_file__holds_no_secret() -> None:
