@@ -10,6 +10,7 @@ import pytest
 from celery.app.task import Context
 from celery.exceptions import ChordError
 from celery.exceptions import TimeoutError as ResultTimeout
+from celery.worker.consumer import Consumer
 from celery_lab import Lab
 from kombu import Exchange, Queue
 from kombu.exceptions import ChannelError
@@ -178,8 +179,9 @@ def test_exchanges__route_between_connections(lab, connection):
         Queue(name, topic, key)(connection).declare()
     with lab.app.connection_for_write() as other:
         other.Producer().publish("goal", exchange="news", routing_key="sport.football")
+        other.Producer().publish("two words", exchange="news", routing_key="weather.rain.heavy")
     lengths = [lab.queue(name).stats()["ready"] for name in ("all", "sport", "weather")]
-    assert lengths == [1, 1, 0]
+    assert lengths == [2, 1, 0]
     with pytest.raises(ChannelError, match="not 'headers'"):
         Exchange("odd", "headers")(connection).declare()
 
@@ -200,6 +202,26 @@ def test_binding__expires_without_a_consumer_and_is_restored_by_one(lab, connect
     connection.close()
     with pytest.raises(NotFound):
         lab.queue("alive").stats()
+
+
+def test_control_queue__passes_no_old_command_to_the_next_worker(lab, connection):
+    queue = lab.app.control.mailbox.get_queue("worker@test")
+    queue(connection).declare()  # This worker crashes, and leaves its queue behind.
+    lab.app.control.shutdown()
+    assert lab.queue(queue.name).stats()["ready"] == 1
+    with lab.app.connection_for_read() as successor:
+        queue(successor).declare()
+        assert lab.queue(queue.name).stats()["ready"] == 0
+    with pytest.raises(NotFound):
+        lab.queue(queue.name).stats()
+
+
+def test_worker_without_an_event_loop__acknowledges_immediately(connection):
+    connection.Producer().publish("task", routing_key="q")
+    message = consume(connection, Queue("q"))()
+    call_soon = getattr(Consumer, "call_soon_ack", Consumer.call_soon)
+    call_soon(SimpleNamespace(hub=None, _pending_operations=[]), message.ack)
+    assert message.acknowledged
 
 
 def test_transient_reply__does_not_create_a_queue(lab, connection):

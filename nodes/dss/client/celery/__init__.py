@@ -8,6 +8,7 @@
 * `revocations.py`: revoked task ids in the cache.
 * `backend.py`, `chords.py`: results and chords in the cache.
 * `beat.py`: the scheduler, with a leader election.
+* `backports.py`: fixes for Celery versions before 5.7.
 
 Importing these modules needs Celery.
 """

@@ -21,6 +21,7 @@ from dss.base.errors import Conflict
 from dss.base.limits import CACHE_TTL_MS_MAX, CACHE_TTL_MS_MIN, VALUE_BYTES_MAX
 from dss.client import sync
 from dss.client.cache.values import fitting_key
+from dss.client.celery import backports
 from dss.client.celery.chords import Chord
 from dss.client.celery.settings import OUTAGE, app_cluster
 from dss.client.clock import clock_s
@@ -56,11 +57,24 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
 
     def __init__(self, app: Any, url: str | None = None, **options: Any) -> None:
         super().__init__(app, url=url, **options)
+        backports.install()
         self._cluster = app_cluster(app, url)
         failure_expires = app.conf.get("result_failure_expires")
         self._failure_expires = self.prepare_expires(failure_expires)
         policy = app.conf.get("result_backend_transport_options", {}).get("retry_policy", {})
         self.retry_policy: dict[str, Any] = {**KeyValueStoreBackend.retry_policy, **policy}
+
+    def _add_global_keyprefix(self) -> None:
+        """Apply `global_keyprefix` in the same way on all versions, so that they share results.
+
+        Before 5.5, Celery appends an underscore even to a prefix that ends with a separator.
+        """
+        options = self.app.conf.get("result_backend_transport_options", {})
+        if prefix := options.get("global_keyprefix"):
+            prefix += "" if prefix[-1] in ":_-." else "_"
+            self.task_keyprefix = prefix + self.task_keyprefix
+            self.group_keyprefix = prefix + self.group_keyprefix
+            self.chord_keyprefix = prefix + self.chord_keyprefix
 
     def __reduce__(self, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None) -> Any:
         return super().__reduce__(
@@ -110,8 +124,8 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         if len(payload) > VALUE_BYTES_MAX:
             raise EncodeError(
                 f"the result has {len(payload):,} bytes, and DSS stores at most "
-                f"{VALUE_BYTES_MAX:,}. Set result_compression, or store the data elsewhere and "
-                "return a reference"
+                f"{VALUE_BYTES_MAX:,}. Set result_compression (Celery 5.7 or newer), or store the "
+                "data elsewhere and return a reference"
             )
         return payload
 
@@ -264,6 +278,13 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
                     raise ResultTimeout("The operation timed out.") from outage
 
     # --- chords -----------------------------------------------------------------------------
+
+    @property
+    def chord_expires(self) -> float | None:
+        """`result_chord_expires` or else `result_expires`, in seconds. Celery 5.7 added this."""
+        setting = self.app.conf.get("result_chord_expires")
+        seconds: float | None = self.expires if setting is None else self.prepare_expires(setting)
+        return seconds
 
     def apply_chord(self, header_result_args: tuple[Any, ...], body: Any, **_: Any) -> None:
         """Prepare a chord, before its header's tasks are sent."""

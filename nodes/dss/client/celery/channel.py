@@ -95,6 +95,9 @@ class Channel(base.StdChannel):  # type: ignore[misc]
                 raise ChannelError(f"NOT_FOUND - {error}", reply_code=404) from None
         queue = queue or f"amq.gen-{uuid4()}"
         expires_ms, ttl_ms = map((arguments or {}).get, ("x-expires", "x-message-ttl"))
+        # Celery declares its control queues as exclusive only since 5.7. A queue that outlives its
+        # worker would pass old commands, such as `shutdown`, to the next worker of that name.
+        exclusive = exclusive or (auto_delete and queue.endswith(".pidbox"))
         temporary = exclusive or auto_delete or expires_ms
         declaration = Declaration(
             max(expires_ms or 0, QUEUE_EXPIRES_MS_MIN) / 1_000 if temporary else None,

@@ -7,6 +7,7 @@ token in either place is therefore refused.
 
 from __future__ import annotations
 
+import re
 import threading
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
@@ -30,6 +31,8 @@ OUTAGE: Final = (Indeterminate, *RETRYABLE)
 _URL_FIELDS: Final = {"transport", "hostname", "port", "userid", "password", "virtual_host", "ssl"}
 _URL_FORM: Final = "dss://[:TOKEN@]HOST:PORT[/NAMESPACE][?ssl=true], with ; between several nodes"
 _CA_OPTIONS: Final = ("ca_certs", "ssl_ca_certs")
+_LOGIN: Final = re.compile(r"(?<=://)([^:;@]*):[^;]*@")
+"""Matches the `user:token@` of a URL, and captures the user name."""
 
 
 @dataclass(frozen=True)
@@ -99,6 +102,16 @@ def app_cluster(app: Any, url: str | None = None) -> Cluster:
         if connection.transport.driver_type == DRIVER:
             return broker_cluster(connection)
     return Cluster()
+
+
+def mask_tokens(urls: str) -> str:
+    """Replace the token in each of several URLs, which are separated by semicolons."""
+    return _LOGIN.sub(r"\1:**@", urls)
+
+
+def without_login(url: str) -> str:
+    """Remove the user name and the token from a URL."""
+    return _LOGIN.sub("", url)
 
 
 def _parse(url: str) -> dict[str, Any]:

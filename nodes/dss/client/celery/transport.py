@@ -14,12 +14,12 @@ from kombu.transport import base
 
 from dss.base.errors import DssError, Forbidden, NotFound, Unavailable
 from dss.client.cache.values import check_ttl
-from dss.client.celery import revocations
+from dss.client.celery import backports, revocations
 from dss.client.celery.bindings import Bindings
 from dss.client.celery.channel import EXCHANGE_TYPES, SETTLE_S, Channel
 from dss.client.celery.inbox import Inbox
 from dss.client.celery.outbox import Outbox, Queues
-from dss.client.celery.settings import DRIVER, OUTAGE, Cluster, broker_cluster
+from dss.client.celery.settings import DRIVER, OUTAGE, Cluster, broker_cluster, without_login
 from dss.client.client import Client
 from dss.client.clock import clock_s
 from dss.client.queues.leases import lease_seconds
@@ -185,10 +185,14 @@ class Transport(base.Transport):  # type: ignore[misc]
 
     def __init__(self, client: Any, **options: Any) -> None:
         super().__init__(client, **options)
+        backports.install()
         self._cluster = broker_cluster(client)
         # The DSS client uses all URLs at once. kombu would switch between them after an error, and
         # lose `broker_password` in doing so.
         client.cycle = None
+        # Before Celery 5.7, `inspect stats` hides the password, but prints the list of URLs.
+        client.password = self._cluster.token
+        client.alt = [without_login(url) for url in client.alt]
 
     def driver_version(self) -> str:
         """Return the version of DSS."""

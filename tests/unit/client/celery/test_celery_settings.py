@@ -2,13 +2,14 @@
 
 import subprocess
 import sys
+from datetime import timedelta
 
 import pytest
 from celery import Celery
 from celery.exceptions import ImproperlyConfigured
 
 import dss.celery  # noqa: F401 - registers dss://
-from dss.client.celery.settings import Cluster, app_cluster
+from dss.client.celery.settings import Cluster, app_cluster, broker_cluster
 
 
 def cluster_of(broker, backend=None, **settings):
@@ -68,9 +69,34 @@ def test_bad_settings__are_refused_without_quoting_the_token(
 def test_printed_urls__mask_the_token():
     url = "dss://:SECRET@a:1;dss://:SECRET@b:2"
     app = Celery(broker=url, backend=url, set_as_current=False)
+    app.conf.update(broker_read_url=url, broker_write_url=url)
     for text in (app.connection().as_uri(), app.backend.as_uri(), app.bugreport()):
         assert "a:1" in text
         assert "SECRET" not in text
+
+
+def test_token_of_a_later_url__is_kept_only_as_the_password():
+    app = Celery(broker="dss://a:1;dss://user:SECRET@b:2/shop", set_as_current=False)
+    connection = app.connection()
+    assert [name for name, value in connection.info().items() if "SECRET" in str(value)] == [
+        "password"
+    ]
+    expected = Cluster(("http://a:1", "http://b:2"), "SECRET", prefix="shop/")
+    assert broker_cluster(connection.clone()) == expected
+
+
+@pytest.mark.parametrize(("prefix", "key"), [("a", "a_task/1"), ("a:", "a:task/1"), ("", "task/1")])
+def test_result_key__is_the_same_on_all_celery_versions(prefix, key):
+    app = Celery(broker="dss://", backend="dss://", set_as_current=False)
+    app.conf.result_backend_transport_options = {"global_keyprefix": prefix}
+    assert app.backend.get_key_for_task("1") == key
+
+
+@pytest.mark.parametrize(("setting", "seconds"), [(None, 60), (0, 0), (timedelta(days=9), 777_600)])
+def test_chord_expiry__defaults_to_that_of_results(setting, seconds):
+    app = Celery(broker="dss://", backend="dss://", set_as_current=False)
+    app.conf.update(result_expires=60, result_chord_expires=setting)
+    assert app.backend.chord_expires == seconds
 
 
 def test_without_celery__the_module_imports_and_names_the_missing_package():
