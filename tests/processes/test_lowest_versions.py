@@ -12,6 +12,8 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+LOWEST_KOMBU = "kombu==5.3.0"
+"""The lowest version that the lowest Celery allows."""
 
 pytestmark = [
     pytest.mark.lowest,
@@ -42,8 +44,10 @@ def run_tests(venv: Path, requirements: list[str], *tests: str) -> None:
 def test_lowest_versions__run_a_cluster_the_sdk_and_the_command_line(tmp_path: Path) -> None:
     run_tests(
         tmp_path,
-        lowest("django", "dramatiq", "s3"),
+        [*lowest("celery", "django", "dramatiq", "s3"), LOWEST_KOMBU],
         "tests/processes/test_cache.py",
+        "tests/processes/test_celery.py",
+        "tests/processes/test_celery_transport.py",
         "tests/processes/test_queues.py",
         "tests/processes/test_sdk_locks.py",
         "tests/unit/api/test_problem.py",
@@ -52,6 +56,7 @@ def test_lowest_versions__run_a_cluster_the_sdk_and_the_command_line(tmp_path: P
         "tests/unit/cli/test_queue_input.py",
         "tests/unit/django/test_django_cache.py",
         "tests/unit/client/test_client.py",
+        "tests/unit/client/celery/test_celery_settings.py",
         "tests/unit/client/dramatiq/test_dramatiq.py",
         "tests/unit/memory/test_cache_redis.py",
     )
