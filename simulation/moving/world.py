@@ -185,7 +185,7 @@ class Moving(Simulation):
                 if node.node_id in self.assigned(gid):
                     if raft is None or raft.applied_index != leader.last_index:
                         return False
-                elif raft is not None and raft.membership.members:
+                elif raft is not None and (raft.membership.members or raft.last_index):
                     return False
         return True
 

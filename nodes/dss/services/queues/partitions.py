@@ -205,8 +205,15 @@ class Partitions:
         return any(member.node_id == self._me for member in self.members(partition).voters)
 
     def held(self) -> list[int]:
-        """Return the partitions for which this node stores any data."""
-        joining = [partition for partition in self.non_voting if self.members(partition).voters]
+        """Return the partitions for which this node stores any data.
+
+        A replica whose move was cancelled may have log entries, but none that lists the members.
+        """
+        joining = [
+            each
+            for each in self.non_voting
+            if self.members(each).voters or self._consensus.log_end(partition_group(each))[0]
+        ]
         return [*self.machines, *joining]
 
     def all_machines(self) -> list[QueueMachine]:

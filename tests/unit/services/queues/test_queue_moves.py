@@ -365,6 +365,16 @@ def test_assigned_node_has_no_replica_yet__the_command_goes_to_the_next_node() -
     run_with_filled_queue(scenario, replication_factor=1)
 
 
+def test_move_cancelled_before_the_replica_knows_the_members__its_data_is_deleted() -> None:
+    async def scenario(world: World) -> None:
+        world.nodes["queue-5"].queues.partitions.join(0)
+        group(world, 0).ends["queue-5"] = 1
+        await admin(world).add("queue-4", dry_run=False)
+        await until(lambda: "queue-5" not in group(world, 0).ends, 30)
+
+    run_with_filled_queue(scenario, queues=5)
+
+
 def test_moves_in_progress__are_reported_with_source_target_and_state() -> None:
     async def scenario(world: World) -> None:
         async def moves() -> list:
