@@ -125,6 +125,8 @@ class Chaos:
     def restart(self, node: SimNode) -> None:
         if node.alive or node.lost:
             return
+        if self.active:  # The node may fail to find a majority of agreeing clocks.
+            node.wall_skew_ms = None if self._wall_rng.random() < 0.2 else 0.0
         node.guard(node.start)
         for other in self.sim.nodes.values():
             self._link(other, node.node_id, up=True)
@@ -246,7 +248,7 @@ class Chaos:
     def _clock_jump(self) -> None:
         node = self._pick()
         node.jump(self._rng.choice([50.0, 1_000.0, 20_000.0]))
-        node.wall_skew_ms = self._wall_rng.uniform(-5_000.0, 5_000.0)
+        node.wall_skew_ms = self._wall_rng.choice([None, -5_000.0, 300.0, 5_000.0])
 
     # --- network ---
 

@@ -54,7 +54,7 @@ class SimNode:
         keeps_disk: after leaving, the node drops only its groups' data instead of being wiped.
         joins_ms: the earliest time at which a new node is added to the groups.
         stall_ms: extra latency that is currently added to every fsync.
-        wall_skew_ms: how far the node's wall clock is ahead of the true time.
+        wall_skew_ms: how far the node's wall clock is ahead, or None if it has no agreed time.
         supported_level: the newest data format version that the node's software supports. A change
             takes effect at the next start (upgrades.py).
         generation: increases at every start and crash, which invalidates scheduled actions.
@@ -82,7 +82,7 @@ class SimNode:
         """How many times this node has left each Raft group and deleted that group's data."""
         self.joins_ms = 0.0
         self.stall_ms = 0.0
-        self.wall_skew_ms = 0.0
+        self.wall_skew_ms: float | None = 0.0
         self._wall_offset_ms = 0
         self.supported_level = FEATURE_LEVEL
         self.generation = 0
@@ -120,7 +120,9 @@ class SimNode:
     def now_ms(self) -> int:
         return int(self.offset_ms + self.sim.world.now * self.drift)
 
-    def wall_offset_ms(self) -> int:
+    def wall_offset_ms(self) -> int | None:
+        if self.wall_skew_ms is None:
+            return None
         offset_ms = EPOCH_MS + int(self.sim.world.now + self.wall_skew_ms) - self.now_ms()
         if abs(offset_ms - self._wall_offset_ms) >= WALL_ERROR_MS:
             self._wall_offset_ms = offset_ms

@@ -145,7 +145,7 @@ class Observed:
     def checkpoint(self, logged_ms: int) -> Any | None:
         return self.inner.checkpoint(logged_ms)
 
-    def clock_update(self, log_ms: int, wall_ms: int) -> Any | None:
+    def clock_update(self, log_ms: int, wall_ms: int | None) -> Any | None:
         return self.inner.clock_update(log_ms, wall_ms)
 
     def snapshot(self) -> bytes:

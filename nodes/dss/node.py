@@ -438,7 +438,8 @@ class Node:
         serve_bootstrap_status(host, links, self._seeding)
         queue_metrics.register(self.registry, queues)
         self._nodes = view.nodes
-        self._services += [WallClock(host), monitor, view, queues, LevelUpgrader(host)]
+        host.wall_clock = WallClock(host, view.queue_node_count)
+        self._services += [host.wall_clock, monitor, view, queues, LevelUpgrader(host)]
         self._routes += queues_api.routes(queues)
         return lambda: node_status.queue_status(queues)
 

@@ -40,6 +40,9 @@ class SimConsensus(GroupViews):
         self.role_listeners: list[Callable[[int, str, int, str | None], None]] = []
         self.applied_listeners: dict[int, list[Callable[[], None]]] = {}
 
+    def unix_ms(self) -> int:
+        return self.now_ms() + (self.engine.hooks.wall_offset_ms() or 0)
+
     def now_ms(self) -> int:
         return self._node.now_ms()
 

@@ -83,15 +83,17 @@ class PartitionModel:
         self.now_ms = 0
         self._wall_offset_ms = 0
         """Unix time minus log time, or 0 until a leader has recorded the wall clock."""
+        self._has_wall_clock = False
         self.delay_ended: Callable[[ModelMessage], None] = lambda message: None
         """Called when a message's delay on the wall clock ends."""
 
     def leader_changed(self, index: int, log_ms: int) -> None:
-        """Do nothing: a leader change does not affect visibility timeouts.
+        """Wait for the new leader's wall clock. Visibility timeouts are not affected.
 
         They are measured by the timestamps of Raft log entries, which do not advance while there is
         no leader.
         """
+        self._has_wall_clock = False
 
     def level_raised(self, index: int, log_ms: int, level: int) -> None:
         if self._level < QUEUES_LEVEL <= level:
@@ -131,7 +133,9 @@ class PartitionModel:
                 continue
             if isinstance(command, SetClock):
                 assert self._level >= SetClock.since_level, f"{command} at level {self._level}"
-                self._wall_offset_ms = command.wall_ms - log_ms
+                self._has_wall_clock = command.wall_ms is not None
+                if command.wall_ms is not None:
+                    self._wall_offset_ms = command.wall_ms - log_ms
             elif isinstance(command, Configure):
                 self._configure(command)
             elif not self._queues_exist(command):
@@ -208,7 +212,7 @@ class PartitionModel:
         message.leased, message.until_ms = False, 0
         if message.failed >= queue.settings.max_deliveries:
             self._dead_letter(queue, sequence, cause, reason)
-        elif delay_ms and self._wall_offset_ms:
+        elif delay_ms and self._has_wall_clock:
             message.visible_at_ms = self.now_ms + self._wall_offset_ms + delay_ms
         elif delay_ms:
             message.until_ms = self.now_ms + delay_ms
@@ -267,7 +271,7 @@ class PartitionModel:
             priority=item.priority,
             headers=sent.headers,
         )
-        if delay_ms and self._wall_offset_ms:
+        if delay_ms and self._has_wall_clock:
             message.visible_at_ms = now_ms + self._wall_offset_ms + delay_ms
         elif delay_ms:
             message.not_before_ms = now_ms + delay_ms

@@ -29,11 +29,12 @@ def quiet_lock_group_forgets_time() -> Iterator[None]:
 
 @contextlib.contextmanager
 def delay_ignores_downtime() -> Iterator[None]:
-    """Planted bug: only a partition's first leader records the wall clock."""
+    """Planted bug: later leaders continue from the wall clock that the first one recorded."""
     original = QueueMachine.clock_update
 
-    def broken(self: QueueMachine, log_ms: int, wall_ms: int) -> Any:
-        return original(self, log_ms, wall_ms) if self._wall_offset_ms is None else None
+    def broken(self: QueueMachine, log_ms: int, wall_ms: int | None) -> Any:
+        stale_ms = log_ms + self._wall_offset_ms
+        return original(self, log_ms, stale_ms if self._wall_offset_ms else wall_ms)
 
     with mock.patch.object(QueueMachine, "clock_update", broken):
         yield
@@ -44,9 +45,9 @@ def delay_counts_earlier_downtime() -> Iterator[None]:
     """Planted bug: update the wall clock only once the partition has a delayed message."""
     original = QueueMachine.clock_update
 
-    def broken(self: QueueMachine, log_ms: int, wall_ms: int) -> Any:
-        is_needed = self._wall_offset_ms is None or self._timers.wall.next_ms() is not None
-        return original(self, log_ms, wall_ms) if is_needed else None
+    def broken(self: QueueMachine, log_ms: int, wall_ms: int | None) -> Any:
+        is_needed = not self._wall_offset_ms or self._timers.wall.next_ms() is not None
+        return original(self, log_ms, wall_ms if is_needed else log_ms + self._wall_offset_ms)
 
     with mock.patch.object(QueueMachine, "clock_update", broken):
         yield

@@ -9,6 +9,7 @@ gets a new disk.
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
@@ -377,6 +378,9 @@ class FakeConsensus:
             return None
         learners = [member.node_id for member in found.configuration.learners]
         return found.leader if self.node_id in [*found.machines, *learners] else None
+
+    def unix_ms(self) -> int:
+        return round(time.time() * 1_000)
 
     def awaits_level(self, group: int) -> bool:
         return False

@@ -67,7 +67,7 @@ def test_rolling_restart__a_delay_keeps_its_time_and_the_other_timers_their_upti
             time.sleep(1 + LATE_S)
             assert queue.receive() == []
             assert queue.send("offer", dedup_id="offer") != first
-        assert time.time() + seconds_left(cluster, "reminder") == pytest.approx(due, abs=2)
+        assert time.time() + seconds_left(cluster, "reminder") == pytest.approx(due, abs=LATE_S)
 
 
 @pytest.mark.parametrize("how", [pytest.param("restart", marks=pytest.mark.smoke), "restore"])
@@ -93,6 +93,52 @@ def test_downtime__ends_a_delay_but_no_dedup_window(tmp_path, how):
         with jobs(back) as queue:
             assert queue.send("reminder", dedup_id="once") == first
             assert [message.body for message in queue.receive(wait=3)] == ["reminder"]
+
+
+@pytest.mark.parametrize(("skew_s", "replicas"), [(86_400, 3), (-86_400, 3), (86_400, 1)])
+def test_node_with_a_wrong_clock_starts_first__no_delay_changes(tmp_path, skew_s, replicas):
+    (tmp_path / "sitecustomize.py").write_text(
+        "import time\n"
+        "real_ns = time.time_ns\n"
+        f"time.time_ns = lambda: real_ns() + {skew_s} * 10**9\n"
+        "time.time = lambda: time.time_ns() / 1e9\n"
+    )
+
+    def send(node, **timing):
+        messages = [{"body": 1, "key": str(key), **timing} for key in range(12)]
+        reply = request(
+            "POST", f"{cluster.url(node)}/v1/queues/jobs/messages", {"messages": messages}
+        )
+        assert reply.status == 200, reply.body
+
+    def wait_ready(node):
+        cluster.until(lambda: request("GET", f"{cluster.url(node)}/readyz").status == 200, node)
+
+    with nodes(tmp_path / "data", REPLICATION_FACTOR=str(replicas)) as cluster:
+        cluster.start()
+        with jobs(cluster) as queue:
+            queue.create(partitions=3)
+        send("queue-1", delay_ms=HOUR_S * 1_000)
+        kill_all(cluster)
+        cluster.env_of("queue-3")["PYTHONPATH"] = str(tmp_path)
+        for name in ["lock-1", "queue-3"] + ["queue-1"] * (replicas > 1):
+            cluster.start_node(name)
+        wait_ready("queue-3")
+        if replicas > 1:
+            send("queue-3", delay_ms=HOUR_S * 1_000)
+        for name in set(cluster.all_names()) - set(cluster.running()):
+            cluster.start_node(name)
+        cluster.wait_ready()
+        log = cluster.logs["queue-3"]
+        cluster.until(lambda: "queue-3 is 86400 s" in str(log), "the wrong clock is named")
+        send("queue-3", at_ms=round((time.time() + HOUR_S) * 1_000))
+        with jobs(cluster) as queue:
+            assert queue.receive(wait=2) == []
+        items = request("GET", f"{cluster.url('queue-1')}/v1/queues/jobs/messages?limit=99").body[
+            "items"
+        ]
+        assert len(items) >= 24
+        assert all(HOUR_S - 120 < one["due_ms"] / 1_000 < HOUR_S + LATE_S for one in items)
 
 
 def test_new_cluster_with_a_late_node__has_all_features_once_any_queue_node_is_ready(tmp_path):

@@ -9,8 +9,7 @@ from __future__ import annotations
 
 import base64
 import binascii
-from collections.abc import Sequence
-from time import time
+from collections.abc import Callable, Sequence
 from typing import Annotated, Any, ClassVar
 
 import msgspec
@@ -343,13 +342,15 @@ def render_detail(entry: QueueEntry) -> QueueDetail:
     return QueueDetail(name=entry.name, version=entry.version, **settings)
 
 
-def parse_messages(body: SendRequest) -> list[Message | MessageWithOptions]:
+def parse_messages(
+    body: SendRequest, unix_ms: Callable[[], int]
+) -> list[Message | MessageWithOptions]:
     """Return the messages of a send request. Raise Invalid if a field is invalid."""
     if body.messages is None:
-        return [parse_message(body, "")]
+        return [parse_message(body, "", unix_ms)]
     if body != SendRequest(messages=body.messages):
         raise mixed_batch_error()
-    return [parse_message(new, f"messages[{i}].") for i, new in enumerate(body.messages)]
+    return [parse_message(new, f"messages[{i}].", unix_ms) for i, new in enumerate(body.messages)]
 
 
 def mixed_batch_error(field: str = "messages") -> Invalid:
@@ -357,14 +358,16 @@ def mixed_batch_error(field: str = "messages") -> Invalid:
     return Invalid(f"a batch must have no fields other than {field!r}", field=field)
 
 
-def parse_message(new: NewMessage, field_prefix: str) -> Message | MessageWithOptions:
+def parse_message(
+    new: NewMessage, field_prefix: str, unix_ms: Callable[[], int]
+) -> Message | MessageWithOptions:
     """Validate one message of a send request, and convert it to the queue service's type.
 
     An error names the invalid field, with `field_prefix` (such as `messages[3].`) before the name.
     """
     if new.body is not msgspec.UNSET and new.body_base64 is msgspec.UNSET:
         return with_options(
-            Message(bytes(new.body), False, new.headers, new.key), new, field_prefix
+            Message(bytes(new.body), False, new.headers, new.key), new, field_prefix, unix_ms
         )
     if new.body is msgspec.UNSET and new.body_base64 is not msgspec.UNSET:
         try:
@@ -372,7 +375,7 @@ def parse_message(new: NewMessage, field_prefix: str) -> Message | MessageWithOp
         except (binascii.Error, ValueError) as error:
             field = f"{field_prefix}body_base64"
             raise Invalid(f"field {field!r} is not base64: {error}", field=field) from error
-        return with_options(Message(data, True, new.headers, new.key), new, field_prefix)
+        return with_options(Message(data, True, new.headers, new.key), new, field_prefix, unix_ms)
     field = f"{field_prefix}body"
     raise Invalid(
         f"field {field!r}: a message has either 'body' (any JSON value) or 'body_base64'",
@@ -381,12 +384,14 @@ def parse_message(new: NewMessage, field_prefix: str) -> Message | MessageWithOp
 
 
 def with_options(
-    message: Message, new: MessageFields, field_prefix: str
+    message: Message, new: MessageFields, field_prefix: str, unix_ms: Callable[[], int]
 ) -> Message | MessageWithOptions:
     """Validate the options in `new` (headers, key, delay, …), and return `message` with them."""
     if message.headers:
         message = _without_dead_letter_headers(message, message.headers, field_prefix)
-    delay_ms = new.delay_ms if new.at_ms is None else _delay_until(new.at_ms, new, field_prefix)
+    delay_ms = new.delay_ms
+    if new.at_ms is not None:
+        delay_ms = _delay_until(new.at_ms, unix_ms(), new, field_prefix)
     if new.ttl_ms is None and new.dedup_id is None and not new.priority:
         if not delay_ms:
             return message
@@ -422,9 +427,9 @@ def _without_dead_letter_headers(
     return message
 
 
-def _delay_until(at_ms: int, new: MessageFields, field_prefix: str) -> int:
+def _delay_until(at_ms: int, now_ms: int, new: MessageFields, field_prefix: str) -> int:
     field = f"{field_prefix}at_ms"
-    delay_ms = max(0, at_ms - round(time() * 1_000))
+    delay_ms = max(0, at_ms - now_ms)
     if new.delay_ms:
         raise Invalid(f"field {field!r}: give either 'at_ms' or 'delay_ms'", field=field)
     if delay_ms > DELAY_MS_MAX:

@@ -146,7 +146,7 @@ class QueueStream(StreamDispatcher):
         if size > BODY_BYTES_MAX:
             limit = BODY_BYTES_MAX
             raise TooLarge(f"the args of send are larger than {limit} bytes", limit=limit)
-        messages, single = parse_messages(args)
+        messages, single = parse_messages(args, self._service.unix_ms)
         if not messages:
             check_name(args.queue)
             self.connection.respond(request_id, 200, BatchResults([]))

@@ -5,7 +5,7 @@ Everything except the bodies is the same as over HTTP (queue_schemas.py).
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -93,7 +93,7 @@ class StreamReceivedMessages(msgspec.Struct):
     messages: list[StreamReceived]
 
 
-def parse_messages(args: SendArgs) -> tuple[Sequence[AnyMessage], bool]:
+def parse_messages(args: SendArgs, unix_ms: Callable[[], int]) -> tuple[Sequence[AnyMessage], bool]:
     """Return the messages of a send request, and a flag that is True if it is not a batch request.
 
     Raises:
@@ -101,22 +101,26 @@ def parse_messages(args: SendArgs) -> tuple[Sequence[AnyMessage], bool]:
     """
     queue, batch, texts, data = args.queue, args.messages, args.bodies_json, args.bodies_bytes
     if batch is None and texts is None and data is None:
-        return [_parse_message(args, "")], True
+        return [_parse_message(args, "", unix_ms)], True
     if data is not None and args == SendArgs(queue=queue, bodies_bytes=data):
         return Bodies(data, True), False
     if texts is not None and args == SendArgs(queue=queue, bodies_json=texts):
         return Bodies(_validated_texts(texts), False), False
     if batch is not None and args == SendArgs(queue=queue, messages=batch):
-        return [_parse_message(new, f"messages[{i}].") for i, new in enumerate(batch)], False
+        return [
+            _parse_message(new, f"messages[{i}].", unix_ms) for i, new in enumerate(batch)
+        ], False
     if batch is not None:
         raise mixed_batch_error()
     raise mixed_batch_error("bodies_json" if data is None else "bodies_bytes")
 
 
-def _parse_message(new: StreamMessage, field_prefix: str) -> AnyMessage:
+def _parse_message(new: StreamMessage, field_prefix: str, unix_ms: Callable[[], int]) -> AnyMessage:
     """Convert one message. Raise Invalid unless it has exactly one body, which must be valid."""
     if new.body_bytes is not None and new.body_json is None:
-        return with_options(Message(new.body_bytes, True, new.headers, new.key), new, field_prefix)
+        return with_options(
+            Message(new.body_bytes, True, new.headers, new.key), new, field_prefix, unix_ms
+        )
     if new.body_json is None or new.body_bytes is not None:
         field = f"{field_prefix}body_json"
         raise Invalid(
@@ -124,7 +128,7 @@ def _parse_message(new: StreamMessage, field_prefix: str) -> AnyMessage:
             field=field,
         )
     body = _validated_json(new.body_json, "{}body_json", field_prefix)
-    return with_options(Message(body, False, new.headers, new.key), new, field_prefix)
+    return with_options(Message(body, False, new.headers, new.key), new, field_prefix, unix_ms)
 
 
 def _validated_texts(texts: list[bytes]) -> list[bytes]:

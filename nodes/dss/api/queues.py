@@ -154,7 +154,7 @@ class _Handlers:
     async def send(self, request: web.Request) -> web.Response:
         name = path_name(request)
         body = await read_json(request, SendRequest)
-        messages = parse_messages(body)
+        messages = parse_messages(body, self._service.unix_ms)
         outcomes = await self._service.send(name, messages) if messages else []
         return result_response(*render_sent(outcomes, body.messages is None))
 

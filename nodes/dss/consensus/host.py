@@ -30,7 +30,7 @@ from dss.consensus.graceful_shutdown import GracefulShutdown
 from dss.consensus.group_views import GroupViews
 from dss.consensus.split_vote import SplitVote
 from dss.consensus.sync_policy import SyncPolicy
-from dss.consensus.wall_clock import unix_ms
+from dss.consensus.wall_clock import WallClock
 from dss.core.machine import Machine
 from dss.core.raft.messages import Configuration, GroupMessage, VoteRequest
 from dss.core.raft.settings import RaftSettings
@@ -74,7 +74,7 @@ class Host(GroupViews):
         "_stop_node", "_stopped", "_sync_thread", "_syncing", "_timer", "_timer_at_ms", "_wal",
         "engine", "events", "flush", "forwarder", "incarnation", "linger_on_call", "links", "loop",
         "node_id", "run_read", "settings", "split_vote", "sync_policy", "sync_seconds",
-        "unsupported", "wall_offset",
+        "unsupported", "wall_clock",
     )  # fmt: skip
 
     def __init__(
@@ -106,8 +106,8 @@ class Host(GroupViews):
         self._stop_node = stop_node
         self.unsupported = False
         """True if the node stopped because it does not support a group's feature level."""
-        self.wall_offset = unix_ms() - self.now_ms()
-        """Unix time minus `now_ms`. On a queue node, `WallClock` keeps the value current."""
+        self.wall_clock: WallClock | None = None
+        """Only a queue node has a wall clock."""
         self._wal = wal
         self.linger_on_call = linger_on_call
         self._syncing = False
@@ -156,8 +156,8 @@ class Host(GroupViews):
     def now_ms(self) -> int:
         return time.monotonic_ns() // 1_000_000
 
-    def wall_offset_ms(self) -> int:
-        return self.wall_offset
+    def wall_offset_ms(self) -> int | None:
+        return self.wall_clock.offset_ms() if self.wall_clock is not None else None
 
     def send(self, peer: str, message: GroupMessage) -> None:
         if self.split_vote is not None and isinstance(message, VoteRequest):
@@ -396,6 +396,10 @@ class Host(GroupViews):
             self._on_fatal_error(error)
 
     # --- ports.Consensus ----------------------------------------------------------------
+
+    def unix_ms(self) -> int:
+        offset_ms = self.wall_offset_ms()
+        return round(time.time() * 1_000) if offset_ms is None else self.now_ms() + offset_ms
 
     def submit(
         self,

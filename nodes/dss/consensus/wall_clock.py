@@ -1,8 +1,9 @@
 """The wall clock of the queue nodes, by which delayed messages become due.
 
-A leader whose clock is a day ahead would deliver a day's delayed messages at once. Each node
-therefore uses the median of all queue nodes' clocks. Of two middle values it takes the earlier one,
-because an early delivery cannot be undone.
+A leader whose clock is a day ahead would deliver a day's delayed messages at once. One whose clock
+is a day behind would give new messages deadlines that the next leader finds expired. A node
+therefore uses the median of the queue nodes' clocks, and only if a majority agrees with it. Without
+such a majority, the node continues from the last agreed time, or has no wall-clock time at all.
 
 Every clock is kept as its *offset*: its Unix time minus this node's monotonic time.
 """
@@ -29,13 +30,13 @@ log = logging.getLogger("dss.raft")
 READ_CLOCK: Final = "node.clock"
 POLL_INTERVAL_S: Final = 1.0
 CALL_TIMEOUT_MS: Final = 10_000
-READING_TTL_MS: Final = 600_000
-"""How long a node's last reading counts, so that the median survives that node's restart."""
+READING_TTL_MS: Final = 60_000
 ROUNDING_MS: Final = 2
-SKEW_WARNING_MS: Final = 5_000
+SKEW_MS_MAX: Final = 5_000
+"""A clock agrees with the median if the two differ by at most this much."""
 
 
-def unix_ms() -> int:
+def _unix_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
@@ -46,38 +47,63 @@ class _Reading(NamedTuple):
     wall_ms: int
     after_ms: int
 
-    def nearest(self, offset_ms: int) -> int:
-        """Return the offset nearest to `offset_ms` that the clock may have.
+    def ahead_of(self, offset_ms: int) -> int:
+        """Return how far the clock is certainly ahead of `offset_ms`, or behind it if negative.
 
-        A slow response therefore never moves the median.
+        A slow response makes the reading less certain, and therefore never moves the median.
         """
-        lowest, highest = self.wall_ms - self.after_ms, self.wall_ms - self.before_ms
-        return max(lowest - ROUNDING_MS, min(offset_ms, highest + ROUNDING_MS))
+        lowest = self.wall_ms - self.after_ms - ROUNDING_MS
+        highest = self.wall_ms - self.before_ms + ROUNDING_MS
+        return max(lowest, min(offset_ms, highest)) - offset_ms
 
 
 class WallClock(Monitor):
-    """Keeps `Host.wall_offset` at the median of the queue nodes' clocks."""
+    """Polls the queue nodes' clocks, and provides the time on which a majority agrees.
 
-    def __init__(self, host: Host, read_ms: Callable[[], int] = unix_ms) -> None:
+    Args:
+        node_count: returns the number of queue nodes, including this one.
+    """
+
+    def __init__(
+        self, host: Host, node_count: Callable[[], int], read_ms: Callable[[], int] = _unix_ms
+    ) -> None:
         super().__init__(host)
+        self._node_count = node_count
         self._read_ms = read_ms
-        self._readings: dict[str, _Reading] = {}
-        self._skewed_polls = 0
+        self._readings = {host.node_id: self._read_own()}
+        self._agreed_ms: int | None = None
+        self._reported: list[str] = []
         self._update()
         host.links.on_call(READ_CLOCK, self._on_call)
-        # A link is ordered, so a peer's reading arrives before any vote that makes this node lead.
         host.links.on_link(lambda node_id, up, reason: self._request(node_id))
+
+    def offset_ms(self) -> int | None:
+        """Return the agreed Unix time minus the monotonic time, or None if there is none."""
+        own = self._readings[self._host.node_id]
+        if abs(own.ahead_of(self._read_ms() - self._host.now_ms())) > SKEW_MS_MAX:
+            # Either this node's wall clock was stepped, or its monotonic clock stood still during a
+            # suspend. In the second case, all offsets are out of date.
+            self._readings, self._agreed_ms = {self._host.node_id: self._read_own()}, None
+            self._update()
+            self._host.loop.call_soon(self._request_all)
+        return self._agreed_ms
 
     async def _run(self) -> None:
         while True:
-            for node_id in self._host.links.known:
-                self._request(node_id)
+            self._request_all()
             await asyncio.sleep(POLL_INTERVAL_S)
             self._update()
             self._report_skew()
 
+    def _read_own(self) -> _Reading:
+        return _Reading(self._host.now_ms(), self._read_ms(), self._host.now_ms())
+
     def _on_call(self, peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
         reply(200, b"%d" % self._read_ms())
+
+    def _request_all(self) -> None:
+        for node_id in self._host.links.known:
+            self._request(node_id)
 
     def _request(self, node_id: str) -> None:
         links = self._host.links
@@ -92,25 +118,36 @@ class WallClock(Monitor):
             self._update()
 
     def _update(self) -> None:
-        host = self._host
-        own = self._readings[host.node_id] = _Reading(host.now_ms(), self._read_ms(), host.now_ms())
+        start_ms = self._best_ms()
+        own = self._readings[self._host.node_id] = self._read_own()
         self._readings = {
             node_id: reading
             for node_id, reading in self._readings.items()
             if own.after_ms - reading.after_ms < READING_TTL_MS
         }
-        offsets = (reading.nearest(host.wall_offset) for reading in self._readings.values())
-        host.wall_offset = median_low(offsets)
+        median_ms = start_ms + median_low(one.ahead_of(start_ms) for one in self._readings.values())
+        if 2 * (len(self._readings) - len(self._skews(median_ms))) > self._node_count():
+            self._agreed_ms = median_ms
+
+    def _best_ms(self) -> int:
+        """Return the agreed offset, or else that of this node's own clock."""
+        agreed_ms, own = self.offset_ms(), self._readings[self._host.node_id]
+        return own.wall_ms - own.after_ms if agreed_ms is None else agreed_ms
+
+    def _skews(self, offset_ms: int) -> dict[str, int]:
+        """Return how far ahead each clock is that does not agree with `offset_ms`, by node id."""
+        skews = {node_id: one.ahead_of(offset_ms) for node_id, one in self._readings.items()}
+        return {node_id: ms for node_id, ms in sorted(skews.items()) if abs(ms) > SKEW_MS_MAX}
 
     def _report_skew(self) -> None:
-        offset_ms = self._host.wall_offset
-        skew_ms = self._readings[self._host.node_id].nearest(offset_ms) - offset_ms
-        self._skewed_polls = self._skewed_polls + 1 if abs(skew_ms) > SKEW_WARNING_MS else 0
-        # When all clocks jump together, as after a suspend, the peers' readings lag by one poll.
-        if self._skewed_polls == 2:
+        skews = self._skews(self._best_ms())
+        for node_id in skews.keys() - self._reported:
             log.warning(
-                "this node's clock is %d s %s the median of the queue nodes' clocks, which times "
-                "delayed messages. Synchronize the clocks, for example with NTP",
-                round(abs(skew_ms) / 1_000),
-                "ahead of" if skew_ms > 0 else "behind",
+                "the clock of %s is %d s %s %s. Synchronize the queue nodes' clocks, for example "
+                "with NTP: delays count downtime only while most of them agree",
+                node_id,
+                round(abs(skews[node_id]) / 1_000),
+                "ahead of" if skews[node_id] > 0 else "behind",
+                "this node's clock" if self._agreed_ms is None else "the agreed time",
             )
+        self._reported = list(skews)

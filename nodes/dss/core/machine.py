@@ -120,10 +120,11 @@ class Machine(Protocol):
         """
         ...
 
-    def clock_update(self, log_ms: int, wall_ms: int) -> Any | None:
+    def clock_update(self, log_ms: int, wall_ms: int | None) -> Any | None:
         """Return a command that records that the Unix time is `wall_ms` at log time `log_ms`.
 
-        Return None if the machine already knows that, or does not use the wall clock.
+        `wall_ms` is None if the leader does not know the time. Return None if the machine is up to
+        date, or does not use the wall clock.
         """
         ...
 

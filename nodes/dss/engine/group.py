@@ -48,8 +48,11 @@ class EngineHooks(Protocol):
     def now_ms(self) -> int:
         """Return the monotonic time in milliseconds."""
 
-    def wall_offset_ms(self) -> int:
-        """Return Unix time minus `now_ms`. Each change of the value costs a log entry per group."""
+    def wall_offset_ms(self) -> int | None:
+        """Return Unix time minus `now_ms`, or None if this node has no trustworthy wall clock.
+
+        Each change of the value costs a log entry per group.
+        """
 
     def send(self, peer: str, message: GroupMessage) -> None:
         """Buffer a message for `peer` until the next `flush`."""

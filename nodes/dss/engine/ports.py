@@ -118,6 +118,10 @@ class Consensus(Protocol):
         """Return the local state machine of `group`. Raise KeyError if there is no such group."""
         ...
 
+    def unix_ms(self) -> int:
+        """Return the Unix time on which most queue nodes agree, or else this node's own."""
+        ...
+
     def log_ms(self, group: int) -> int:
         """Return the Raft group's log time, the clock with which leaders timestamp log entries.
 

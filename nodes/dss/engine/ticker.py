@@ -115,7 +115,8 @@ class Ticker:
         """Return the command that corrects the group's wall clock at `now_ms`, if it needs one."""
         if group.level < TIMERS_LEVEL:
             return None
-        wall_ms = now_ms + self._engine.hooks.wall_offset_ms()
+        offset_ms = self._engine.hooks.wall_offset_ms()
+        wall_ms = None if offset_ms is None else now_ms + offset_ms
         return group.machine.clock_update(group.raft.log_ms(now_ms), wall_ms)
 
     def _propose(self, group: Group, commands: list[Any]) -> None:

@@ -20,14 +20,16 @@ def fast_polls(monkeypatch):
 
 
 @asynccontextmanager
-async def nodes_with(hours):
+async def nodes_with(hours, absent=0):
     """Start one node per item of `hours`, which is how far its clock is ahead and may change."""
     listed = specs(*(f"n{at}" for at in range(len(hours))))
     nodes = [Process(spec.id, listed, role="queue") for spec in listed]
     async with AsyncExitStack() as stack:
         for at, node in enumerate(nodes):
-            clock = WallClock(
-                node.host, lambda at=at: time.monotonic_ns() // 10**6 + hours[at] * HOUR_MS
+            clock = node.host.wall_clock = WallClock(
+                node.host,
+                lambda: len(hours) + absent,
+                lambda at=at: time.monotonic_ns() // 10**6 + hours[at] * HOUR_MS,
             )
             stack.push_async_callback(node.stop)
             stack.push_async_callback(clock.stop)
@@ -39,16 +41,26 @@ async def nodes_with(hours):
 
 
 def agreed(nodes):
-    return {round(node.host.wall_offset_ms() / HOUR_MS) for node in nodes}
+    offsets = (node.host.wall_offset_ms() for node in nodes)
+    return {offset and round(offset / HOUR_MS) for offset in offsets}
 
 
 @pytest.mark.parametrize(
-    ("hours", "median"), [([5], 5), ([0, 24], 0), ([24, 0, 0], 0), ([0, -24, 0], 0), ([1, 2, 9], 2)]
+    ("hours", "absent", "expected"),
+    [
+        ([5], 0, 5),
+        ([5], 2, None),
+        ([0, 0], 1, 0),
+        ([0, -24], 1, None),
+        ([24, 0, 0], 0, 0),
+        ([0, -24, 0], 0, 0),
+        ([1, 2, 9], 0, None),
+    ],
 )
-def test_clocks_differ__all_nodes_use_the_median(hours, median):
+def test_clocks_differ__all_nodes_use_the_time_of_a_majority(hours, absent, expected):
     async def scenario():
-        async with nodes_with(hours) as nodes:
-            assert agreed(nodes) == {median}
+        async with nodes_with(hours, absent) as nodes:
+            assert agreed(nodes) == {expected}
 
     run(scenario())
 
@@ -60,21 +72,32 @@ def test_clocks_jump__only_a_majority_moves_the_time(caplog):
             hours[0] = 1
             await asyncio.sleep(0.5)
             assert agreed(nodes) == {0}
-            assert caplog.text.count("clock is 3600 s ahead of the median") == 1
+            assert caplog.text.count("n0 is 3600 s ahead of the agreed time") == 3
             hours[1] = 1
             await until(lambda: agreed(nodes) == {1})
 
     run(scenario())
 
 
-def test_correct_node_stops__it_outvotes_a_slow_clock_until_its_reading_expires(monkeypatch):
+def test_correct_node_stops__the_others_keep_the_agreed_time(monkeypatch):
+    monkeypatch.setattr(wall_clock, "READING_TTL_MS", 200)
+
     async def scenario():
         async with nodes_with([0, 0, -1]) as (stopped, *others):
             await stopped.links.stop()
             await asyncio.sleep(0.5)
             assert agreed(others) == {0}
-            monkeypatch.setattr(wall_clock, "READING_TTL_MS", 400)
-            await until(lambda: agreed(others) == {-1})
+
+    run(scenario())
+
+
+def test_all_clocks_jump_as_after_a_suspend__no_node_uses_the_old_time():
+    async def scenario():
+        hours = [0, 0, 0]
+        async with nodes_with(hours) as nodes:
+            hours[:] = 8, 8, 8
+            assert agreed(nodes) == {None}
+            await until(lambda: agreed(nodes) == {8})
 
     run(scenario())
 

@@ -423,7 +423,7 @@ class LockMachine(LockRevocations):
         """See core.machine.Machine.checkpoint. Every wait and grant belongs to a session."""
         return ExpireWaits([]) if self._sessions or self.keys.until_ms > logged_ms else None
 
-    def clock_update(self, log_ms: int, wall_ms: int) -> None:
+    def clock_update(self, log_ms: int, wall_ms: int | None) -> None:
         return None
 
     # --- reads --------------------------------------------------------------------------

@@ -117,7 +117,7 @@ class MetaMachine:
     def checkpoint(self, logged_ms: int) -> None:
         return None
 
-    def clock_update(self, log_ms: int, wall_ms: int) -> None:
+    def clock_update(self, log_ms: int, wall_ms: int | None) -> None:
         return None
 
     def snapshot(self) -> bytes:

@@ -446,7 +446,8 @@ class SetClock(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     since_level: ClassVar[int] = TIMERS_LEVEL
 
-    wall_ms: int
+    wall_ms: int | None
+    """None if the leader no longer knows the time."""
 
 
 QUEUE_OPS: dict[str, type[msgspec.Struct]] = {

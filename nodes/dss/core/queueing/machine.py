@@ -68,6 +68,7 @@ _UNUSED: Final = Counters()
 _REPLACED: Final = (
     "level", "payloads", "_sequence", "_token", "_queues", "_in_use", "_totals", "_timers",
     "_expire_proposed_ms", "_became_ready", "_dedup_sweep_ms", "_wall_offset_ms",
+    "_has_wall_clock",
 )  # fmt: skip
 """The attributes that are replaced when a snapshot is restored."""
 
@@ -121,11 +122,11 @@ class QueueMachine(Sends, Receives, Settlements):
         return []
 
     def leader_changed(self, index: int, log_ms: int) -> None:
-        """Forget an `Expire` command that this node proposed in an earlier term.
+        """Forget the previous leader's `Expire` command, and stop trusting its wall clock.
 
         Leases need no extension, because the clock that times them stops while there is no leader.
         """
-        self._expire_proposed_ms = None
+        self._expire_proposed_ms, self._has_wall_clock = None, False
 
     def set_level(self, index: int, log_ms: int, level: int) -> None:
         """Raise the feature level. See core.machine.Machine.set_level."""
@@ -144,7 +145,7 @@ class QueueMachine(Sends, Receives, Settlements):
             return self._expire_proposed_ms + EXPIRY_RETRY_MS
         due_ms, visible_at_ms = self._timers.log.next_ms(), self._timers.wall.next_ms()
         if visible_at_ms is not None:
-            due_ms = min(due_ms or NEVER_MS, self._to_log_ms(visible_at_ms))
+            due_ms = min(due_ms or NEVER_MS, visible_at_ms - self._wall_offset_ms)
         if due_ms is not None:
             return min(due_ms, self._dedup_sweep_ms)
         return self._dedup_sweep_ms if self._totals.dedup_ids else None
@@ -159,12 +160,9 @@ class QueueMachine(Sends, Receives, Settlements):
     def checkpoint(self, logged_ms: int) -> Expire | None:
         return None if self.next_due_ms() is None else Expire()
 
-    def clock_update(self, log_ms: int, wall_ms: int) -> SetClock | None:
-        return None if wall_ms - log_ms == self._wall_offset_ms else SetClock(wall_ms)
-
-    def _to_log_ms(self, wall_ms: int) -> int:
-        assert self._wall_offset_ms is not None
-        return wall_ms - self._wall_offset_ms
+    def clock_update(self, log_ms: int, wall_ms: int | None) -> SetClock | None:
+        known_ms = log_ms + self._wall_offset_ms if self._has_wall_clock else None
+        return None if wall_ms == known_ms else SetClock(wall_ms)
 
     def snapshot(self) -> bytes:
         return b"".join(self.snapshot_pieces())
@@ -178,7 +176,7 @@ class QueueMachine(Sends, Receives, Settlements):
         queues = [self._queues[name] for name in sorted(self._queues)]
         state = (self._sequence, queues, self.level, self._token, self.payloads)
         if self.can_spill:
-            return snapshots.state_pieces(*state, self._wall_offset_ms)
+            return snapshots.state_pieces(*state, (self._wall_offset_ms, self._has_wall_clock))
         return legacy_snapshots.state_pieces(*state, self._log_ms)
 
     def restore(self, data: SnapshotData) -> None:
@@ -213,7 +211,7 @@ class QueueMachine(Sends, Receives, Settlements):
                 self._in_use[queue.name] = queue
         if isinstance(state, snapshots.PartitionState):
             spilled, payloads = state.spilled, snapshots.load_payloads(state)
-            self._wall_offset_ms = state.wall_offset_ms
+            self._wall_offset_ms, self._has_wall_clock = state.wall_clock
         else:
             spilled, payloads = 0, {each: payloads[each] for each in sorted(payloads)}
         self.payloads = PayloadBuffer(spilled, state.sequence, payloads)
@@ -296,7 +294,7 @@ class QueueMachine(Sends, Receives, Settlements):
     def hidden_until_ms(self, record: Record) -> int | None:
         """Return the log time at which a message stops being leased or delayed, if it is either."""
         if record.state == DELAYED and record.visible_at_ms:
-            return min(record.due_ms or NEVER_MS, self._to_log_ms(record.visible_at_ms))
+            return min(record.due_ms or NEVER_MS, record.visible_at_ms - self._wall_offset_ms)
         return record.due_ms if record.state in (LEASED, DELAYED) else None
 
     @property

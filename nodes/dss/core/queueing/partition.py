@@ -68,8 +68,12 @@ class Partition:
         messages). No client will get them, so they must be released.
         """
         self._log_ms = 0
-        self._wall_offset_ms: int | None = None
-        """Unix time minus log time. Until `SetClock` has set it, delays use log time."""
+        self._wall_offset_ms = 0
+        """Unix time minus log time, as a leader last recorded it."""
+        self._has_wall_clock = False
+        """True if the current leader vouches for that offset. Otherwise new delays use log time,
+        because they would end early once the offset is corrected.
+        """
         self._expired_early = 0
         """How many messages the current log entry's receives have expired ahead of their timers."""
         self.effort = 0
@@ -97,7 +101,7 @@ class Partition:
 
     def _delay(self, record: Record, delay_ms: int) -> None:
         """Hide `record` for `delay_ms`. Its TTL may expire meanwhile."""
-        if self._wall_offset_ms is None:
+        if not self._has_wall_clock:
             self._hide_until(record, self._log_ms + delay_ms)
         else:
             record.visible_at_ms = self._log_ms + self._wall_offset_ms + delay_ms

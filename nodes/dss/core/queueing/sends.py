@@ -123,7 +123,7 @@ class Sends(Partition):
         for number, values in options.items():
             if any(values):
                 start = 0 if number == blocks.PRIORITY else now_ms
-                if number == blocks.NOT_BEFORE and self._wall_offset_ms is not None:
+                if number == blocks.NOT_BEFORE and self._has_wall_clock:
                     number, start = blocks.VISIBLE_AT, now_ms + self._wall_offset_ms
                 columns[number] = [start + each if each else 0 for each in values]
         columns[blocks.SEQUENCE] = sequences

@@ -135,7 +135,9 @@ class Settlements(DeadLetters):
         return DONE  # `apply` has already fired the timers.
 
     def _set_clock(self, command: SetClock) -> Result:
-        self._wall_offset_ms = command.wall_ms - self._log_ms
+        self._has_wall_clock = command.wall_ms is not None
+        if command.wall_ms is not None:
+            self._wall_offset_ms = command.wall_ms - self._log_ms
         return DONE
 
     # --- timers --------------------------------------------------------------------------
@@ -152,7 +154,7 @@ class Settlements(DeadLetters):
             limit = DUE_ITEMS_MAX - fired if self.level >= BACKLOG_LEVEL else None
             due_ms, messages = self._timers.log.first_due(self._log_ms, limit)
             on_wall_clock = not messages
-            if on_wall_clock and self._wall_offset_ms is not None:
+            if on_wall_clock:
                 wall_ms = self._log_ms + self._wall_offset_ms
                 due_ms, messages = self._timers.wall.first_due(wall_ms, limit)
             if not messages:

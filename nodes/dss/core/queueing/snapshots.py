@@ -12,6 +12,7 @@ from typing import Final
 
 import msgspec
 
+from dss.base.levels import TIMERS_LEVEL
 from dss.core.machine import SnapshotData, array_header
 from dss.core.payloads import PayloadBuffer, Payloads
 from dss.core.queueing import legacy_snapshots
@@ -59,8 +60,8 @@ class PartitionState(msgspec.Struct, frozen=True, array_like=True):
     queues: list[QueueState]
     payloads: list[msgspec.Raw]
     """The payloads of the newer messages, as encoded (sequence number, payload) pairs."""
-    wall_offset_ms: int | None = None
-    """Unix time minus log time. It is omitted below feature level 5."""
+    wall_clock: tuple[int, bool] = (0, False)
+    """Unix time minus log time, and whether new delays use it. Omitted below feature level 5."""
 
 
 _decode = msgspec.msgpack.Decoder(PartitionState).decode
@@ -74,12 +75,12 @@ def state_pieces(
     level: int,
     token: int,
     payloads: PayloadBuffer,
-    wall_offset_ms: int | None,
+    wall_clock: tuple[int, bool],
 ) -> Iterator[bytes]:
     """Return an encoded `PartitionState` in chunks of bounded size, which a thread may produce."""
     # Read the buffer's state now: a spill may end while the thread runs.
     spilled, buffered = payloads.spilled, array_pieces(len(payloads), payloads.items())
-    tail = [] if wall_offset_ms is None else [msgspec.msgpack.encode(wall_offset_ms)]
+    tail = [msgspec.msgpack.encode(wall_clock)] if level >= TIMERS_LEVEL else []
 
     def pieces() -> Iterator[bytes]:
         yield begin_array((FORMAT, sequence, level, token, spilled), 2 + len(tail))

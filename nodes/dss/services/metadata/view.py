@@ -108,6 +108,10 @@ class MetadataView:
             and (node.id in self._assigned or self._transport.peer(node.id) is not None)
         ]
 
+    def queue_node_count(self) -> int:
+        """Count the queue nodes, including this one. Until the table is known, use QUEUE_NODES."""
+        return 1 + len(self.queue_nodes) if self.table else len(self._config.queue_nodes)
+
     @property
     def _lock_nodes(self) -> list[str]:
         return [node.id for node in self._nodes.raft_peers]

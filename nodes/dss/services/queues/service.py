@@ -65,6 +65,7 @@ class QueueService(Settlements, Management):
         self._leaders = LeaderBalancer(consensus, transport, view, partitions, config.node_id)
         self._reconciler = Reconciler(view, partitions)
         self._view = view
+        self.unix_ms = consensus.unix_ms
         budget = ReceiveBudget(resources, lambda: self.capacity.largest_copy)
         self.payloads = PayloadLoader(consensus)
         self._receiver = Receiver(

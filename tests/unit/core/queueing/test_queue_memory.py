@@ -85,7 +85,7 @@ KINDS = {
 }
 
 
-@pytest.mark.parametrize("level", [3, 5])
+@pytest.mark.parametrize("level", [3, 4, 5])
 @pytest.mark.parametrize("ordered", [False, True])
 @pytest.mark.parametrize("kind", KINDS)
 def test_estimate__covers_the_allocations_and_is_less_than_twice_as_much(

@@ -39,6 +39,24 @@ def test_delay__ends_after_uptime_plus_downtime(start):
     assert bench.bodies() == [b"1"]
 
 
+@pytest.mark.parametrize("cause", ["new leader", "withdrawn"])
+def test_leader_without_a_wall_clock__earlier_downtime_does_not_shorten_a_new_delay(cause):
+    bench = Clocked()
+    bench.send(b"older", delay_ms=1_000)
+    if cause == "new leader":
+        bench.machine.leader_changed(2, bench.now_ms)
+    else:
+        bench.do(bench.machine.clock_update(bench.now_ms, None))
+    assert bench.machine.clock_update(bench.now_ms, None) is None
+    bench.send(b"newer", delay_ms=2_000)
+    bench.now_ms += 1_000
+    assert bench.bodies() == [b"older"]
+    bench.outage(HOUR_MS)
+    assert bench.bodies() == []
+    bench.now_ms += 1_000
+    assert bench.bodies() == [b"newer"]
+
+
 def test_outage__ends_no_lease_ttl_or_dedup_window():
     bench = Clocked()
     bench.send_with_options(b"leased", dedup_id="a")
