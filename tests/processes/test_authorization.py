@@ -75,6 +75,7 @@ ROUTES = {
     "POST /v1/raft/events": (ADMIN, {"member": "x", "boot_id": "x", "by": "x", "reason": ""}),
     "GET /v1/raft/groups/{group_id}/state": (ADMIN, None),
     "GET /v1/raft/groups/{group_id}/payloads": (ADMIN, None),
+    "DELETE /v1/raft/groups/{group_id}/hold": (ADMIN, None),
     "GET /v1/raft/members": (ADMIN, None),
     "POST /v1/raft/members": (ADMIN, {"node_id": "lock-1"}),
     "DELETE /v1/raft/members/{node_id}": (ADMIN, None),

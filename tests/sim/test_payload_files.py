@@ -8,6 +8,7 @@ from itertools import islice
 
 import pytest
 
+from dss.base.limits import BACKUP_IDLE_MS_MAX
 from dss.core.queueing.commands import Configure, Message, Purge, QueueSettings, Send
 from dss.engine.group import NULL_SINK
 from dss.engine.payload_files import FILE_OVERHEAD_BYTES
@@ -71,6 +72,11 @@ class OneNode:
         assert self.file_bytes() > 50_000
         self.propose(Purge("purged"))
 
+    def export(self, backup):
+        engine = self.node.engine
+        engine.snapshotter.export(engine.groups[1], lambda exported: exported.release(), backup)
+        self.wait(100)
+
     def file_bytes(self):
         disk = self.node.snapshot_files
         return sum(len(disk.contents(name)) for name in disk.names() if name.endswith(".pay"))
@@ -119,3 +125,36 @@ def test_backup_starts_while_a_compaction_waits__the_deleted_payloads_are_not_co
     payloads._rebuilding.release()
     one.wait(10_000)
     assert max(file.size for file in state.files) < 2 * payloads.file_bytes
+
+
+@pytest.mark.parametrize("backup", ["id", ""], ids=["this release", "older release"])
+def test_frequent_backups__hold_neither_deleted_nor_newer_payloads(backup):
+    one = OneNode()
+    one.node.engine.payloads.file_bytes = 5_000
+    for _ in range(3):
+        one.spill_and_purge()
+        one.export(backup)
+        one.spill_and_purge()
+        one.wait(5_000)
+        assert one.file_bytes() < 7_000  # The file of the one remaining message.
+
+
+@pytest.mark.parametrize("is_abandoned", [False, True])
+def test_backlog_purged_during_a_backup__its_files_stay_only_until_copied(is_abandoned):
+    one = OneNode()
+    payloads = one.node.engine.payloads
+    holds, payloads.file_bytes = payloads.groups[1].holds, 5_000
+    one.propose(Send("purged", 1, (Message(bytes(1_000)),) * 50))
+    one.export("id")
+    one.propose(Purge("purged"))
+    one.wait(5_000)
+    assert one.file_bytes() > 50_000
+    holds.renew("id", 31, 51, one.node.now_ms())
+    one.wait(5_000)
+    assert 20_000 < one.file_bytes() < 30_000
+    if is_abandoned:
+        one.wait(BACKUP_IDLE_MS_MAX)
+    else:
+        holds.release("id")
+    one.wait(5_000)
+    assert one.file_bytes() <= FILE_OVERHEAD_BYTES

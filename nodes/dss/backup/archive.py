@@ -58,6 +58,9 @@ class Source(Protocol):
         """Return the first part of a range: the part's last sequence number, and its payloads."""
         ...
 
+    def release(self, group: int) -> None:
+        """Notify the cluster that the payloads of the last state are no longer needed."""
+
 
 def no_progress(size: int) -> None:
     """Report no progress."""
@@ -182,11 +185,15 @@ def _copy_group(source: Source, group: int, folder: Location, progress: Progress
     """Copy a Raft group's state, and the payloads that this state needs, into `folder`."""
     for _ in range(EXPORT_ATTEMPTS):
         part, data = source.state(group)
-        folder.write(part.file, data)
-        progress(part.size)
         live = _live_payloads(group, data)
-        del data
-        payloads = _copy_payloads(source, group, live, folder, progress)
+        try:
+            folder.write(part.file, data)
+            progress(part.size)
+            del data
+            payloads = _copy_payloads(source, group, live, folder, progress)
+        finally:
+            if live.through:
+                source.release(group)
         if payloads is not None:
             return msgspec.structs.replace(part, payloads=payloads)
     raise Unavailable(

@@ -204,6 +204,10 @@ BACKUP_IDLE_MS_MAX: Final = 60_000
 """A backup is aborted if a node, the backup client or the S3 server transfers no data for this
 long.
 """
+BACKUP_HOLDS_MAX: Final = 16
+"""The number of backups for which a node keeps the payload files of one partition. This bounds the
+memory for abandoned backups. Beyond it, the backup that has been idle longest loses its hold.
+"""
 BACKUPS_KEPT_MAX: Final = 10_000
 """The number of retained backups is limited because the manifest of each one is read whenever old
 backups are deleted.

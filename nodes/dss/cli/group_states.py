@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import secrets
 import time
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final
@@ -35,6 +36,9 @@ class StateFetcher:
         # endpoint may be a single load balancer.
         self._urls = list(dict.fromkeys([*listed, *client.endpoints]))
         self._groups_by_leader: dict[str, list[int] | None] = {}
+        self._id = secrets.token_hex(8)
+        self._holders: set[str] = set()
+        """The nodes that may hold payload files of the current group for this backup."""
         self._exporter = ""
         """The node that exported the last state. It keeps that state's payloads for the backup."""
         self._refresh_leaders()
@@ -51,9 +55,9 @@ class StateFetcher:
         while True:
             reason = "no reachable node is its leader"
             for url in [url for url, led in self._groups_by_leader.items() if group in (led or ())]:
-                found = self._request(url, f"/v1/raft/groups/{group}/state")
+                found = self._request(url, f"/v1/raft/groups/{group}/state?backup={self._id}")
                 if isinstance(found, Response):
-                    self._exporter = url
+                    self._exporter, self._holders = url, {url}
                     return self._verify(group, found), found.body
                 reason = found
             if time.monotonic() >= deadline_s:
@@ -77,11 +81,12 @@ class StateFetcher:
         Raises:
             CliError: no replica supplied the payloads in time.
         """
-        path = f"/v1/raft/groups/{group}/payloads?after={after}&through={through}"
+        path = f"/v1/raft/groups/{group}/payloads?backup={self._id}&after={after}&through={through}"
         deadline_s = time.monotonic() + self._wait_s
         while True:
             leaders = [url for url, led in self._groups_by_leader.items() if group in (led or ())]
             for url in dict.fromkeys([self._exporter, *leaders]):
+                self._holders.add(url)
                 found = self._request(url, path)
                 if isinstance(found, Response):
                     self._exporter = url
@@ -91,6 +96,12 @@ class StateFetcher:
                 raise CliError(message, EXIT_TRY_AGAIN, "unavailable")
             time.sleep(_RETRY_DELAY_S)
             self._refresh_leaders()
+
+    def release(self, group: int) -> None:
+        """Let the nodes free a partition's payload files. If that fails, their holds expire."""
+        path = f"/v1/raft/groups/{group}/hold?backup={self._id}"
+        for url in self._holders:
+            self._client.delete_at(url, path, _STATUS_TIMEOUT_S)
 
     def _refresh_leaders(self) -> None:
         with ThreadPoolExecutor(len(self._urls)) as pool:

@@ -219,6 +219,11 @@ class HttpClient:
         except _NoResponse:
             return None
 
+    def delete_at(self, endpoint: str, path: str, timeout_s: float) -> None:
+        """DELETE `path` at one endpoint, as a cleanup whose failure does not matter."""
+        with contextlib.suppress(_NoResponse, CliError):
+            self._send(endpoint, "DELETE", path, None, {}, timeout_s)
+
     def get_from_all(self, role: str, path: str) -> list[Any]:
         """GET `path` from every reachable node of `role`, and return the JSON bodies.
 

@@ -19,10 +19,10 @@ PIECE_BYTES: Final = PAYLOAD_FILE_BYTES // 2
 
 
 @asynccontextmanager
-async def export(host: Host, gid: int) -> AsyncIterator[Export]:
+async def export(host: Host, gid: int, backup: str) -> AsyncIterator[Export]:
     """Copy the state of a Raft group that this node leads, as a linearizable read.
 
-    The copy is valid within the `async with` block.
+    The copy is valid within the `async with` block. Its payload files are held for `backup`.
 
     Raises:
         NoQuorum: this node is not the leader.
@@ -33,7 +33,7 @@ async def export(host: Host, gid: int) -> AsyncIterator[Export]:
     future: asyncio.Future[Export | None] = host.loop.create_future()
     if not host.is_leader(gid):  # The node may even have left the group during the read.
         raise host.no_quorum(gid)
-    host.engine.snapshotter.export(group, future.set_result)
+    host.engine.snapshotter.export(group, future.set_result, backup)
     try:
         exported = await host.unless_stopped(future)
         if exported is None:
@@ -47,8 +47,10 @@ async def export(host: Host, gid: int) -> AsyncIterator[Export]:
         future.add_done_callback(partial(_release, host))
 
 
-async def export_payloads(host: Host, gid: int, after: int, through: int) -> tuple[int, Payloads]:
-    """Read the first part of a range of a partition's payloads, and keep the rest for a while.
+async def export_payloads(
+    host: Host, gid: int, backup: str, after: int, through: int
+) -> tuple[int, Payloads]:
+    """Read the first part of a range of a partition's payloads, and hold the range for `backup`.
 
     Return the part's last sequence number, and its payloads.
 
@@ -56,7 +58,7 @@ async def export_payloads(host: Host, gid: int, after: int, through: int) -> tup
         Unavailable: no replica supplied the start of the range, or the node is stopping.
     """
     manager, payloads, memory, cursor = host.engine.payloads, Payloads(), 0, after
-    manager.hold(host.engine.groups[gid])
+    manager.groups[gid].holds.renew(backup, after, through, host.now_ms())
     while cursor < through and memory < PIECE_BYTES:
         end, chunk = await _read_range(host, gid, cursor, through)
         if not end:

@@ -14,6 +14,7 @@ from dss.base.limits import KIB
 from dss.core.payloads import BUFFER_ENTRY_BYTES, LivePayloads, PayloadMachine
 from dss.engine.group import Group
 from dss.engine.mutex import Mutex
+from dss.engine.payload_holds import Holds
 from dss.storage.payloads import PayloadFile
 
 Range = tuple[int, int]
@@ -45,7 +46,8 @@ class GroupFiles:
         reading: a mutex for reads, so that a read can use the pages that the previous one cached.
         repairs: the ranges that must be fetched again, because their file is damaged or lost.
         compactions: the ranges whose files should be rewritten without the deleted payloads.
-        held_until_ms: until this time, a backup needs the files, and none is deleted or compacted.
+        holds: the payloads that running backups need.
+        postponed: the ranges that the last survey would have freed if no backup had held them.
         kept_until_ms: until this time, files are kept even though no state refers to them, so that
             an interrupted catch-up can resume.
     """
@@ -63,7 +65,9 @@ class GroupFiles:
         self.reading = Mutex()
         self.repairs: deque[Range] = deque()
         self.compactions: deque[Range] = deque()
-        self.held_until_ms = self.kept_until_ms = self.retry_at_ms = 0
+        self.holds = Holds()
+        self.postponed: list[Range] = []
+        self.kept_until_ms = self.retry_at_ms = 0
         self.spilling = False
         self.working = False
         """True while a repair or compaction is running."""

@@ -31,6 +31,7 @@ from dss.engine.group import Group
 from dss.engine.mutex import Mutex
 from dss.engine.payload_builder import FileBuilder
 from dss.engine.payload_files import GroupFiles, Range, Survey, survey
+from dss.engine.payload_holds import needed_ranges
 from dss.engine.payload_reader import PayloadReader
 from dss.storage.payloads import PayloadFile, PayloadStore
 
@@ -124,11 +125,19 @@ class PayloadManager:
             until_ms = self._engine.hooks.now_ms() + limits.SNAPSHOT_KEEP_MS
             self.groups[group.gid].kept_until_ms = until_ms
 
-    def hold(self, group: Group) -> None:
-        """Keep all of the group's spilled payloads for a while, because a backup needs them."""
-        if group.gid in self.groups:
-            until_ms = self._engine.hooks.now_ms() + limits.BACKUP_IDLE_MS_MAX
-            self.groups[group.gid].held_until_ms = until_ms
+    def hold(self, group: Group, backup: str) -> None:
+        """Keep the files that the group's state needs, right after it was encoded for a backup."""
+        state, hooks = self.groups.get(group.gid), self._engine.hooks
+        if state is None or not state.files:
+            return
+        live, ends = state.machine.live_payloads(), [file.through for file in state.files]
+        hold = state.holds.begin(backup, live.through, hooks.now_ms())
+        needed: list[Range] = []
+
+        def narrow() -> None:
+            hold.ranges = needed
+
+        hooks.offload(lambda: needed.extend(needed_ranges(live, ends)), narrow)
 
     # --- spilling ------------------------------------------------------------------------
 
@@ -222,6 +231,9 @@ class PayloadManager:
         group, durable_index = state.group, self._engine.wal.durable_snapshot(state.group.gid)
         if state.saved is not None and state.saved[0] <= durable_index:
             state.live, state.saved = state.saved[1], None
+        state.holds.expire(now_ms)
+        if not all(state.holds.overlap(*span) for span in state.postponed):
+            state.surveyed, state.postponed = None, []
         if self._needs_snapshot(state, now_ms) and self._engine.snapshotter.can_take(group):
             self._engine.snapshotter.take(group)
         if state.writing.busy:
@@ -230,7 +242,7 @@ class PayloadManager:
             self.keep(group)
         elif not (durable_index or group.applied_index) and now_ms >= state.kept_until_ms:
             self._discard(state, state.files)  # This node has left the group, or never joined it.
-        if state.surveyed is not state.live and now_ms >= state.held_until_ms:
+        if state.surveyed is not state.live:
             state.writing.acquire(partial(self._survey, state))
         else:
             self._next_job(state)
@@ -244,8 +256,8 @@ class PayloadManager:
             return False
         if state.has_surplus_files:
             return True
-        if not state.machine.payload_bytes:
-            return state.surveyed is state.live and now_ms >= state.held_until_ms
+        if not state.machine.payload_bytes and not state.holds:
+            return state.surveyed is state.live
         return freed >= max(self.spill_bytes_min, state.stored_bytes // SHRINK_DIVISOR)
 
     def _survey(self, state: GroupFiles) -> None:
@@ -268,8 +280,11 @@ class PayloadManager:
 
     def _apply_survey(self, state: GroupFiles, found: Survey) -> None:
         state.surveyed = state.live
-        self._discard(state, found.unneeded)
-        state.compactions = deque(found.compactions)
+        spans = {file: (file.after, file.through) for file in found.unneeded}
+        is_held = state.holds.overlap
+        state.postponed = [span for span in (*spans.values(), *found.compactions) if is_held(*span)]
+        self._discard(state, [file for file, span in spans.items() if not is_held(*span)])
+        state.compactions = deque(span for span in found.compactions if not is_held(*span))
         for after, through in found.missing:
             if not any(start < through and after < end for start, end in state.repairs):
                 problem = f"the payload file for messages {after + 1} to {through} is missing"
@@ -306,7 +321,7 @@ class PayloadManager:
         if state.working or now_ms < state.retry_at_ms:
             return
         is_repair = bool(state.repairs)
-        if not is_repair and (not state.compactions or now_ms < state.held_until_ms):
+        if not is_repair and not state.compactions:
             return
         after, through = state.repairs[0] if is_repair else state.compactions.popleft()
 
@@ -323,7 +338,8 @@ class PayloadManager:
             if not complete:
                 state.retry_at_ms = self._engine.hooks.now_ms() + RETRY_MS
             self._empty_trash()
-            self._next_job(state)
+            # A held compaction ends at once, so a direct call could nest once for each file.
+            self._engine.hooks.soon(partial(self._next_job, state))
 
         state.working = True
         self._rebuild(state, deque([(after, through)]), not is_repair, done)
@@ -374,7 +390,8 @@ class PayloadManager:
             after, through = gaps[0]
         else:
             return None
-        is_held = self._engine.hooks.now_ms() < state.held_until_ms
+        if is_held := state.holds.overlap(after, through):
+            state.postponed.append((after, through))
         live = state.live if replaced and through <= state.live.through and not is_held else None
         if compact and live is None:
             return None  # A backup has started. Keeping the deleted payloads would exhaust memory.

@@ -229,18 +229,26 @@ class Snapshotter:
         applier.flush()
         self._engine.hooks.wake()
 
-    def export(self, group: Group, deliver: Callable[[Export | None], None]) -> None:
+    def export(
+        self, group: Group, deliver: Callable[[Export | None], None], backup: str = ""
+    ) -> None:
         """Serialize the group's current state for a backup, and pass it to `deliver`.
 
         Nothing is saved to disk. `deliver` receives None if the group is already taking a snapshot,
-        or if its state is replaced meanwhile, for example by a snapshot from the leader.
+        or if its state is replaced meanwhile, for example by a snapshot from the leader. The
+        payload files of the state are held under the id `backup` (payload_holds.py).
         """
-        self._engine.payloads.hold(group)
+
+        def hold(exported: Export | None) -> None:
+            if exported is not None:
+                self._engine.payloads.hold(group, backup)
+            deliver(exported)
+
         machine = self._large(group.machine)
         if machine is None:
-            deliver(Export(group.applied_index, group.applied_log_ms, [group.machine.snapshot()]))
+            hold(Export(group.applied_index, group.applied_log_ms, [group.machine.snapshot()]))
         else:
-            self._slot.acquire(partial(self._export_large, group, machine, deliver))
+            self._slot.acquire(partial(self._export_large, group, machine, hold))
 
     def _export_large(
         self, group: Group, machine: PiecewiseMachine, deliver: Callable[[Export | None], None]
@@ -249,7 +257,6 @@ class Snapshotter:
             self._slot.release()
             deliver(None)
             return
-        self._engine.payloads.hold(group)
         group.snapshot_busy = group.encoding_snapshot = True
         encoded: list[bytes] = []
         exported = Export(

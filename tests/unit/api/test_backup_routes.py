@@ -66,8 +66,9 @@ def run_with_route(scenario):
             url = f"http://127.0.0.1:{runner.addresses[0][1]}"
             http = await stack.enter_async_context(ClientSession(url))
 
-            async def get(query, group=PARTITION):
-                async with http.get(f"/v1/raft/groups/{group}/payloads?{query}") as response:
+            async def get(query, group=PARTITION, method="GET", route="payloads"):
+                path = f"/v1/raft/groups/{group}/{route}?{query}"
+                async with http.request(method, path) as response:
                     if response.status != 200:
                         return response.status, await response.json(content_type=None)
                     assert response.headers["DSS-Cluster-Id"] == "test"
@@ -131,5 +132,18 @@ def test_bad_range_or_group__is_refused_and_the_field_is_named():
         for group in (GROUP, PARTITION + 1, "x", f"0{PARTITION}"):
             assert (await get("after=0&through=9", group))[0] == 404, group
         assert all(route.admin for route in routes(leader, "test"))
+
+    run_with_route(scenario)
+
+
+def test_release__ends_only_the_hold_of_that_backup():
+    async def scenario(hosts, leader, get):
+        holds = leader.engine.payloads.groups[PARTITION].holds
+        await get("backup=a&after=0&through=20")
+        await get("backup=b&after=10&through=20")
+        assert holds.overlap(0, 10)
+        for backup, status in (("a", 204), ("a", 204), ("b%20", 422)):
+            assert (await get(f"backup={backup}", method="DELETE", route="hold"))[0] == status
+        assert (holds.overlap(0, 10), holds.overlap(10, 11)) == (False, True)
 
     run_with_route(scenario)

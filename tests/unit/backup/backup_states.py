@@ -54,6 +54,10 @@ class SpilledStates(States):
         self.partition.payloads.evict(6)
         self.partition.apply(4, LOG_MS, [Send("q", 3, (Message(b"buffered"),))])
         self.requests: list[int] = []
+        self.released: list[int] = []
+
+    def release(self, group: int) -> None:
+        self.released.append(group)
 
     def payloads(self, group: int, after: int, through: int) -> tuple[int, Payloads]:
         """Return the payloads of the next two sequence numbers."""

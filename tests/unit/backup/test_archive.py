@@ -89,6 +89,7 @@ def test_payloads_of_deleted_messages__are_not_copied(tmp_path):
     made = create_backup(Folder(tmp_path), "a", states)
     assert list(_payloads_in(Folder(tmp_path / made.name))) == [1, 5]
     assert len(made.parts[0].payloads) == 2
+    assert states.released == [16]
 
 
 def test_payloads_are_deleted_midway__the_partition_is_exported_again(location):
@@ -121,8 +122,10 @@ def test_cluster_fails_midway__the_backup_leaves_nothing(location):
                 raise Unavailable("no node responds")
             return super().payloads(group, after, through)
 
+    states = Failing()
     with pytest.raises(Unavailable, match="no node responds"):
-        create_backup(location, "a", Failing())
+        create_backup(location, "a", states)
+    assert states.released == [16]
     assert not any(location.child(name).file_sizes() for name in location.list_folders())
 
 

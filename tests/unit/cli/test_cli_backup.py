@@ -33,7 +33,7 @@ def nodes():
             {
                 "GET /v1/cluster": (200, {"cluster_id": "c", "nodes": []}),
                 STATUS: status(role),
-                f"GET /v1/raft/groups/{GROUP}/state": (200, b"state"),
+                f"GET /v1/raft/groups/{GROUP}/state.*": (200, b"state"),
                 PAYLOADS: part(0, 4),
             }
         )
@@ -63,7 +63,20 @@ def test_node_fails_midway__the_download_continues_from_the_new_leader(nodes):
     old.replies |= {STATUS: STOPPING, PAYLOADS: STOPPING}
     new.replies |= {STATUS: status("leader"), PAYLOADS: part(4, 9)}
     assert fetcher.payloads(GROUP, 4, 9) == (9, {9: b"x"})
-    assert new.requests[-1][0].endswith("/payloads?after=4&through=9")
+    assert new.requests[-1][0].endswith("&after=4&through=9")
+
+
+def test_release__reaches_every_node_that_was_read_even_if_one_refuses(nodes):
+    old, new = nodes
+    fetcher = fetcher_after_state(nodes)
+    query = old.requests[-1][0].partition("?")[2]
+    old.replies |= {STATUS: STOPPING, PAYLOADS: STOPPING, "DELETE .*": (404, {})}
+    new.replies |= {STATUS: status("leader"), "DELETE .*": (204, b"")}
+    fetcher.payloads(GROUP, 0, 9)
+    assert query in new.requests[-1][0]
+    fetcher.release(GROUP)
+    for node in nodes:
+        assert node.requests[-1][0] == f"DELETE /v1/raft/groups/{GROUP}/hold?{query}"
 
 
 def test_no_node_supplies_the_payloads__the_error_is_retryable_and_gives_the_reason(nodes):

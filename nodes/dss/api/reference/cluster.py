@@ -227,9 +227,13 @@ OPERATIONS: Final = {
     ),
     "GET /v1/raft/groups/{group_id}/payloads": OperationDoc(
         "`dss backup` uses this route after it has exported a partition's state. The response may "
-        "cover only the first part of the range. The node keeps the partition's stored payloads "
-        "for a minute after each request, even if their messages are deleted.",
+        "cover only the first part of the range. The node holds the payloads that the backup has "
+        "yet to copy, even if their messages are deleted, for a minute after each request.",
         {200: Reply("A payload file as `application/octet-stream`, with its own checksums.")},
+    ),
+    "DELETE /v1/raft/groups/{group_id}/hold": OperationDoc(
+        "`dss backup` uses this route when it has copied a partition, or has failed to.",
+        {204: Reply("The node holds no files of this partition for the backup.")},
     ),
     "GET /v1/raft/members": OperationDoc(
         "Check that all members are up and have caught up before you change the membership.",
