@@ -263,6 +263,10 @@ class SimFiles:
         self._must_exist(name)
         self._change("remove", name, "", None)
 
+    def space(self) -> tuple[int, int]:
+        total = 2**62 if self.capacity_bytes is None else self.capacity_bytes
+        return total, total - self.used_bytes()
+
     def sync_dir(self) -> None:
         dies = self.step("sync_dir")
         if not dies or self.rng.random() < 0.5:

@@ -25,7 +25,7 @@ from dss.core.queueing.machine import QueueMachine
 from dss.core.queueing.snapshots import LiveBlocks
 from dss.engine.engine import Engine
 from dss.engine.group import NULL_SINK, Group
-from dss.engine.payload_files import GroupFiles, Range
+from dss.engine.payload_files import GroupFiles, Range, Shortfall
 from dss.storage.payloads import PayloadFile, PayloadStore, decode_file
 from simulation.disk import SimFiles
 from simulation.queueing.model import PartitionModel
@@ -89,20 +89,31 @@ class PayloadFiles:
             return
         manager: Any = engine.payloads
         self._plan.configure(manager)
-        fetch, rebuild, read = manager.fetch, manager._rebuild, manager.reader._read_from_peers
-        remove, empty_trash = manager.store.remove, manager._empty_trash
+        catch_up, build, read = manager.catch_up, manager.build, manager.reader._read_from_peers
+        remove, empty_trash = manager.store.remove, manager.empty_trash
+        spare_bytes = manager.store.spare_bytes
 
-        def counting(event: str, done: Callable[[bool], None], complete: bool) -> None:
-            self.counts[event] += complete
-            done(complete)
+        def catching_up(group: Group, shortfall: Shortfall, done: Callable[[str], None]) -> None:
+            def finished(problem: str) -> None:
+                self.counts["catch_up_stalls" if problem else "catch_up_fetches"] += 1
+                done(problem)
 
-        def fetching(group: Group, ranges: Sequence[Range], done: Callable[[bool], None]) -> None:
             self._interrupt_catch_up(node, group)
-            fetch(group, ranges, partial(counting, "catch_up_fetches", done))
+            catch_up(group, shortfall, finished)
 
-        def rebuilding(state: GroupFiles, ranges: Any, compact: bool, done: Any) -> None:
-            done = partial(counting, "compactions", done) if compact else done
-            rebuild(state, ranges, compact, done)
+        def building(
+            state: GroupFiles, span: Range, compact: bool, done: Any, live: Any = None
+        ) -> None:
+            def finished(file: PayloadFile | None, problem: str) -> None:
+                if compact and file is not None:
+                    self.counts["catch_up_frees" if live else "compactions"] += 1
+                done(file, problem)
+
+            build(state, span, compact, finished, live)
+
+        def measuring() -> int:
+            is_full = self._sim.chaos.active and self._rng.random() < self._plan.full_disk_chance
+            return -1 if is_full and self._sim.plan.kinds else int(spare_bytes())
 
         def reading(state: GroupFiles, wanted: list[int], found: Payloads, done: Any) -> None:
             def finished(payloads: Payloads) -> None:
@@ -121,11 +132,12 @@ class PayloadFiles:
             for gid in sorted({file.group for file in files} & manager.groups.keys()):
                 self._check_durable_snapshot(node, engine, gid)
 
-        def emptying() -> None:
+        def emptying(*done: Callable[[], None]) -> None:
             self.counts["reclaims_during_reads"] += any(file.readers for file in manager._trash)
-            empty_trash()
+            empty_trash(*done)
 
-        manager.fetch, manager._rebuild, manager._empty_trash = fetching, rebuilding, emptying
+        manager.catch_up, manager.build, manager.empty_trash = catching_up, building, emptying
+        manager.store.spare_bytes = measuring
         manager.reader._read_from_peers, manager.store.remove = reading, removing
 
     def detach(self, node: SimNode, engine: Engine) -> None:
@@ -200,13 +212,14 @@ class PayloadFiles:
         return True
 
     def _interrupt_catch_up(self, node: SimNode, group: Group) -> None:
-        """Possibly crash a node that has begun to fetch the payloads of the leader's snapshot."""
+        """Possibly crash a node that has begun to free and fetch payloads, or its leader."""
         chaos = self._sim.chaos
 
         def crash() -> None:
             if chaos.active and group.incoming is not None:
                 chaos.counts["crash_in_catch_up"] += 1
-                chaos.died(node)
+                leaders = self._sim.leaders(group.gid)
+                chaos.died(leaders[0] if leaders and self._rng.random() < 0.3 else node)
 
         if self._rng.random() < self._plan.catch_up_crash_chance:
             node.later(self._rng.expovariate(1.0) * 50.0, crash)

@@ -40,6 +40,8 @@ class QueuePlan:
         self.catch_up_crash_chance = rng.choice([0.0, 0.5])
         self.short_log = rng.random() < 0.5
         """Whether the log is compacted so early that a lagging replica needs a snapshot."""
+        self.full_disk_chance = rng.choice([0.0, 0.1, 0.5])
+        """How often a catch-up finds no spare disk space, while faults are injected."""
 
     def configure(self, payloads: PayloadManager) -> None:
         payloads.budget_bytes = self.budget_bytes
@@ -63,6 +65,7 @@ class QueuePlan:
             "engine.payloads.MAINTAIN_EVERY_MS": self.maintain_every_ms,
             "engine.payloads.RETRY_MS": 1_000,
             "engine.payloads.SCRUB_PAUSE_MS": 100,
+            "engine.snapshot_installer.BACKOFF_MS": (0, 200, 400, 1_000),
             "engine.payload_files.FILE_OVERHEAD_BYTES": FILE_OVERHEAD_BYTES,
         }
         with contextlib.ExitStack() as stack:

@@ -14,8 +14,8 @@ from dss.core.queueing.machine import QueueMachine
 from dss.core.queueing.snapshots import LiveBlocks
 from dss.engine import payload_files
 from dss.engine.group import Group
-from dss.engine.payload_builder import FileBuilder
-from dss.engine.payload_files import GroupFiles, Survey
+from dss.engine.payload_builder import BuildDone, FileBuilder
+from dss.engine.payload_files import GroupFiles, Shortfall, Survey
 from dss.engine.payload_reader import PayloadReader, RangeDone
 from dss.engine.payloads import PayloadManager
 from dss.storage.payloads import PayloadFile, PayloadStore
@@ -80,19 +80,36 @@ def page_checksum_is_ignored() -> Iterator[None]:
 def file_deleted_during_a_read() -> Iterator[None]:
     """Planted bug: delete an unused file although a thread is still about to read it."""
 
-    def broken(self: PayloadManager) -> None:
+    def broken(self: PayloadManager, done: Callable[[], None] = lambda: None) -> None:
         unused, self._trash = self._trash, []
         if unused:
-            self._engine.hooks.offload(lambda: self.store.remove(unused), lambda: None)
+            self._engine.hooks.offload(lambda: self.store.remove(unused), done)
+        else:
+            done()
 
-    with mock.patch.object(PayloadManager, "_empty_trash", broken):
+    with mock.patch.object(PayloadManager, "empty_trash", broken):
         yield
 
 
 @contextlib.contextmanager
 def snapshot_installed_without_payloads() -> Iterator[None]:
     """Planted bug: install the leader's snapshot without fetching the payloads that it needs."""
-    with mock.patch.object(PayloadManager, "missing_from", return_value=lambda data: []):
+    with mock.patch.object(PayloadManager, "missing_from", return_value=lambda data: None):
+        yield
+
+
+@contextlib.contextmanager
+def catch_up_deletes_obsolete_files() -> Iterator[None]:
+    """Planted bug: delete obsolete files before a catch-up, instead of rewriting them."""
+    original = PayloadManager.catch_up
+
+    def broken(self: PayloadManager, group: Group, shortfall: Shortfall, done: Any) -> None:
+        state = self.groups[group.gid]
+        for span in shortfall.obsolete:
+            self._discard(state, state.overlapping(*span))
+        original(self, group, shortfall, done)
+
+    with mock.patch.object(PayloadManager, "catch_up", broken):
         yield
 
 
@@ -101,7 +118,7 @@ def compaction_drops_a_payload() -> Iterator[None]:
     """Planted bug: omit the last needed payload when files are rewritten."""
     original = FileBuilder._write
 
-    def broken(self: FileBuilder, done: Callable[[PayloadFile | None], None]) -> None:
+    def broken(self: FileBuilder, done: BuildDone) -> None:
         if self._wanted:
             self._payloads.pop(self._wanted[-1], None)
         original(self, done)
@@ -184,6 +201,7 @@ BUGS: Final[tuple[Callable[[], Any], ...]] = (
     page_checksum_is_ignored,
     file_deleted_during_a_read,
     snapshot_installed_without_payloads,
+    catch_up_deletes_obsolete_files,
     compaction_drops_a_payload,
     lost_range_counts_as_empty,
     files_are_never_verified,

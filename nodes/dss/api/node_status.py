@@ -123,6 +123,8 @@ class NodeStatus(msgspec.Struct, kw_only=True, omit_defaults=True):
     """True if `/readyz` would succeed."""
     not_ready_reason: str | None = None
     """Why the node is not ready. Absent if it is ready."""
+    catch_up_problem: str | None = None
+    """Why a replica on this node cannot catch up with its leader. Absent if none is stuck."""
     auth: bool
     """True if the node requires a bearer token."""
     caller: NodeCaller | None = None
@@ -255,6 +257,7 @@ class NodeReporter:
             memory=NodeMemory(resident_bytes(), self._memory_limit),
             disk=NodeDisk(*disk) if disk is not None else None,
             capacity=service.capacity,
+            catch_up_problem=_catch_up_problem(self._host),
             links_down=[peer.id for peer in config.peers if _is_down(links.get(peer.id))],
             groups=NodeGroups(
                 total=len(groups),
@@ -293,6 +296,14 @@ class NodeReporter:
 
 def _is_down(link: dict[str, Any] | None) -> bool:
     return link is not None and not link["up"]
+
+
+def _catch_up_problem(host: Host | None) -> str | None:
+    groups = host.engine.groups.values() if host is not None else ()
+    problems = [group.stall.problem for group in groups if group.stall and group.stall.problem]
+    if not problems:
+        return None
+    return f"cannot catch up on {len(problems)} of its partitions: {problems[0]}"
 
 
 def _lag(group: Group) -> int:

@@ -783,5 +783,7 @@ up that memory.
 DISK_RESERVE_BYTES: Final = 128 * MIB
 """The free disk space below which a queue node rejects sends, because receives, acks and purges
 must still be able to write to the log. The reserve is in addition to the space for rewriting all
-snapshots. On a volume below 1 GiB it is 1/8 of the volume.
+snapshots. A replica that catches up leaves the reserve free too.
 """
+DISK_RESERVE_DIVISOR: Final = 8
+"""The reserve is at most this fraction of the volume, so that a small volume can hold messages."""

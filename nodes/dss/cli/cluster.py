@@ -65,6 +65,9 @@ def _collect_status(client: HttpClient) -> dict[str, Any]:
         probes = dict(pool.map(lambda url: _probe(client, url), _urls(client)))
     views = [_merge(node, probes.get(node["id"])) for node in cluster["nodes"]]
     problems = [f"{view['id']}: {view['problem']}" for view in views if view["problem"]]
+    problems += [
+        f"{node}: {one['stuck']}" for node, one in probes.items() if one and one.get("stuck")
+    ]
     partition_rows = _collect_partitions(
         client, [v for v in views if v["role"] == "queue" and probes.get(v["id"])]
     )
@@ -218,7 +221,8 @@ def _probe(client: HttpClient, url: str) -> tuple[str, dict[str, Any] | None]:
         ]
         with contextlib.suppress(Problem):  # older releases lack the route
             status = client.get_from(url, "/v1/node")
-            found["tls"] = status.json().get("tls") if status is not None else None
+            report = status.json() if status is not None else {}
+            found["tls"], found["stuck"] = report.get("tls"), report.get("catch_up_problem")
         try:
             client.get_from(url, "/readyz")
         except Problem as problem:

@@ -93,7 +93,7 @@ def recover_interrupted_restore(
         if not begun:
             # No peer knows of the interrupted bootstrap, and the next one will choose a different
             # token floor.
-            snapshots.prune_all(part.group)
+            snapshots.prune_newer(part.group, 0)
         elif state is None or (state.configuration == Configuration(()) and not state.entries):
             recovered[part.group] = _log_bootstrap(wal, first, state)
     wal.write()

@@ -13,6 +13,7 @@ Apart from storage, the package is pure: it uses no asyncio, clock or randomness
 * `payloads.py`: spills queue payloads to files, and deletes, compacts and repairs those files
 * `payload_files.py`: the payload files of one group, and which of them need work
 * `payload_builder.py`: builds one payload file from intact pages, local or remote
+* `payload_catch_up.py`: frees and fetches payloads for a snapshot from the leader
 * `payload_holds.py`: the payloads that running backups still have to copy
 * `payload_reader.py`: reads payloads from the files, or from other replicas
 * `mutex.py`: a mutex for jobs that run on callbacks

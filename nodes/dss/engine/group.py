@@ -42,6 +42,18 @@ class IncomingSnapshot(msgspec.Struct):
     """True once the snapshot is decoded and its last chunk is queued for the Raft core."""
 
 
+class Stall(msgspec.Struct):
+    """A received snapshot whose payloads could not be fetched. Its file is kept for a retry."""
+
+    identity: tuple[int, int, int, int]
+    """The snapshot's index, term, size and checksum."""
+    failures: int
+    """The number of attempts since the last progress, including those for earlier snapshots."""
+    retry_at_ms: int
+    problem: str
+    """The cause and its remedy once the catch-up counts as stuck, and "" until then."""
+
+
 class EngineHooks(Protocol):
     """The clock, transport and scheduling that a node or the simulator gives its Raft groups."""
 
@@ -151,6 +163,7 @@ class Group:
         "receiver",
         "snapshot_busy",
         "snapshot_index",
+        "stall",
         "synced_upto",
         "to_apply",
         "waits",
@@ -196,6 +209,7 @@ class Group:
         self.receiver: SnapshotReceiver | None = None
         self.install: SnapshotChunk | None = None
         self.incoming: IncomingSnapshot | None = None  # A received snapshot being prepared.
+        self.stall: Stall | None = None
 
     def defer(self, event: fx.Event) -> None:
         """Queue an event that the Raft core handles whenever it next runs for another reason.

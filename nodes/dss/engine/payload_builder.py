@@ -17,6 +17,9 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("dss.raft")
 
+BuildDone = Callable[[PayloadFile | None, str], None]
+"""Receives the durable file, if one was written, and the problem and its remedy, or ""."""
+
 
 class FileBuilder:
     """Builds one payload file from the intact pages of this node and of other replicas.
@@ -39,14 +42,16 @@ class FileBuilder:
         self._state = state
         self._after = self._cursor = after
         self._through = through
-        self._live = live
+        # A range that spans many files has too many sequence numbers to list in advance.
+        self._live = live if file_bytes is None else None
+        self._live_at_write = None if file_bytes is None else live
         self._file_bytes = file_bytes
         self._wanted: list[int] = []
         self._payloads: Payloads = {}
         self._memory = 0
 
-    def run(self, done: Callable[[PayloadFile | None], None]) -> None:
-        """Call `done` with the durable file, or with None if it cannot be completed now."""
+    def run(self, done: BuildDone) -> None:
+        """Build the file, and call `done`."""
         live = self._live
         if live is None:
             self._read_next(done)
@@ -56,7 +61,7 @@ class FileBuilder:
                 partial(self._read_next, done),
             )
 
-    def _read_next(self, done: Callable[[PayloadFile | None], None]) -> None:
+    def _read_next(self, done: BuildDone) -> None:
         if self._live is not None:  # Skip the deleted messages.
             at = bisect_right(self._wanted, self._cursor)
             self._cursor = self._wanted[at] - 1 if at < len(self._wanted) else self._through
@@ -67,9 +72,7 @@ class FileBuilder:
             reader, gid = self._engine.payloads.reader, self._state.group.gid
             reader.read_range(gid, self._cursor, self._through, partial(self._received, done))
 
-    def _received(
-        self, done: Callable[[PayloadFile | None], None], through: int, payloads: Payloads
-    ) -> None:
+    def _received(self, done: BuildDone, through: int, payloads: Payloads) -> None:
         if not through:
             log.error(
                 "group %d: no replica supplied the payloads after message %d; retrying later. If "
@@ -77,7 +80,7 @@ class FileBuilder:
                 self._state.group.gid,
                 self._cursor,
             )
-            done(None)
+            done(None, "no replica supplied the payloads. Start any stopped queue node")
             return
         if self._live is not None:
             start, end = (
@@ -92,11 +95,17 @@ class FileBuilder:
         self._cursor = through
         self._engine.hooks.soon(partial(self._read_next, done))
 
-    def _write(self, done: Callable[[PayloadFile | None], None]) -> None:
+    def _write(self, done: BuildDone) -> None:
         file = self._state.new_file(self._after, self._cursor)
         errors: list[OSError] = []
 
         def work() -> None:
+            if self._live_at_write is not None:
+                read, wanted = (
+                    self._payloads,
+                    self._live_at_write.sequences(file.after, file.through),
+                )
+                self._payloads = {each: read[each] for each in wanted if each in read}
             try:
                 self._engine.payloads.store.write(file, self._payloads)
             except OSError as error:  # The old files are unchanged, so the node can continue.
@@ -104,8 +113,10 @@ class FileBuilder:
             self._payloads.clear()
 
         def finish() -> None:
-            for error in errors:
-                log.warning("cannot write %s: %s; retrying later", file.name, error)
-            done(None if errors else file)
+            if errors:
+                log.warning("cannot write %s: %s; retrying later", file.name, errors[0])
+                done(None, f"a payload file cannot be written: {errors[0]}. Check the disk")
+            else:
+                done(file, "")
 
         self._engine.hooks.offload(work, finish)

@@ -146,10 +146,8 @@ class Survey(msgspec.Struct):
 
 def survey(files: Sequence[PayloadFile], live: LivePayloads, file_bytes: int) -> Survey:
     """Find the work that `files` need. This is slow for a large backlog, so run it in a thread."""
-    gaps = list(_gaps(files, 0, live.through))
-    bounds = sorted([*(file.through for file in files), *(through for _, through in gaps)])
-    usage = dict(zip(bounds, live.usage(bounds), strict=True))
-    found = Survey(missing=[gap for gap in gaps if usage[gap[1]][0]])
+    usage, missing = _compare(files, live)
+    found = Survey(missing=missing)
     needed: list[PayloadFile] = []
     for file in files:
         if file.through <= live.through:  # The snapshot says nothing about newer messages.
@@ -163,6 +161,41 @@ def survey(files: Sequence[PayloadFile], live: LivePayloads, file_bytes: int) ->
         if len(run) >= MERGE_FILES_MIN or (has_garbage and 2 * rewritten <= _disk_bytes(run)):
             found.compactions.append((run[0].after, run[-1].through))
     return found
+
+
+class Shortfall(msgspec.Struct, frozen=True):
+    """What a replica must do before it can install a snapshot that needs the payloads `live`."""
+
+    live: LivePayloads
+    missing: list[Range]
+    missing_bytes: int
+    obsolete: list[Range]
+    """The files that are at most half needed. The emptiest is first, as the disk may be full."""
+
+
+def find_shortfall(files: Sequence[PayloadFile], live: LivePayloads) -> Shortfall | None:
+    """Return None if `files` have all payloads of `live`. Run this in a thread."""
+    usage, missing = _compare(files, live)
+    if not missing:
+        return None
+    obsolete = [
+        (file.after, file.through)
+        for file in sorted(files, key=lambda file: usage[file.through][1])
+        if file.through <= live.through
+        and file.ends  # A file without pages has been emptied already.
+        and 2 * usage[file.through][1] + FILE_OVERHEAD_BYTES <= file.size
+    ]
+    return Shortfall(live, missing, sum(usage[through][1] for _, through in missing), obsolete)
+
+
+def _compare(
+    files: Sequence[PayloadFile], live: LivePayloads
+) -> tuple[dict[int, tuple[int, int]], list[Range]]:
+    """Return the (messages, bytes) of each file and gap by its end, and the gaps with messages."""
+    gaps = list(_gaps(files, 0, live.through))
+    bounds = sorted([*(file.through for file in files), *(through for _, through in gaps)])
+    usage = dict(zip(bounds, live.usage(bounds), strict=True))
+    return usage, [gap for gap in gaps if usage[gap[1]][0]]
 
 
 def _disk_bytes(files: Iterable[PayloadFile]) -> int:

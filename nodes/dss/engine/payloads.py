@@ -6,7 +6,7 @@
 * **Reclaim.** A file is deleted once a durable snapshot needs none of its payloads. Files that are
   at most half needed are rewritten, so one old message cannot keep a whole file.
 * **Fetch.** A range that is damaged or lost, or that a leader's snapshot needs, is read from other
-  replicas, and written like any other file.
+  replicas, and written like any other file. A catch-up frees space first (payload_catch_up.py).
 
 Rewrites and fetches run one file at a time on the whole node, which bounds their memory.
 """
@@ -29,8 +29,9 @@ from dss.core.payloads import (
 )
 from dss.engine.group import Group
 from dss.engine.mutex import Mutex
-from dss.engine.payload_builder import FileBuilder
-from dss.engine.payload_files import GroupFiles, Range, Survey, survey
+from dss.engine.payload_builder import BuildDone, FileBuilder
+from dss.engine.payload_catch_up import CatchUp
+from dss.engine.payload_files import GroupFiles, Range, Shortfall, Survey, find_shortfall, survey
 from dss.engine.payload_holds import needed_ranges
 from dss.engine.payload_reader import PayloadReader
 from dss.storage.payloads import PayloadFile, PayloadStore
@@ -72,6 +73,7 @@ class PayloadManager:
         self.file_bytes = limits.PAYLOAD_FILE_BYTES
         self.spilled_bytes = self.repaired = 0
         self._rebuilding = Mutex()
+        self._fetching: list[CatchUp] = []
         self._trash: list[PayloadFile] = []
         """Files that are no longer in use, but that a thread may still be reading."""
         self._maintain_at_ms = self._scrub_at_ms = 0
@@ -111,13 +113,13 @@ class PayloadManager:
         if live is not None:
             self.groups[group.gid].saved = (group.snapshot_index, live)
 
-    def missing_from(self, group: Group) -> Callable[[SnapshotData], list[Range]]:
-        """Return a thread-safe function that lists the ranges that a snapshot needs and lacks."""
+    def missing_from(self, group: Group) -> Callable[[SnapshotData], Shortfall | None]:
+        """Return a thread-safe function that finds the payloads that a snapshot needs and lacks."""
         state = self.groups.get(group.gid)
         if state is None:
-            return lambda data: []
+            return lambda data: None
         files, machine = list(state.files), state.machine
-        return lambda data: survey(files, machine.live_payloads(data), self.file_bytes).missing
+        return lambda data: find_shortfall(files, machine.live_payloads(data))
 
     def keep(self, group: Group) -> None:
         """Keep the files of a group without state for a while, so that its catch-up can resume."""
@@ -224,7 +226,7 @@ class PayloadManager:
         self._enforce_budget()
         for state in self.groups.values():
             self._maintain(state, now_ms)
-        self._empty_trash()
+        self.empty_trash()
         self._scrub(now_ms)
 
     def _maintain(self, state: GroupFiles, now_ms: int) -> None:
@@ -238,7 +240,7 @@ class PayloadManager:
             self._engine.snapshotter.take(group)
         if state.writing.busy:
             return
-        if group.incoming is not None:
+        if group.incoming is not None or group.stall is not None:
             self.keep(group)
         elif not (durable_index or group.applied_index) and now_ms >= state.kept_until_ms:
             self._discard(state, state.files)  # This node has left the group, or never joined it.
@@ -268,7 +270,7 @@ class PayloadManager:
             if live is state.live:  # Otherwise the node has left the group, or will survey again.
                 self._apply_survey(state, found[0])
             state.writing.release()
-            self._empty_trash()
+            self.empty_trash()
             self._next_job(state)
 
         if files or live.through:
@@ -295,11 +297,14 @@ class PayloadManager:
             self._trash += files
             state.discard(files)
 
-    def _empty_trash(self) -> None:
+    def empty_trash(self, done: Callable[[], None] = lambda: None) -> None:
+        """Delete the unused files that no thread is reading, and call `done`."""
         unread = [file for file in self._trash if not file.readers]
         if unread:
             self._trash = [file for file in self._trash if file.readers]
-            self._engine.hooks.offload(partial(self.store.remove, unread), lambda: None)
+            self._engine.hooks.offload(partial(self.store.remove, unread), done)
+        else:
+            done()
 
     def _scrub(self, now_ms: int) -> None:
         """Verify one file that has not been verified since the node started, or for a long time."""
@@ -325,61 +330,63 @@ class PayloadManager:
             return
         after, through = state.repairs[0] if is_repair else state.compactions.popleft()
 
-        def done(complete: bool) -> None:
+        def done(file: PayloadFile | None, problem: str) -> None:
+            if is_repair and file is not None:  # The range may need more files.
+                self.build(state, (after, through), False, done)
+                return
             state.working = False
             if is_repair and state.repairs:
                 state.repairs.rotate(-1)
-                if complete:
+                if not problem:
                     state.repairs.pop()
                     self.repaired += 1
                     log.info(
                         "group %d: repaired messages %d to %d", state.group.gid, after + 1, through
                     )
-            if not complete:
+            if problem:
                 state.retry_at_ms = self._engine.hooks.now_ms() + RETRY_MS
-            self._empty_trash()
+            self.empty_trash()
             # A held compaction ends at once, so a direct call could nest once for each file.
             self._engine.hooks.soon(partial(self._next_job, state))
 
         state.working = True
-        self._rebuild(state, deque([(after, through)]), not is_repair, done)
+        self.build(state, (after, through), not is_repair, done)
 
-    def fetch(self, group: Group, ranges: Sequence[Range], done: Callable[[bool], None]) -> None:
-        """Copy ranges of payloads from other replicas. Call `done` with True if all were copied."""
-        log.info("group %d: fetching the payloads up to message %d", group.gid, ranges[-1][1])
-        self._rebuild(self.groups[group.gid], deque(ranges), False, done)
+    def catch_up(self, group: Group, shortfall: Shortfall, done: Callable[[str], None]) -> None:
+        """Get the payloads of the leader's snapshot. Call `done` with "", or with the problem."""
+        CatchUp(self._engine, self.groups[group.gid], shortfall, self._fetching, done).run()
 
-    def _rebuild(
-        self, state: GroupFiles, ranges: deque[Range], compact: bool, done: Callable[[bool], None]
+    def build(
+        self,
+        state: GroupFiles,
+        span: Range,
+        compact: bool,
+        done: BuildDone,
+        live: LivePayloads | None = None,
     ) -> None:
-        """Write files until `ranges` are intact. With `compact`, rewrite one range as one file."""
+        """Write the first file that a range lacks. With `compact`, rewrite the range as one file.
 
-        def release(file: PayloadFile | None) -> None:
+        Args:
+            live: the payloads to keep, if not those of the group's durable snapshot.
+        """
+
+        def written(file: PayloadFile | None, problem: str) -> None:
             if file is not None:
                 self._add(state, file)
             state.writing.release()
             self._rebuilding.release()
-
-        def written(file: PayloadFile | None) -> None:
-            release(file)
-            if file is None or compact:
-                done(file is not None)
-            else:
-                self._rebuild(state, ranges, compact, done)
+            done(file, problem)
 
         def start() -> None:
-            while ranges:
-                if (job := self._plan(state, *ranges[0], compact)) is not None:
-                    job.run(written)
-                    return
-                ranges.popleft()
-            release(None)
-            done(True)
+            if (job := self._plan(state, *span, compact, live)) is not None:
+                job.run(written)
+            else:
+                written(None, "")
 
         self._rebuilding.acquire(partial(state.writing.acquire, start))
 
     def _plan(
-        self, state: GroupFiles, after: int, through: int, compact: bool
+        self, state: GroupFiles, after: int, through: int, compact: bool, live: LivePayloads | None
     ) -> FileBuilder | None:
         """Return the job that writes the next file for a range, or None if the range needs none."""
         files = state.overlapping(after, through)
@@ -392,7 +399,9 @@ class PayloadManager:
             return None
         if is_held := state.holds.overlap(after, through):
             state.postponed.append((after, through))
-        live = state.live if replaced and through <= state.live.through and not is_held else None
+        live = live or state.live
+        if is_held or through > live.through:
+            live = None
         if compact and live is None:
             return None  # A backup has started. Keeping the deleted payloads would exhaust memory.
         size = None if replaced else self.file_bytes

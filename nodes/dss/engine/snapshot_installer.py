@@ -9,12 +9,14 @@ core/raft/raft.py).
 
 A queue partition's snapshot may need payloads that this node lacks. The installer keeps withholding
 the last chunk until they are fetched and durable, so a replica never acknowledges a state that it
-cannot serve. If fetching fails, the leader sends the snapshot again, and the fetched files remain.
+cannot serve. If fetching fails, the snapshot and the fetched files remain, and a resent last chunk
+triggers a retry. The leader gets no response meanwhile, so it eventually sends a newer snapshot.
 """
 
 from __future__ import annotations
 
 import gc
+import logging
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -23,15 +25,22 @@ from dss.base import limits
 from dss.core.machine import PreparedMachine, SnapshotData
 from dss.core.raft import effects as fx
 from dss.core.raft.messages import SnapshotChunk
-from dss.engine.group import Group, IncomingSnapshot
+from dss.engine.group import Group, IncomingSnapshot, Stall
 from dss.engine.mutex import Mutex
-from dss.engine.payload_files import Range
+from dss.engine.payload_files import Shortfall
 from dss.storage.snapshots import SnapshotReceiver, SnapshotStore
 
 if TYPE_CHECKING:
     from dss.engine.engine import Engine
 
+log = logging.getLogger("dss.raft")
 
+BACKOFF_MS: Final = (0, 1_000, 2_000, 5_000)
+"""The delay after each failure to get a snapshot's payloads. From the last one on, the catch-up is
+reported as stuck. Earlier failures are normal while other partitions are still freeing space.
+"""
+LOG_EVERY_FAILURES: Final = 12
+"""A stuck catch-up is logged about once a minute."""
 LARGE_BYTES: Final = limits.MIB
 """Snapshots of at least this size take longer than a heartbeat interval to decode."""
 
@@ -86,6 +95,15 @@ class SnapshotInstaller:
             or chunk.configuration.feature_level > self._engine.feature_level
         ):
             return False  # The core or `store_chunk` handles or refuses this chunk.
+        stall = group.stall
+        if stall is not None and stall.identity == _identity(chunk) and group.receiver is None:
+            # Receiving the snapshot again would look like progress to the leader, which would then
+            # keep this snapshot, and all later entries in memory, for as long as the stall lasts.
+            now_ms = self._last_chunk_ms[group.gid] = self._engine.hooks.now_ms()
+            if now_ms >= stall.retry_at_ms:
+                group.incoming = IncomingSnapshot(peer, chunk)
+                self._decode(group, group.incoming, lambda: None)
+            return True
         receiver = self.receiver(group, chunk)
         if receiver.received != chunk.offset:
             return False  # The response will request the missing part.
@@ -118,15 +136,24 @@ class SnapshotInstaller:
         return receiver
 
     def discard_if_abandoned(self, group: Group) -> None:
-        """Close and delete a partial snapshot if the leader has stopped sending it.
+        """Delete the partial and uninstalled snapshots that the leader has stopped sending.
 
         That happens when a partition move is cancelled, or when a new leader sends its log instead.
         """
-        if group.receiver is None:
+        if group.incoming is not None:
             return
-        if self._engine.hooks.now_ms() - self._last_chunk_ms[group.gid] > limits.SNAPSHOT_KEEP_MS:
+        idle_ms = self._engine.hooks.now_ms() - self._last_chunk_ms.get(group.gid, 0)
+        is_abandoned = idle_ms > limits.SNAPSHOT_KEEP_MS
+        if group.receiver is not None and is_abandoned:
             group.receiver.abandon()
             group.receiver = None
+        stalled_index = group.stall.identity[0] if group.stall is not None else 0
+        if is_abandoned or stalled_index <= group.raft.commit_index:
+            group.stall, stalled_index = None, 0
+        if not group.snapshot_busy:
+            # After this node has left the group, its snapshot is needed until the reset is durable.
+            newest = max(group.snapshot_index, self._engine.wal.durable_snapshot(group.gid))
+            self._store.prune_newer(group.gid, newest, stalled_index)
 
     def _prepare_in_thread(
         self, group: Group, receiver: SnapshotReceiver, incoming: IncomingSnapshot
@@ -144,13 +171,13 @@ class SnapshotInstaller:
         """In a thread, call `before`, and decode the snapshot unless it lacks payloads."""
         chunk, machine = incoming.chunk, group.machine
         find_missing = self._engine.payloads.missing_from(group)
-        missing: list[Range] = []
+        missing: list[Shortfall] = []
 
         def work() -> None:
             before()
             data = self._store.load(group.gid, chunk.index)
-            missing.extend(find_missing(data))
-            if missing:
+            if shortfall := find_missing(data):
+                missing.append(shortfall)
                 return
             if isinstance(machine, PreparedMachine):
                 incoming.replace = _prepare(machine, data)
@@ -160,9 +187,9 @@ class SnapshotInstaller:
         def done() -> None:
             if missing:
                 self._release_slot(incoming)
-                self._fetch(group, incoming, missing)
+                self._fetch(group, incoming, missing[0])
                 return
-            incoming.ready = True
+            incoming.ready, group.stall = True, None
             self._engine.push(group, fx.Receive(incoming.peer, chunk))
             self._engine.hooks.wake()
 
@@ -173,14 +200,29 @@ class SnapshotInstaller:
             incoming.holds_slot = True
             self._slot.acquire(start)
 
-    def _fetch(self, group: Group, incoming: IncomingSnapshot, missing: list[Range]) -> None:
-        def done(complete: bool) -> None:
-            if complete and incoming.chunk.index > group.raft.commit_index:
-                self._decode(group, incoming, lambda: None)
-            else:
+    def _fetch(self, group: Group, incoming: IncomingSnapshot, shortfall: Shortfall) -> None:
+        def done(problem: str) -> None:
+            if incoming.chunk.index <= group.raft.commit_index:
                 group.incoming = None
+            elif problem:
+                group.incoming = None
+                self._stall(group, incoming.chunk, problem)
+            else:
+                self._decode(group, incoming, lambda: None)
 
-        self._engine.payloads.fetch(group, missing, done)
+        if group.stall is None:
+            through = shortfall.missing[-1][1]
+            log.info("group %d: fetching the payloads up to message %d", group.gid, through)
+        self._engine.payloads.catch_up(group, shortfall, done)
+
+    def _stall(self, group: Group, chunk: SnapshotChunk, problem: str) -> None:
+        now_ms = self._last_chunk_ms[group.gid] = self._engine.hooks.now_ms()
+        failures = 1 + (group.stall.failures if group.stall is not None else 0)
+        retry_at_ms = now_ms + BACKOFF_MS[min(failures, len(BACKOFF_MS)) - 1]
+        is_stuck = failures >= len(BACKOFF_MS)
+        group.stall = Stall(_identity(chunk), failures, retry_at_ms, problem if is_stuck else "")
+        if failures % LOG_EVERY_FAILURES == len(BACKOFF_MS):
+            log.warning("group %d: this node cannot catch up: %s", group.gid, problem)
 
     def _release_slot(self, incoming: IncomingSnapshot) -> None:
         if incoming.holds_slot:

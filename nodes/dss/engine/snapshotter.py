@@ -173,6 +173,11 @@ class Snapshotter:
             self._take(group)
 
     def _take(self, group: Group) -> bool:
+        # The store keeps one file per index. If the log has overtaken a catch-up, the leader's file
+        # must not stand in for this snapshot, because it needs payload files that this node lacks.
+        if group.incoming is not None and group.incoming.chunk.index == group.applied_index:
+            return False
+        self._installer.discard_if_abandoned(group)
         machine = self._large(group.machine)
         index, log_ms = group.applied_index, group.applied_log_ms
         term = group.raft.log.term_at(index)
@@ -352,8 +357,6 @@ class Snapshotter:
                 keep_index = min(keep_index, group.incoming.chunk.index)
             if keep_index:
                 self._store.prune(gid, keep_index)
-            elif not group.snapshot_busy and group.incoming is None and not group.snapshot_index:
-                self._store.prune_all(gid)  # This node may have left the group.
 
     def send_chunk(self, group: Group, effect: fx.SendSnapshot) -> None:
         meta = self._store.meta(group.gid, effect.index)

@@ -14,6 +14,7 @@ import contextlib
 import errno
 import mmap
 import os
+import shutil
 from typing import Final, Protocol
 
 try:
@@ -84,6 +85,10 @@ class Files(Protocol):
 
     def sync_dir(self) -> None:
         """Make all earlier file creations, renames and removals in this directory durable."""
+
+    def space(self) -> tuple[int, int]:
+        """Return the total and the free bytes of the directory's file system."""
+        ...
 
 
 def _seek_and_write(fd: int, data: bytes | memoryview, offset: int, /) -> int:
@@ -219,6 +224,10 @@ class OsFiles:
             _sync(fd)
         finally:
             os.close(fd)
+
+    def space(self) -> tuple[int, int]:
+        total, _, free = shutil.disk_usage(self._path)
+        return total, free
 
 
 def remove_if_exists(files: Files, name: str) -> None:

@@ -193,6 +193,11 @@ class PayloadStore:
         for file in files:
             remove_if_exists(self.files, file.name)
 
+    def spare_bytes(self) -> int:
+        """Return the free disk space beyond the reserve. The result may be negative."""
+        total, free = self.files.space()
+        return free - min(limits.DISK_RESERVE_BYTES, total // limits.DISK_RESERVE_DIVISOR)
+
     def write(self, file: PayloadFile, payloads: Payloads) -> None:
         """Write `file` durably, and fill in its page table."""
         temporary = f"{file.name}.tmp"

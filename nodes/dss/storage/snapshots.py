@@ -218,9 +218,12 @@ class SnapshotStore:
         """
         return self._remove(group, [i for i in self._indexes(group) if i < keep_index])
 
-    def prune_all(self, group: int) -> int:
-        """Delete all snapshots of a group, and return how many. The WAL must not refer to any."""
-        return self._remove(group, self._indexes(group))
+    def prune_newer(self, group: int, index: int, keep_index: int = 0) -> int:
+        """Delete the group's snapshots after `index`, except `keep_index`, and return how many.
+
+        The WAL must not refer to any of them.
+        """
+        return self._remove(group, [i for i in self._indexes(group) if index < i != keep_index])
 
     def _remove(self, group: int, old: Sequence[int]) -> int:
         for index in old:

@@ -539,6 +539,23 @@ def test_status__prints_problems_first(
     assert lines[3].split() == ["lock-1", "lock", node.url, "leader", "1"]
 
 
+@pytest.mark.parametrize("ready_status", [200, 503])
+def test_status__names_a_node_that_cannot_catch_up(
+    serve: Callable[..., Node], capsys: pytest.CaptureFixture[str], ready_status: int
+) -> None:
+    node = serve(
+        {
+            "GET /readyz": (ready_status, {}),
+            "GET /v1/node": (200, {"catch_up_problem": "cannot catch up"}),
+            "GET /v1/raft/status": (200, {"groups": []}),
+        }
+    )
+    listed = [{"id": "queue-3", "role": "queue", "url": node.url}]
+    node.replies["GET /v1/cluster"] = (200, {"node_id": "queue-3", "nodes": listed})
+    assert dss(node, "status") == 1
+    assert "queue-3: cannot catch up" in capsys.readouterr().out.splitlines()
+
+
 def test_status__reports_missing_replicas(
     serve: Callable[..., Node], capsys: pytest.CaptureFixture[str]
 ) -> None:

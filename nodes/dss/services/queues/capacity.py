@@ -32,6 +32,7 @@ import msgspec
 
 from dss.base.limits import (
     DISK_RESERVE_BYTES,
+    DISK_RESERVE_DIVISOR,
     KIB,
     LOG_BUDGET_BYTES_MAX,
     MIB,
@@ -185,7 +186,7 @@ class Capacity:
         machines = [machine for machine in machines if not machine.is_empty]
         copy_bytes = [machine.copy_bytes for machine in machines]
         self.largest_copy = max(copy_bytes, default=0)
-        reserve = min(DISK_RESERVE_BYTES, self.resources.disk_total // 8)
+        reserve = min(DISK_RESERVE_BYTES, self.resources.disk_total // DISK_RESERVE_DIVISOR)
         stored = sum(machine.payload_bytes for machine in machines)
         disk_free = (self.resources.disk_free - reserve - sum(copy_bytes)) // copies
         disk = Usage(stored, max(0, stored + disk_free))
