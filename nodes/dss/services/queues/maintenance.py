@@ -2,7 +2,14 @@
 
 This enforces the queue settings `max_dead_letters` and `expires_ms`, and skips queues that have
 neither. So that only one node does the work, it runs on the leader of queue partition number 0.
-That node first queries all other queue nodes, and deletes nothing if any of them fails to respond.
+While most replicas of that partition are down, the leader of the next partition takes over.
+
+Both jobs continue while nodes are down, and then delete too little rather than too much:
+
+* Dead letters count only in the partitions whose leaders respond.
+* A node that does not respond may have served any queue until it lost contact with all the others.
+  After that it can serve only partitions that it leads, so no queue expires unless the responding
+  nodes lead all partitions.
 """
 
 from __future__ import annotations
@@ -22,6 +29,7 @@ from dss.core.meta.commands import QueueEntry
 from dss.core.queueing.commands import DropDead
 from dss.services.metadata.view import MetadataView
 from dss.services.queues.partitions import Partitions
+from dss.services.queues.peers import call_each
 from dss.services.queues.registry import Registry
 from dss.transport.ports import Peer, Transport
 
@@ -29,20 +37,23 @@ log = logging.getLogger("dss.queues")
 
 OLDEST_DEAD: Final = "queue.deaths"
 UNUSED: Final = "queue.unused"
+CONTACTS: Final = "queue.contacts"
 INTERVAL_S: Final = 1.0
 EXPIRY_INTERVAL_S: Final = QUEUE_EXPIRES_MS_MIN / 1_000 / 6
 DROPS_MAX: Final = 5_000
 """The maximum number of dead letters dropped from one queue in one pass."""
-CALL_TIMEOUT_MS: Final = 5_000
 
 DeadLetterAge = tuple[int, int]
 """A dead letter, as (milliseconds since it was dead-lettered, sequence number)."""
 DeadLetterSummary = dict[int, tuple[int, list[DeadLetterAge]]]
 """For each partition, its total number of dead letters and a list of the oldest ones."""
+Contacts = tuple[list[int], dict[str, int]]
+"""The partitions that a node leads, and the milliseconds since it was connected to each peer."""
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode_request = msgspec.msgpack.Decoder(tuple[str, int]).decode
 _decode_summary = msgspec.msgpack.Decoder(DeadLetterSummary).decode
+_decode_contacts = msgspec.msgpack.Decoder(Contacts).decode
 _decode_names = msgspec.msgpack.Decoder(list[str]).decode
 _decode_unused = msgspec.msgpack.Decoder(list[int]).decode
 
@@ -76,15 +87,14 @@ class Maintenance:
         does not expire.
         """
         self._seen_s: dict[str, float] = {}
-        """When each other queue node was last known to be part of the cluster. An unreachable node
-        without partitions is no longer asked when it last used a queue, so any queue may have been
-        used on that node up to this time.
-        """
+        """When this node was last connected to each other queue node."""
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
         self._transport.on_call(OLDEST_DEAD, self._on_oldest_dead)
         self._transport.on_call(UNUSED, self._on_unused)
+        self._transport.on_call(CONTACTS, self._on_contacts)
+        self._transport.on_link(self._on_link)
         self._view.on_change(self._view_changed)
         loop = asyncio.get_running_loop()
         self._started_s = self._expiry_checked_s = loop.time()
@@ -111,8 +121,8 @@ class Maintenance:
     async def _run(self) -> None:
         while True:
             await asyncio.sleep(INTERVAL_S)
-            self._seen_s |= dict.fromkeys(self._others(), asyncio.get_running_loop().time())
-            if 0 not in self._partitions.led:
+            self._update_seen()
+            if not self._is_responsible():
                 continue
             for entry in list(self._view.queues.values()):
                 if entry.settings.max_dead_letters < QUEUE_LENGTH_MAX:
@@ -123,20 +133,15 @@ class Maintenance:
                 self._expiry_checked_s = now_s
                 await self._expire()
 
-    async def _call_all(self, method: str, request: object) -> list[bytes] | None:
-        """Call `method` on all other queue nodes. Return their responses, or None if any failed."""
-        body = _encode(request)
-        calls = [
-            self._transport.call(node, method, body, CALL_TIMEOUT_MS) for node in self._others()
-        ]
-        responses = await asyncio.gather(*calls, return_exceptions=True)
-        found = []
-        for response in responses:
-            if isinstance(response, bytes):
-                found.append(response)
-            elif not isinstance(response, DssError):
-                raise response
-        return found if len(found) == len(responses) else None
+    def _is_responsible(self) -> bool:
+        """Return True if this node leads the first partition that can have a leader."""
+        down = {node for node in self._others() if self._transport.peer(node) is None}
+        for partition, row in enumerate(self._view.table):
+            if partition in self._partitions.led:
+                return True
+            if 2 * len(down.intersection(row.nodes)) < len(row.nodes):
+                break
+        return False
 
     # --- dead letters --------------------------------------------------------------------
 
@@ -148,14 +153,13 @@ class Maintenance:
         is_known = self._partitions.has_all or not entry.layout
         if is_known and held * self._partitions.count <= bound * len(machines):
             return
-        responses = await self._call_all(OLDEST_DEAD, (entry.name, DROPS_MAX))
-        if responses is None:
-            return
+        leaders, request = self._partitions.leaders(), (entry.name, DROPS_MAX)
+        responses, _ = await call_each(self._transport, leaders, OLDEST_DEAD, request)
         summary = self._oldest_dead(entry.name, DROPS_MAX)
-        for response in responses:
+        for response in responses.values():
             summary |= _decode_summary(response)
         excess = sum(count for count, _ in summary.values()) - bound
-        if excess <= 0 or len(summary) < self._partitions.count:
+        if excess <= 0:
             return
         old = nlargest(
             min(excess, DROPS_MAX),
@@ -202,19 +206,48 @@ class Maintenance:
         if not entries:
             return
         names = [entry.name for entry in entries]
-        present, now_s = self._others(), asyncio.get_running_loop().time()
-        # An unreachable node may have served any of the queues until it was last seen.
-        absent = [
-            round(1_000 * (now_s - at)) for node, at in self._seen_s.items() if node not in present
-        ]
-        responses = await self._call_all(UNUSED, names)
-        if responses is None:
-            return
-        unused = [self._unused_ms(names), *(_decode_unused(response) for response in responses)]
+        responses, _ = await call_each(self._transport, self._others(), UNUSED, names)
+        absent = await self._absent_ms(list(responses))
+        unused = [self._unused_ms(names), *map(_decode_unused, responses.values())]
         unused += [[absent_ms] * len(names) for absent_ms in absent]
         for entry, ages_ms in zip(entries, zip(*unused, strict=True), strict=True):
             if min(ages_ms) >= (entry.settings.expires_ms or 0):
                 await self._expire_one(entry, min(ages_ms))
+
+    async def _absent_ms(self, present: list[str]) -> list[int]:
+        """Return durations whose minimum is the time since an absent node could serve a queue.
+
+        A peer that a node has never seen needs no entry, as `_unused_ms` is capped at the uptime.
+        """
+        responses, refused = await call_each(self._transport, present, CONTACTS, None)
+        if len(responses) + len(refused) < len(present):
+            return [0]  # Any queue may have been used while a call timed out.
+        contacts = [self._contacts(), *map(_decode_contacts, responses.values())]
+        if set(self._others()).difference(present):
+            led = {partition for partitions, _ in contacts for partition in partitions}
+            # A node of an older release does not report its contacts.
+            if refused or len(led) < self._partitions.count:
+                return [0]
+        return [ms for _, ages in contacts for node, ms in ages.items() if node not in present]
+
+    def _update_seen(self) -> None:
+        connected = filter(self._transport.peer, self._others())
+        self._seen_s |= dict.fromkeys(connected, asyncio.get_running_loop().time())
+
+    def _on_link(self, node_id: str, up: bool, reason: str) -> None:
+        if node_id in self._seen_s or node_id in self._others():
+            self._seen_s[node_id] = asyncio.get_running_loop().time()
+
+    def _contacts(self) -> Contacts:
+        self._update_seen()
+        now_s = asyncio.get_running_loop().time()
+        ages_ms = {node: round(1_000 * (now_s - at_s)) for node, at_s in self._seen_s.items()}
+        return self._partitions.led, ages_ms
+
+    def _on_contacts(self, peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
+        led, ages_ms = self._contacts()
+        ages_ms.pop(peer.node_id, None)  # The caller is not absent.
+        reply(200, _encode((led, ages_ms)))
 
     async def _expire_one(self, entry: QueueEntry, unused_ms: int) -> None:
         try:
