@@ -82,6 +82,7 @@ RECORDED = {
     "page_checksum_is_ignored": 9,
     "file_deleted_during_a_read": 36,
     "snapshot_installed_without_payloads": 229,
+    "catch_up_deletes_obsolete_files": 39,
     "compaction_drops_a_payload": 229,
     "lost_range_counts_as_empty": 229,
     "files_are_never_verified": 39,

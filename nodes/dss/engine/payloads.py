@@ -240,7 +240,7 @@ class PayloadManager:
             self._engine.snapshotter.take(group)
         if state.writing.busy:
             return
-        if group.incoming is not None or group.stall is not None:
+        if group.incoming is not None:
             self.keep(group)
         elif not (durable_index or group.applied_index) and now_ms >= state.kept_until_ms:
             self._discard(state, state.files)  # This node has left the group, or never joined it.

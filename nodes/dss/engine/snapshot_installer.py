@@ -217,6 +217,7 @@ class SnapshotInstaller:
 
     def _stall(self, group: Group, chunk: SnapshotChunk, problem: str) -> None:
         now_ms = self._last_chunk_ms[group.gid] = self._engine.hooks.now_ms()
+        self._engine.payloads.keep(group)
         failures = 1 + (group.stall.failures if group.stall is not None else 0)
         retry_at_ms = now_ms + BACKOFF_MS[min(failures, len(BACKOFF_MS)) - 1]
         is_stuck = failures >= len(BACKOFF_MS)
