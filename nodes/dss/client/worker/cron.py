@@ -9,6 +9,7 @@ hour, or changes at 23:00, its search can lose runs or never end.
 from __future__ import annotations
 
 import math
+import re
 import time
 from bisect import bisect_left
 from collections.abc import Iterator
@@ -21,6 +22,17 @@ from dss.base.errors import Invalid
 DAY_S: Final = 86_400
 CHANGES_MAX: Final = 100
 """How many clock changes a search crosses. An expression may match only times that are skipped."""
+_NICKNAMES: Final = {
+    "@hourly": "0 * * * *",
+    "@daily": "0 0 * * *",
+    "@midnight": "0 0 * * *",
+    "@weekly": "0 0 * * 0",
+    "@monthly": "0 0 1 * *",
+    "@yearly": "0 0 1 1 *",
+    "@annually": "0 0 1 1 *",
+}
+_RANGE_TO_SUNDAY: Final = re.compile(r"\b(mon|tue|wed|thu|fri|sat|[1-6])-(?:sun|0)\b(?=\S*$)")
+"""A range in the last field that ends on Sunday. cronsim accepts it only with 7 for Sunday."""
 
 
 class Cron:
@@ -29,22 +41,24 @@ class Cron:
     def __init__(self, expression: str, timezone: str | tzinfo) -> None:
         from cronsim import CronSimError
 
-        self._expression = expression
         self._zone = _zone_of(timezone)
         try:
             if not isinstance(expression, str):
                 raise CronSimError("it is not a string")
+            text = " ".join(expression.lower().split())
+            self._expression = _NICKNAMES.get(text) or _RANGE_TO_SUNDAY.sub(r"\1-7", text)
             if self.after(time.time()) == math.inf:
                 raise CronSimError("it matches no date")
         except CronSimError as error:
             raise Invalid(
                 f"{expression!r:.100} is not a valid cron expression ({error}): give the minute, "
-                'hour, day of the month, month and day of the week, as in "30 8 * * mon-fri"'
+                'hour, day of the month, month and day of the week, as in "30 8 * * mon-fri", '
+                f"or one of {', '.join(_NICKNAMES)}"
             ) from None
 
     def __str__(self) -> str:
         """Return the expression and the zone's name, in a form that is equal in every process."""
-        return " ".join([*self._expression.lower().split(), getattr(self._zone, "key", "")]).strip()
+        return f"{self._expression} {getattr(self._zone, 'key', '')}".strip()
 
     def after(self, time_s: float) -> float:
         """Return the first run time after `time_s`, or infinity if there is none."""

@@ -49,6 +49,24 @@ def test_pytz_zone__has_the_runs_of_the_zone_with_its_name():
     check_runs(Cron("0 8 * * *", zone), ["2027-10-30 08:00+02", "2027-10-31 08:00+01"])
 
 
+@pytest.mark.parametrize(
+    ("expression", "days"),
+    [
+        ("0 0 * * SAT-Sun ", ["2027-01-02", "2027-01-03", "2027-01-09"]),
+        ("0 0 * * mon-sun", ["2027-01-02", "2027-01-03", "2027-01-04"]),
+        ("0 0 0 * * 5-0/2,tue", ["2027-01-01", "2027-01-03", "2027-01-05", "2027-01-08"]),
+        ("0 0 * * sun-sun", ["2027-01-03", "2027-01-10"]),
+        ("@hourly", ["2027-01-01 05:00", "2027-01-01 06:00"]),
+        ("@Daily", ["2027-01-01", "2027-01-02"]),
+        ("@weekly", ["2027-01-03", "2027-01-10"]),
+        ("@monthly", ["2027-01-01", "2027-02-01"]),
+        ("@yearly", ["2027-01-01", "2028-01-01"]),
+    ],
+)
+def test_nickname_or_range_to_sunday__has_the_usual_runs(expression, days):
+    check_runs(Cron(expression, "UTC"), [f"{datetime.fromisoformat(day)}Z" for day in days])
+
+
 def check_runs(cron: Cron, runs: list[str]) -> None:
     for run_s, next_s in pairwise(map(at, runs)):
         step_s = max(1_200, int(next_s - run_s) // 250)
@@ -63,6 +81,8 @@ def check_runs(cron: Cron, runs: list[str]) -> None:
         ({"cron": "daily"}, "Wrong number of fields"),
         ({"cron": "0 0 30 2 *"}, "not a valid cron"),
         ({"cron": "* 2 * 3 0L", "timezone": "Europe/Berlin"}, "matches no date"),
+        ({"cron": "@reboot"}, "one of @hourly, @daily"),
+        ({"cron": "0 5-0 * * *"}, "Bad hour"),
         ({"cron": 60}, "not a string"),
         ({"timezone": "Berlin"}, "Europe/Berlin"),
         ({"timezone": None}, "time zone None"),
