@@ -77,6 +77,11 @@ def break_connection():
 @tasks.task(queue_name=settings.MAIL)
 def tick():
     pathlib.Path("ticked").touch()
+
+def plain():
+    pass
+
+renamed = tasks.task(queue_name=settings.MAIN)(plain)
 """
 SITE = """
 import asyncio, pathlib, sys, time
@@ -86,7 +91,7 @@ import django
 django.setup()
 from django.utils import timezone
 from dss.django_tasks.framework import exceptions, tasks
-from shop.tasks import add, break_connection, flaky, greet, hang
+from shop.tasks import add, break_connection, flaky, greet, hang, renamed
 
 def wait(condition):
     while not condition():
@@ -97,6 +102,12 @@ def ended(result):
     return result
 
 assert tasks.__name__ == sys.argv[1]
+try:
+    renamed.enqueue()
+except exceptions.TaskException as error:
+    assert "shop.tasks.plain is not the task" in str(error)
+else:
+    raise AssertionError("a task that no worker finds was enqueued")
 queued = [add.using(priority=priority).enqueue(priority, b=1) for priority in (-1, 0, 1)]
 later = add.using(run_after=timezone.now() + timedelta(days=2)).enqueue(99, 1)
 assert add.get_result(queued[0].id).status == queued[0].status == "READY"

@@ -19,7 +19,7 @@ from dss.client.worker import sending
 from dss.client.worker.options import WorkerOptions
 from dss.client.worker.results import Outcome, result_key
 from dss.client.worker.tasks import RetryPolicy
-from dss.django_tasks.discovery import import_task_modules, imported_task
+from dss.django_tasks.discovery import check_discoverable, import_task_modules, imported_task
 from dss.django_tasks.framework import backends, base, exceptions, normalize_json, signals
 from dss.django_tasks.records import HEADER, Record, Submission, load_record
 
@@ -88,6 +88,7 @@ class DssBackend(backends.BaseTaskBackend):  # type: ignore[misc] # Django has n
 
     def enqueue(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         self.validate_task(task)
+        check_discoverable(task)  # `validate_task` also runs before @task has bound the name
         plain_args, plain_kwargs = normalize_json(args), normalize_json(kwargs)
         run_after_s = None if task.run_after is None else task.run_after.timestamp()
         submission = Submission(secrets.token_hex(16), time.time(), int(task.priority), run_after_s)

@@ -10,7 +10,7 @@ from typing import Any
 from django.conf import settings
 from django.utils.module_loading import autodiscover_modules
 
-from dss.django_tasks.framework import base
+from dss.django_tasks.framework import base, exceptions
 
 
 def import_task_modules(modules: Iterable[str]) -> None:
@@ -37,3 +37,16 @@ def imported_task(path: str) -> Any:
     name, _, key = path.rpartition(".")
     value = getattr(sys.modules.get(name), "__dict__", {}).get(key)
     return value if issubclass(type(value), base.Task) else None
+
+
+def check_discoverable(task: Any) -> None:
+    """Raise the framework's error for an invalid task if no worker can find `task` by its path."""
+    path = task.module_path
+    found = imported_task(path)
+    if found is None or found.module_path != path:
+        # The backport has another name for the exception.
+        invalid = getattr(exceptions, "InvalidTask", None) or exceptions.InvalidTaskError
+        raise invalid(
+            f"a worker cannot find this task, because {path} is not the task itself: use @task as "
+            "the outermost decorator of a module-level function"
+        )
