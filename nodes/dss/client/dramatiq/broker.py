@@ -250,7 +250,6 @@ class DssBroker(Broker):
             raise QueueNotFound(queue_name)
 
         async def subscribe(queue: Queue) -> Subscription:
-            await queue.create()
             max_deliveries = (await queue.settings())["max_deliveries"]
             leases = Leases(queue, self._lease)
             leases.start()

@@ -20,7 +20,7 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from dss.base.errors import DssError, Indeterminate, Invalid
+from dss.base.errors import DssError, Indeterminate, Invalid, NotFound
 from dss.base.limits import QUEUE_DELIVERIES_MAX
 from dss.client.cache.cache import Cache
 from dss.client.clock import clock_s
@@ -171,9 +171,13 @@ class Run:
 
     async def _prepare(self) -> None:
         """Create the queue if necessary, and increase its `max_deliveries` to allow all retries."""
-        await self._queue.create()
+        try:  # unlike `create`, this works while the lock nodes are unavailable
+            settings = await self._queue.settings()
+        except NotFound:
+            await self._queue.create()
+            settings = await self._queue.settings()
         needed = max(map(_deliveries_for, self._tasks.values()), default=1)
-        if (await self._queue.settings())["max_deliveries"] < needed:
+        if settings["max_deliveries"] < needed:
             await self._queue.create(max_deliveries=needed)
             _log.info("queue %r: max_deliveries is %d now, for retries", self._queue.name, needed)
 
