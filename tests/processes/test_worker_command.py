@@ -16,7 +16,7 @@ from waiting import wait_until
 from dss.client import sync
 
 PROGRAM = """
-import ctypes, os, pathlib, subprocess, time
+import asyncio, ctypes, os, pathlib, subprocess, time
 from dss.client import Worker, sync
 
 kind = Worker if os.environ["KIND"] == "asyncio" else sync.Worker
@@ -56,6 +56,22 @@ def bystander():
     while not pathlib.Path("gate").exists():
         time.sleep(0.01)
     return worker.message.tries, worker.message.deliveries
+
+if kind is Worker:
+    @worker.around_task
+    async def throttle(call):
+        if "throttled" in call.args:
+            await asyncio.sleep(6)
+        yield
+
+    @worker.task("stall", timeout=0.1, retries=0, result_ttl=600)
+    async def stall(how):
+        if how == "blocks":
+            time.sleep(600)
+        try:
+            await asyncio.sleep(600)
+        finally:
+            await asyncio.sleep(600 if how == "ignores cancellation" else 0.3)
 """
 
 both_kinds = pytest.mark.parametrize("kind", ["blocking", "asyncio"])
@@ -96,6 +112,17 @@ def test_max_tasks__each_process_runs_that_many_between_its_hooks(cluster, tmp_p
         pids = [each for sent in [pid.send() for _ in range(5)] for each in pid.result(sent)]
     assert sorted(map(pids.count, set(pids))) == [1, 2, 2]
     assert {path.name for path in tmp_path.glob("stopped-*")} == {f"stopped-{p}" for p in pids}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("how", ["blocks", "ignores cancellation", "throttled"])
+def test_async_timeout__kills_the_process_only_if_cancelling_fails(cluster, tmp_path, how):
+    with worker_process(cluster, tmp_path, "asyncio", "--grace=1") as (task, _):
+        pid, stall = task("pid", "-other"), task("stall")
+        before = pid.result(pid.send())
+        with pytest.raises(sync.TaskFailed, match=r"longer than its timeout of 0\.1 s"):
+            stall.result(stall.send(how), wait=30)
+        assert (pid.result(pid.send()) == before) == (how == "throttled")
 
 
 @pytest.mark.slow

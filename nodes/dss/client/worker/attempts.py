@@ -14,7 +14,7 @@ import sys
 import threading
 from collections.abc import Callable
 from concurrent.futures import CancelledError, Executor, ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from contextvars import ContextVar
 from pathlib import Path
 from typing import Any, Final
@@ -41,6 +41,10 @@ class Attempt:
         self.began_s = clock_s()
         self.loop = asyncio.get_running_loop()
         self.pid = os.getpid()
+        self.time_limit: AbstractContextManager[None] = nullcontext()
+        """The context for an `async def` task's function. In a child process, it makes the parent
+        kill the child if the task blocks the event loop or ignores its cancellation.
+        """
         self._mutex = threading.Lock()
         self._threads: dict[int, tuple[int, bool]] = {}
         """Maps the `threading.get_ident()` of each thread that is working for this task attempt to

@@ -148,6 +148,7 @@ class Hooks:
                 return await task.finish(await threads.run(function))
             for hook in self._task:
                 stack.enter_context(hook(call))
+            stack.enter_context(attempt.time_limit)
             async with asyncio.timeout(task.rules.timeout):
                 return await task.finish(task.function(*call.args, **call.kwargs))
         return None

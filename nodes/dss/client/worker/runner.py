@@ -395,12 +395,19 @@ class Run:
             await self._succeed(message, task, value)
 
     def _time_limit(self, task: AnyTask, message: Message) -> AbstractContextManager[None]:
-        """Return a context in which the parent process enforces the timeout of a `def` task."""
-        if task.rules.timeout is None or task.is_async:
+        """Return a context in which the parent process enforces the timeout of a `def` task.
+
+        The timeout of an `async def` task excludes its hooks, so its `Attempt` gets the context.
+        """
+        if task.rules.timeout is None:
             return nullcontext()
         if isinstance(self._leases, SharedLeases):
-            return self._leases.time_limit(message, task.rules)
-        _log.warning("%s runs without its timeout, which needs `processes`", task.name)
+            if not task.is_async:
+                return self._leases.time_limit(message, task.rules)
+            limit = self._leases.time_limit(message, task.rules, CLEANUP_S)
+            self._running[message.receipt].time_limit = limit
+        elif not task.is_async:
+            _log.warning("%s runs without its timeout, which needs `processes`", task.name)
         return nullcontext()
 
     def _end_attempt(self, message: Message) -> None:

@@ -133,13 +133,15 @@ class SharedLeases(Leases):
             self._tables.receipts.discard(Receipt(self._index, message.receipt))
 
     @contextmanager
-    def time_limit(self, message: Message, rules: RetryPolicy) -> Iterator[None]:
-        """Let the parent kill this process if the block takes longer than the task's timeout."""
+    def time_limit(
+        self, message: Message, rules: RetryPolicy, cleanup_s: float = 0.0
+    ) -> Iterator[None]:
+        """Let the parent kill this process if the block outlasts the timeout by `cleanup_s`."""
         assert rules.timeout is not None
         limit = TimeLimit(
             Receipt(self._index, message.receipt),
             message.id,
-            time.monotonic() + rules.timeout,
+            time.monotonic() + rules.timeout + cleanup_s,
             rules.timeout,
             rules.backoff_s(message.tries) if message.tries <= rules.retries else None,
             rules.result_ttl,
