@@ -12,8 +12,9 @@ from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
+import psutil
 import pytest
-from cluster_process import Cluster, environment
+from cluster_process import Cluster, alive, environment
 from waiting import wait_until
 
 from dss.client import sync
@@ -64,9 +65,25 @@ def terminate_children():
 def run_subprocess():
     subprocess.run(["sh", "-c", "sleep 600 & echo begun $$ 1 >&2; wait"])
 
+@worker.task("detach")
+def detach():
+    script = f"sleep 120 >/dev/null & echo $! >{gate}-{os.getpid()}"
+    subprocess.run(["sh", "-c", script], start_new_session=True)
+    wait()
+
+@worker.task("freeze")
+def freeze():
+    subprocess.Popen(["sleep", "600"])
+    libc, line = ctypes.PyDLL(None), f"begun {os.getpid()} 1\\n".encode()
+    libc.write(2, line, len(line))
+    libc.sleep(600)
+
+worker.task("signal the parent")(lambda: os.kill(os.getppid(), 15))
 worker.task("stop")(worker.stop)
 worker.run()
 """
+
+linux_only = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc and prctl")
 
 
 class Program:
@@ -177,6 +194,54 @@ def test_parent_killed__children_exit_even_with_a_non_daemon_thread(
     program.wait_for_stats(ready=2, leased=0)
 
 
+@linux_only
+def test_one_child_killed_and_one_stopped__only_the_first_loses_its_subprocess(
+    program: Program,
+) -> None:
+    children = program.start("detach", "detach")
+    tools = [psutil.Process(int(Path(f"{program.gate}-{pid}").read_text())) for pid in children]
+    try:
+        os.kill(children[0], signal.SIGKILL)
+        program.wait_for_log("starting a replacement", 1)
+        wait_until("the subprocess has ended", lambda: not alive(tools[0].pid), 30)
+        program.gate.touch()
+        program.parent.terminate()
+        assert program.wait_for_exit() == 0
+        assert alive(tools[1].pid)
+    finally:
+        for tool in tools:
+            with suppress(psutil.NoSuchProcess):
+                tool.kill()
+
+
+@linux_only
+@pytest.mark.slow
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
+def test_parent_ends_while_tasks_hold_the_gil__no_process_is_left(
+    program: Program, number: int
+) -> None:
+    program.start("freeze", "freeze", grace=0.1)
+    program.parent.send_signal(number)
+    program.wait_for_exit()
+
+
+@linux_only
+@pytest.mark.slow
+def test_reaper_killed__its_child_is_replaced(program: Program) -> None:
+    child = program.start("wait", "wait")[0]
+    psutil.Process(child).parent().kill()
+    program.wait_for_log(f"{child} has ended by signal 9", 1)
+    wait_until("the child has ended", lambda: not alive(child), 60)
+
+
+@linux_only
+def test_task_signals_its_parent_process__the_worker_stops(program: Program) -> None:
+    program.gate.touch()
+    program.start("wait", "wait")
+    program.queue.send({"task": "signal the parent"})
+    assert program.wait_for_exit() == 0
+
+
 def test_child_hangs__killed_after_the_grace_period(program: Program) -> None:
     children = program.start("wait", "wait", grace=0.1)
     os.kill(children[0], signal.SIGSTOP)
@@ -201,7 +266,7 @@ def test_task_terminates_its_children__they_exit(program: Program, processes: in
     assert "stopping" not in program.log.read_text()
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+@linux_only
 @pytest.mark.parametrize("processes", [0, 2])
 def test_task_exceeds_the_grace_period__its_subprocesses_exit_with_the_worker(
     program: Program, processes: int

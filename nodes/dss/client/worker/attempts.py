@@ -92,7 +92,7 @@ class Attempt:
             threads = [native_id for native_id, _ in self._threads.values()]
         for thread in threads:
             if thread != os.getpid():  # under gevent, all tasks share the main thread
-                for pid in _children(f"self/task/{thread}"):
+                for pid in children_of(f"self/task/{thread}"):
                     kill_tree(pid, self.began_s)
 
 
@@ -132,7 +132,7 @@ def kill_abandoned_subprocesses() -> None:
             attempt.kill_subprocesses()
 
 
-def _children(threads: str) -> list[int]:
+def children_of(threads: str) -> list[int]:
     """Return the child pids of the threads that match `threads`, a glob such as `123/task/*`."""
     pids: list[int] = []
     with suppress(OSError):  # the process has exited
@@ -152,6 +152,6 @@ def kill_tree(pid: int, since_s: float = 0.0) -> None:
         ticks = int(Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[19])
         if (ticks + 1) / os.sysconf("SC_CLK_TCK") >= since_s:
             os.kill(pid, signal.SIGSTOP)  # it must not start another process meanwhile
-            for child in _children(f"{pid}/task/*"):
+            for child in children_of(f"{pid}/task/*"):
                 kill_tree(child, since_s)
             os.kill(pid, signal.SIGKILL)

@@ -9,6 +9,7 @@ processes. The pipe between the parent and a child carries only these messages:
   exit so that it is replaced, or the error that ended the child's run, as JSON.
 
 The parent also extends the children's leases and enforces their time limits: see shared_leases.py.
+A further process between the parent and each child cleans up if either dies: see reaper.py.
 """
 
 from __future__ import annotations
@@ -31,8 +32,9 @@ from dss.base.errors import DssError
 from dss.client.errors import error_of
 from dss.client.forks import in_child
 from dss.client.queues.consumer import reason_of
-from dss.client.worker.attempts import kill_abandoned_subprocesses, kill_tree
+from dss.client.worker.attempts import kill_abandoned_subprocesses
 from dss.client.worker.options import WorkerOptions
+from dss.client.worker.reaper import KILL_S, Reaper
 from dss.client.worker.shared_leases import ChildTables, Receipt, TimeLimit
 from dss.client.worker.stop_signals import stopped_by_signals
 
@@ -42,10 +44,6 @@ POLL_INTERVAL_S: Final = 0.05
 """The interval for polling pipes and processes. With polling, a signal handler only sets a flag."""
 RESTART_INTERVAL_S: Final = 1.0
 """The least time between a child's start and its restart, so that a crash loop wastes little CPU.
-"""
-KILL_S: Final = 4.0
-"""How long a child gets to requeue its messages after the grace period, before it is killed. With
-the default grace period, this is within the 30 s that Kubernetes allows.
 """
 
 _log = logging.getLogger("dss.worker")
@@ -115,14 +113,12 @@ class Parent:
                 await asyncio.sleep(POLL_INTERVAL_S)
         stopping.set()
         force_stop.set()
-        _arm_kill_timer()
 
 
 def _arm_kill_timer() -> None:
     """Arm a timer that kills this child process after KILL_S seconds.
 
-    Without it, Python could wait forever at exit for threads that tasks have started. The parent,
-    which would otherwise kill the child, may be dead.
+    Without it, Python could wait forever at exit for threads that tasks have started.
     """
     signal.setitimer(signal.ITIMER_REAL, KILL_S)
 
@@ -134,6 +130,7 @@ class _Child:
         def main() -> None:
             signal.signal(signal.SIGALRM, signal.SIG_DFL)  # for `_arm_kill_timer`
             signal.set_wakeup_fd(-1)  # the inherited descriptor belongs to the parent's event loop
+            self._reaper.fork_child()
             parent = Parent(child_end, tables)
             with stopped_by_signals(parent.stop_child):
                 try:
@@ -159,9 +156,24 @@ class _Child:
         self.began_s = time.monotonic()
         self.pipe, child_end = multiprocessing.Pipe()
         in_child(self.pipe.close)  # a copy in any child would keep it open
+        self._reaper = Reaper()
         self.process = multiprocessing.get_context("fork").Process(target=main)
+        """The child's reaper, which exits when the child has exited and been cleaned up after."""
         with child_end:
             self.process.start()
+
+    @property
+    def pid(self) -> int:
+        """The child's process id, or its reaper's if the child has not started."""
+        assert self.process.pid is not None
+        return self._reaper.child_pid or self.process.pid
+
+    def kill(self) -> None:
+        """Kill the child. Its reaper then kills its subprocesses."""
+        assert self.process.pid is not None
+        with suppress(ProcessLookupError):
+            os.kill(self.process.pid, signal.SIGCONT)  # a suspended reaper would never exit
+            os.kill(self.pid, signal.SIGKILL)
 
     def read_messages(self) -> list[bytes]:
         messages = []
@@ -180,16 +192,14 @@ class _Child:
         earlier, self._overdue = self._overdue, self.overdue()
         # Requiring two sightings filters out garbled entries.
         if earlier & self._overdue and not self.killed and self.process.is_alive():
-            _log.warning("killing worker process %s: a task exceeded its timeout", self.process.pid)
+            _log.warning("killing worker process %s: a task exceeded its timeout", self.pid)
             self.killed = True
-            assert self.process.pid is not None
-            kill_tree(self.process.pid)
-            self.process.kill()
+            self.kill()
 
     def describe_exit(self) -> str:
-        code = self.process.exitcode or 0
+        code = self.process.exitcode or self._reaper.child_exit_code
         status = f"by signal {-code}" if code < 0 else f"with exit code {code}"
-        return f"worker process {self.process.pid} has ended {status}"
+        return f"worker process {self.pid} has ended {status}"
 
 
 class Processes:
@@ -312,7 +322,7 @@ class Processes:
             time.sleep(POLL_INTERVAL_S)
         for child in self._children:
             if child.process.is_alive():
-                _log.warning("worker process %s does not end, and is killed", child.process.pid)
-                child.process.kill()
+                _log.warning("worker process %s does not end, and is killed", child.pid)
+                child.kill()
             child.process.join()
             self.unfinished += child.tables.receipts.read()

@@ -1,0 +1,149 @@
+"""The reaper: a process between a worker's parent and each child, which leaves no work running.
+
+A process that gets SIGKILL cannot clean up, and a child whose task holds the GIL cannot notice that
+its parent has died. The reaper runs no tasks, so it can act in both cases:
+
+* When the parent dies, the reaper gives the child KILL_S seconds to exit, and then kills it.
+* When the child dies, Linux makes the reaper the parent of the child's subprocesses (a subreaper,
+  see prctl(2)), and the reaper kills them. On other systems, they keep running.
+
+A process group for each child would need no further process. But the tasks would leave the
+terminal's foreground group, and so lose Ctrl-C, Ctrl-Z and /dev/tty. Subprocesses can also leave a
+group.
+"""
+
+from __future__ import annotations
+
+import math
+import mmap
+import os
+import signal
+import sys
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from functools import cache
+from typing import Final
+
+from dss.client.worker.attempts import children_of, kill_tree
+
+KILL_S: Final = 4.0
+"""How long a child gets to requeue its messages after the grace period or its parent's death,
+before it is killed. With the default grace period, this is within the 30 s that Kubernetes allows.
+"""
+ORPHANS_S: Final = 0.5
+"""How long the reaper waits for killed subprocesses to exit. There is a limit because one may be
+stuck in the kernel, or belong to another user.
+"""
+POLL_INTERVAL_S: Final = 0.1
+"""How often the reaper checks that the parent is alive."""
+
+_PR_SET_PDEATHSIG: Final = 1
+_PR_SET_CHILD_SUBREAPER: Final = 36
+_PID, _EXIT_CODE = range(2)
+
+
+class Reaper:
+    """The reaper of one child. Create it in the parent, fork, and call `fork_child` in the fork."""
+
+    def __init__(self) -> None:
+        self._parent = os.getpid()
+        self._prctl = _load_prctl()
+        self._shared = memoryview(mmap.mmap(-1, mmap.PAGESIZE)).cast("i")
+
+    @property
+    def child_pid(self) -> int:
+        """The child's process id, or 0 if the child has not started."""
+        return self._shared[_PID]
+
+    @property
+    def child_exit_code(self) -> int:
+        """The child's exit code or negated signal number, or 0 if the reaper has seen neither."""
+        return self._shared[_EXIT_CODE]
+
+    def fork_child(self) -> None:
+        """Fork, and return in the child. The calling process becomes the reaper."""
+        reaper = os.getpid()
+        self._prctl(_PR_SET_CHILD_SUBREAPER, 1)
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, _awaited_signals())
+        if child := os.fork():
+            try:
+                self._supervise(child)
+            finally:
+                os._exit(0)
+        self._prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+        if os.getppid() != reaper:  # the reaper was killed before that setting took effect
+            os._exit(1)
+        self._shared[_PID] = os.getpid()
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+    def _supervise(self, child: int) -> None:
+        for awaited in _awaited_signals():
+            # A thread that a fork hook has started may get the signal, which must not be fatal.
+            signal.signal(awaited, lambda *_: None)
+        signal.setitimer(signal.ITIMER_REAL, POLL_INTERVAL_S, POLL_INTERVAL_S)
+        kill_at_s = math.inf
+        while (code := _reap().get(child)) is None:
+            number, sender = _wait_for_signal()
+            if os.getppid() != self._parent:
+                kill_at_s = min(kill_at_s, time.monotonic() + KILL_S)
+                if time.monotonic() >= kill_at_s:
+                    os.kill(child, signal.SIGKILL)
+            elif sender == child and number != signal.SIGCHLD:  # a task signals `os.getppid()`
+                with suppress(OSError):  # the parent has just died
+                    os.kill(self._parent, number)
+            elif number == signal.SIGTERM:
+                os.kill(child, number)
+        self._shared[_EXIT_CODE] = code
+        # After an orderly exit, finished tasks may have left processes running on purpose.
+        if code or os.getppid() != self._parent:
+            _kill_orphans()
+
+
+def _awaited_signals() -> set[signal.Signals]:
+    """Return the signals that wake the reaper, and those for its group that it must survive."""
+    names = ("CHLD", "ALRM", "TERM", "INT", "HUP", "QUIT", "USR1", "USR2")
+    return {signal.Signals[f"SIG{name}"] for name in names}
+
+
+def _wait_for_signal() -> tuple[int, int | None]:
+    """Return the next signal's number, and its sender's process id if the system reports it."""
+    if sys.platform == "linux":
+        info = signal.sigwaitinfo(_awaited_signals())
+        return info.si_signo, info.si_pid
+    return signal.sigwait(_awaited_signals()), None
+
+
+def _reap() -> dict[int, int]:
+    """Collect this process's children that have exited, and return their exit codes by pid."""
+    from posix import waitpid  # gevent's `os.waitpid` needs its event loop, which must not run here
+
+    codes = {}
+    with suppress(ChildProcessError):  # no child is left
+        while (exited := waitpid(-1, os.WNOHANG))[0]:
+            codes[exited[0]] = os.waitstatus_to_exitcode(exited[1])
+    return codes
+
+
+def _kill_orphans() -> None:
+    """Kill all descendants of this process, and wait for them to exit."""
+    end_s = time.monotonic() + ORPHANS_S
+    while orphans := children_of("self/task/*"):
+        for pid in orphans:
+            kill_tree(pid)
+        if time.monotonic() >= end_s:
+            return
+        _wait_for_signal()
+        _reap()
+
+
+@cache
+def _load_prctl() -> Callable[[int, int], object]:
+    """Return a function that sets an option of prctl(2), or does nothing if that is unavailable."""
+    if sys.platform == "linux":
+        with suppress(ImportError, OSError, AttributeError):  # a minimal or static build of Python
+            import ctypes
+
+            prctl = ctypes.CDLL(None).prctl
+            return lambda option, value: prctl(option, ctypes.c_ulong(value), 0, 0, 0)
+    return lambda option, value: None
