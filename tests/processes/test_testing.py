@@ -106,6 +106,43 @@ def test_run_until_empty__with_an_asyncio_worker():
     assert run(scenario()) == list(range(5))
 
 
+FROZEN = """
+import asyncio, datetime, pytest
+from freezegun import freeze_time
+from dss.client import Invalid, Worker, connect, sync
+from dss.testing import run_until_empty
+
+async def run_asyncio_worker():
+    async with connect() as client:
+        await run_until_empty(Worker(client))
+
+with sync.connect() as client:
+    worker = sync.Worker(client)
+    year = worker.task("year", result_ttl=60)(lambda: datetime.date.today().year)
+    with freeze_time("2001-02-03"):
+        with pytest.raises(Invalid, match="real_asyncio=True"):
+            run_until_empty(worker)
+        with pytest.raises(Invalid, match="real_asyncio=True"):
+            asyncio.run(run_asyncio_worker())
+    with freeze_time("2001-02-03", real_asyncio=True):
+        asyncio.run(run_asyncio_worker())
+        for processes in (None, 1):
+            worker.configure(processes=processes)
+            sent = year.send()
+            run_until_empty(worker)
+            assert year.result(sent) == 2001
+        year.with_options(delay=600).send()
+        with pytest.raises(TimeoutError):
+            run_until_empty(worker, timeout=0.05)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("client")
+def test_run_until_empty_under_freezegun__raises_and_its_advice_works():
+    subprocess.run([sys.executable, "-c", FROZEN], check=True, timeout=60)
+
+
 def start_pytest(folder: Path, files: dict[str, str], *options: str):
     for name, text in files.items():
         (folder / name).write_text(text)

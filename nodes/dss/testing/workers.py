@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Coroutine, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -18,6 +19,9 @@ _POLL_S: Final = 0.01
 _FORCE_AFTER_S: Final = 2.0
 """How long a stopping worker gets before its shutdown is forced."""
 _REASONS_MAX: Final = 10
+_CLOCK_PROBE_S: Final = 0.001
+_CLOCK_PROBES_MAX: Final = 100
+"""How many times its delay a timer gets to fire. Some clocks tick only every 16 ms."""
 
 
 @overload
@@ -74,6 +78,7 @@ class _Monitor:
         self._dead_before: dict[str, int] = {}
 
     async def begin(self, client: Client) -> None:
+        await _check_clock()
         stats = await self._stats(client)
         self._dead_before = {name: each["dead_lettered"] for name, each in stats.items()}
 
@@ -120,6 +125,21 @@ class _Monitor:
             with suppress(NotFound):
                 stats[name] = await client.queue(name).stats()
         return stats
+
+
+async def _check_clock() -> None:
+    """Raise Invalid if the event loop's timers do not fire, so that no timeout could end a run."""
+    fired = Event()
+    timer = asyncio.get_running_loop().call_later(_CLOCK_PROBE_S, fired.set)
+    for _ in range(_CLOCK_PROBES_MAX):
+        await asyncio.to_thread(time.sleep, _CLOCK_PROBE_S)
+        if fired.is_set():
+            return
+    timer.cancel()
+    raise Invalid(
+        "a worker cannot run while the event loop's clock is frozen: with freezegun, use "
+        "freeze_time(..., real_asyncio=True)"
+    )
 
 
 async def _run(worker: Worker, monitor: _Monitor) -> None:
