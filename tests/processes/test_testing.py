@@ -7,6 +7,7 @@ import os
 import signal
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import psutil
@@ -53,6 +54,50 @@ def test_reset__leaves_only_the_empty_startup_queues(running, client):
     assert [message.body for message in kept.receive(wait=30)] == [2]
     with sync.connect() as other, other.lock("a/b", wait=0), other.semaphore("pool", limit=1):
         pass
+
+
+def test_reset__a_kept_queue_loses_its_leases_dead_letters_and_counters(running, client):
+    queue = client.queue("failed")
+    queue.send_many([1, 2])
+    queue.reject(*queue.receive(1, wait=30))
+    assert queue.receive(1, wait=30)
+    running.reset()
+    assert {"leased": 0, "dead": 0, "sent": 0}.items() <= queue.stats().items()
+
+
+def test_reset__restores_immutable_settings(running, client):
+    queue = client.queue("from/startup")
+    queue.delete()
+    queue.create(ordered=True, partitions=2)
+    running.reset()
+    assert {"ordered": False, "partitions": 1}.items() <= queue.settings().items()
+
+
+def test_reset__a_consumer_never_finds_a_kept_queue_missing(running, client):
+    with ThreadPoolExecutor(1) as pool:
+        resetting = pool.submit(lambda: [running.reset() for _ in range(3)])
+        while not resetting.done():
+            client.queue("failed").send(1)
+            client.queue("failed").receive(wait=0)
+        resetting.result()
+
+
+def test_reset__a_running_worker_keeps_the_queue_that_it_created(running, client):
+    worker = sync.Worker(client)
+    negate = worker.task("negate", result_ttl=60)(lambda number: -number)
+    with ThreadPoolExecutor(1) as pool:
+        working = pool.submit(worker.run)
+        try:
+            for number in range(3):
+                assert negate.result(negate.send(number)) == -number
+                running.reset()
+                assert client.queue("tasks").stats()["sent"] == 0
+        finally:
+            worker.stop()
+        working.result()
+    running.reset()
+    with pytest.raises(sync.NotFound):
+        client.queue("tasks").stats()
 
 
 def test_run_until_empty__includes_follow_up_tasks_and_retries(client):

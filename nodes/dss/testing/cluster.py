@@ -4,19 +4,21 @@ from __future__ import annotations
 
 import json
 import os
+import secrets
 import selectors
 import shutil
 import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import quote, urlsplit
 
 from dss.base.errors import Invalid, Unavailable
+from dss.client.worker.base import running_workers
 
 TIMEOUT_S: Final = 120.0
 """The timeout for the start and for each request. It is long because CI machines can stall."""
@@ -24,6 +26,7 @@ _START_ATTEMPTS: Final = 3
 """Another process can take a free port before a node has bound it, so a failed start is retried."""
 _LOG_TAIL_CHARS: Final = 2_000
 _LOCK, _QUEUE, _CACHE = range(3)
+_IMMUTABLE_SETTINGS: Final = ("ordered", "partitions")
 
 
 class Cluster:
@@ -46,6 +49,7 @@ class Cluster:
         self.endpoints = ""
         self._cleanup = ExitStack()
         self._log = Path()
+        self._process: subprocess.Popen[bytes]
         self._initial_queues: dict[str, dict[str, Any]] | None = None
 
     def __enter__(self) -> Cluster:
@@ -80,8 +84,9 @@ class Cluster:
     def reset(self) -> None:
         """Delete all queues and cached values, and release all locks. Clients stay connected.
 
-        The queues that exist at the first call are created again, empty and with the settings that
-        they had then, because applications often create their queues once at startup.
+        The queues that exist at the first call are only emptied, and get back the settings that
+        they had then, because applications often create their queues once at startup. The queues of
+        workers that are running in this process are kept too. Consumers of kept queues continue.
         """
         if not self.endpoints:
             raise Invalid("this cluster is not running: call start() first")
@@ -108,17 +113,33 @@ class Cluster:
 
     def _reset_queues(self) -> None:
         names = [queue["name"] for queue in self._items(_QUEUE, "/v1/queues")]
-        paths = [f"/v1/queues/{quote(name, safe='')}" for name in names]
+        queues = {path: self._settings(path) for path in map(_queue_path, names)}
         if self._initial_queues is None:
-            self._initial_queues = {path: self._settings(path) for path in paths}
-        for path in paths:
-            self._request(_QUEUE, "DELETE", path)
+            self._initial_queues = queues
+        # A fixture's background worker may have created its queue only after the test had begun.
+        in_use = {_queue_path(name) for worker in list(running_workers) for name in worker.queues}
+        for path, settings in queues.items():
+            kept = self._initial_queues.get(path, settings if path in in_use else None)
+            if kept is None or any(
+                kept.get(key) != settings.get(key) for key in _IMMUTABLE_SETTINGS
+            ):
+                self._request(_QUEUE, "DELETE", path)
+        self._empty_queues()
         # A queue's dead-letter queue must exist first.
         for path, settings in self._initial_queues.items():
             self._request(_QUEUE, "PUT", path, settings | {"dead_letter_queue": None})
         for path, settings in self._initial_queues.items():
             if settings.get("dead_letter_queue"):
                 self._request(_QUEUE, "PUT", path, settings)
+
+    def _empty_queues(self) -> None:
+        request = secrets.token_hex()  # an interrupted reset may have left its response unread
+        assert self._process.stdin is not None
+        with suppress(BrokenPipeError):
+            self._process.stdin.write(f"{request}\n".encode())
+        while (response := self._read_line()) != request:
+            if not response:
+                raise self._failure("has exited")
 
     def _settings(self, path: str) -> dict[str, Any]:
         queue = self._request(_QUEUE, "GET", path)
@@ -131,21 +152,26 @@ class Cluster:
         self._log = directory / "nodes.log"
         command = [sys.executable, "-P", "-m", "dss.testing.nodes", str(directory)]
         with self._log.open("wb") as log:
-            process = subprocess.Popen(  # noqa: S603
+            self._process = subprocess.Popen(  # noqa: S603
                 [*command, str(os.getpid())],
-                stdin=subprocess.DEVNULL,
+                bufsize=0,
+                stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=log,
                 start_new_session=True,  # Ctrl-C must leave the nodes running for the teardown
             )
-        cleanup.enter_context(process)
-        cleanup.callback(process.kill)
-        assert process.stdout is not None
+        cleanup.enter_context(self._process)
+        cleanup.callback(self._process.kill)
+        return self._read_line()
+
+    def _read_line(self) -> str:
+        """Return the next line that the nodes' process prints, or "" if it has exited."""
+        assert self._process.stdout is not None
         with selectors.DefaultSelector() as selector:
-            selector.register(process.stdout, selectors.EVENT_READ)
+            selector.register(self._process.stdout, selectors.EVENT_READ)
             if not selector.select(TIMEOUT_S):
                 raise self._failure(f"was not ready within {TIMEOUT_S:g} s")
-        return process.stdout.readline().decode().strip()
+        return self._process.stdout.readline().decode().strip()
 
     def _failure(self, problem: str) -> Unavailable:
         log = self._log.read_text(errors="replace")[-_LOG_TAIL_CHARS:]
@@ -173,6 +199,10 @@ class Cluster:
         if response.status >= 400 and response.status != 404:
             raise self._failure(f"refused {method} {path}: {text}")
         return json.loads(text) if text else None
+
+
+def _queue_path(name: str) -> str:
+    return f"/v1/queues/{quote(name, safe='')}"
 
 
 def _set_variables(values: Mapping[str, str | None]) -> dict[str, str | None]:

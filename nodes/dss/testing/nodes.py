@@ -3,6 +3,8 @@
 A lock node, a queue node and a cache node share one event loop, because importing the code is most
 of a node's startup time. Once all are ready, the process prints their URLs in one line. It exits
 when a node fails, or when the parent process has ended.
+
+For each line on its standard input, the process empties all queues, and then prints that line.
 """
 
 from __future__ import annotations
@@ -22,8 +24,12 @@ from typing import Final
 
 import uvloop
 
+from dss.base.errors import RemoteError
+from dss.core.queueing.commands import Drop
 from dss.node import SWITCH_INTERVAL_S, Node
 from dss.observe import logs
+from dss.services.queues.reconcile import configure
+from dss.services.queues.service import QueueService
 from dss.topology.config import load_node_config
 from dss.topology.render_local import HOST
 from dss.topology.variables import PEER_LISTS, QUEUE_MIB
@@ -61,15 +67,42 @@ def _create_nodes(directory: Path) -> list[Node]:
     return nodes
 
 
+async def _empty_queues(service: QueueService) -> None:
+    """Discard the state of all queues, but keep their definitions.
+
+    The HTTP API cannot do this. A purge leaves leases, dedup ids and counters, and deleting a queue
+    ends its consumers with NotFound.
+    """
+    for entry in await service.list_queues():
+        # Commands that are submitted together share a log entry, so no request sees the gap.
+        submitted = [
+            service.partitions.submit(partition, command)
+            for partition in range(service.partitions.count)
+            for command in (Drop(entry.name, entry.incarnation), configure(entry))
+        ]
+        for status, body in await asyncio.gather(*submitted):
+            if status >= 400:
+                raise RemoteError(status, body)
+
+
+async def _serve_resets(nodes: list[Node]) -> None:
+    (service,) = [one for node in nodes for one in node._services if isinstance(one, QueueService)]
+    while line := await asyncio.to_thread(sys.stdin.readline):
+        await _empty_queues(service)
+        print(line, end="", flush=True)
+    await asyncio.Event().wait()  # the parent has died, and `_exit_with` must delete the data
+
+
 async def _serve(directory: Path) -> None:
     """Run the nodes until one of them stops."""
     nodes = _create_nodes(directory)
-    running = [asyncio.create_task(node.run()) for node in nodes]
-    ended: set[asyncio.Task[int]] = set()
+    running: list[asyncio.Task[object]] = [asyncio.create_task(node.run()) for node in nodes]
+    ended: set[asyncio.Task[object]] = set()
     while not ended and not all(node.has_all_features() for node in nodes):
         ended, _ = await asyncio.wait(running, timeout=_READY_POLL_S)
     if not ended:
         print(",".join(f"http://{HOST}:{node.config.me.port}" for node in nodes), flush=True)
+        running.append(asyncio.create_task(_serve_resets(nodes)))
     ended, _ = await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
     print(f"a node has stopped: {ended.pop()}", file=sys.stderr, flush=True)
     os._exit(1)  # the data is disposable, so the other nodes need no graceful shutdown

@@ -44,6 +44,9 @@ H = TypeVar("H", bound=Hook)
 RunOnClient = Callable[[Callable[[Client], Coroutine[Any, Any, Any]]], Any]
 """Runs a coroutine function with a client in that client's thread, and returns its result."""
 
+running_workers: Final[list[WorkerBase[Any]]] = []
+"""The workers that are running in this process. The test cluster's reset keeps their queues."""
+
 
 class WorkerBase(Generic[C]):
     """The base class of the asyncio and the blocking `Worker`.
@@ -210,9 +213,11 @@ class WorkerBase(Generic[C]):
     def _exclusive_run(self) -> Iterator[None]:
         self._check_idle()
         self._is_running, self._stop_requested = True, False
+        running_workers.append(self)
         try:
             yield
         finally:
+            running_workers.remove(self)
             self._is_running = False
 
     def _shared(self, client: Client, recycle: Callable[[str], None]) -> Shared:
