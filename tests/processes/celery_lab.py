@@ -58,6 +58,7 @@ class Lab:
         env = {
             "SETTINGS": json.dumps(self.settings),
             "RUNS": str(self.folder / "runs"),
+            "TMPDIR": str(self.folder),
             "PYTHONPATH": str(Path(__file__).parent),
         }
         with log.open("wb") as output:

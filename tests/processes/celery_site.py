@@ -37,6 +37,25 @@ def create_app(settings):
         record(f"{name} done")
         return name
 
+    @app.task(name="gated", bind=True, shared=False)
+    def gated(self, name, then="return"):
+        """Wait until the file `gate` exists, and `then` end in one of several ways."""
+        if self.request.retries:
+            return 1
+        record(name)
+        while not os.path.exists("gate"):
+            time.sleep(0.02)
+        if then == "retry":
+            raise self.retry(countdown=0)
+        if then == "replace":
+            raise self.replace(add.s(1, 0))
+        if then == "crash":
+            os.kill(os.getpid(), signal.SIGKILL)
+        if then == "hang":
+            add.delay(0, 0)
+            time.sleep(3_600)
+        return 1
+
     @app.task(name="stop", shared=False)
     def stop():
         os.kill(os.getpid(), signal.SIGTERM)

@@ -7,6 +7,8 @@
 * `inbox.py`: receiving within the prefetch limit, leases and acknowledgements.
 * `revocations.py`: revoked task ids in the cache.
 * `backend.py`, `chords.py`: results and chords in the cache.
+* `outages.py`, `worker.py`: which callers wait out an outage, and the hooks that identify them.
+* `backlog.py`, `time_limits.py`: the main process's writes, and time limits, during an outage.
 * `beat.py`: the scheduler, with a leader election.
 * `backports.py`: fixes for Celery versions before 5.7.
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable, Iterable, Iterator
-from functools import cached_property
-from typing import Any, Final, TypeVar
+from functools import cached_property, partial
+from typing import Any, Final, TypeVar, cast
 
 from celery import states
 from celery.backends.base import KeyValueStoreBackend
@@ -21,9 +21,11 @@ from dss.base.errors import Conflict
 from dss.base.limits import CACHE_TTL_MS_MAX, CACHE_TTL_MS_MIN, VALUE_BYTES_MAX
 from dss.client import sync
 from dss.client.cache.values import fitting_key
-from dss.client.celery import backports
+from dss.client.celery import backports, worker
+from dss.client.celery.backlog import Backlog
 from dss.client.celery.chords import Chord
-from dss.client.celery.settings import OUTAGE, app_cluster
+from dss.client.celery.outages import in_main_loop, wait_out, waiter
+from dss.client.celery.settings import DRIVER, OUTAGE, app_cluster
 from dss.client.clock import clock_s
 
 ON_INTERVAL_S: Final = 1.0
@@ -46,6 +48,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
     It reads `retry_policy` and `global_keyprefix` from `result_backend_transport_options`.
     """
 
+    driver_type = DRIVER
     key_t = staticmethod(bytes_to_str)
     task_keyprefix = "task/"
     group_keyprefix = "group/"
@@ -58,6 +61,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
     def __init__(self, app: Any, url: str | None = None, **options: Any) -> None:
         super().__init__(app, url=url, **options)
         backports.install()
+        worker.install()
         self._cluster = app_cluster(app, url)
         failure_expires = app.conf.get("result_failure_expires")
         self._failure_expires = self.prepare_expires(failure_expires)
@@ -105,7 +109,11 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         return max(expires, CACHE_TTL_MS_MIN / 1_000)
 
     def retrying(self, request: Callable[..., T], *args: Any, **options: Any) -> T:
-        """Return the result of a cache request, which `retry_policy` retries during an outage."""
+        """Return the result of a cache request. Outside a worker, `retry_policy` applies."""
+        if in_main_loop.get() and (backlog := Backlog.current()):
+            return cast("T", backlog.call(partial(wait_out, request, *args, **options)))
+        if waiter.get() is not None:
+            return wait_out(request, *args, **options)
 
         def log(error: Exception, intervals: Iterator[float], retries: int) -> float:
             _log.warning("Celery's result backend is waiting for the cache: %s", error)
@@ -180,6 +188,33 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
                     continue
             break
         return result
+
+    # --- states that a worker's main process records ----------------------------------------
+
+    def store_result(self, task_id: str, result: Any, *args: Any, **options: Any) -> Any:
+        """Store a task's state. A signal handler may call this in a worker's main loop."""
+        store = partial(super().store_result, task_id, result, *args, **options)
+        if in_main_loop.get() and (backlog := Backlog.current()):
+            backlog.write(task_id, store)
+            return result
+        return store()
+
+    def mark_as_failure(self, task_id: str, *args: Any, **options: Any) -> None:
+        """Store a failure, pass it on to the task's chain or chord, and call its errbacks."""
+        self._record(super().mark_as_failure, task_id, *args, **options)
+
+    def mark_as_revoked(self, task_id: str, *args: Any, **options: Any) -> None:
+        """Store that a task was revoked or has expired, and pass that on to its chord."""
+        if options.get("store_result", True) or getattr(options.get("request"), "chord", None):
+            self._record(super().mark_as_revoked, task_id, *args, **options)
+
+    @staticmethod
+    def _record(mark: Callable[..., None], task_id: str, *args: Any, **options: Any) -> None:
+        """Call `mark`. In a worker's main process, but outside a task, do so in the backlog."""
+        if (in_main_loop.get() or waiter.get() is None) and (backlog := Backlog.current()):
+            backlog.write(task_id, partial(mark, task_id, *args, **options))
+        else:
+            mark(task_id, *args, **options)
 
     # --- waiting for results ----------------------------------------------------------------
 

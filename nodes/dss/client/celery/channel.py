@@ -7,7 +7,7 @@ from contextlib import suppress
 from functools import partial
 from itertools import count
 from typing import TYPE_CHECKING, Any, Final, TypeVar
-from uuid import uuid4
+from uuid import NAMESPACE_OID, uuid4, uuid5
 
 import kombu
 from amqp.protocol import queue_declare_ok_t
@@ -20,8 +20,9 @@ from dss.base.limits import QUEUE_EXPIRES_MS_MIN
 from dss.client.celery.bindings import Binding
 from dss.client.celery.envelope import Envelope, encode, message_ttl
 from dss.client.celery.inbox import Delivery, Outcome, Subscription, Window
-from dss.client.celery.outbox import Declaration
-from dss.client.celery.revocations import revoked_by
+from dss.client.celery.outages import in_main_loop, wait_out
+from dss.client.celery.outbox import Declaration, dedup_scope
+from dss.client.celery.revocations import decode_command, revoked_by
 
 if TYPE_CHECKING:
     from dss.client.celery.transport import Connection
@@ -50,6 +51,11 @@ class Channel(base.StdChannel):  # type: ignore[misc]
     def _run(self, work: Callable[..., Coroutine[Any, Any, T]], *args: Any, **options: Any) -> T:
         self._connection.check_process()
         return self._connection.dss.run(lambda _: work(*args, **options))
+
+    def _run_waiting(self, work: Callable[..., Coroutine[Any, Any, T]], *args: Any) -> T:
+        """Run `work` like `_run`, but in a task wait out an outage."""
+        self._connection.check_process()  # Waiting would not end this error.
+        return wait_out(lambda: self._run(work, *args))
 
     def close(self) -> None:
         """Cancel the consumers, and release the unacknowledged messages."""
@@ -104,7 +110,9 @@ class Channel(base.StdChannel):  # type: ignore[misc]
             None if ttl_ms is None else message_ttl(ttl_ms / 1_000),
             exclusive,
         )
-        return queue_declare_ok_t(queue, self._run(queues.declare, queue, declaration), 0)
+        # Creating a queue needs the lock nodes. Without them, a worker consumes its other queues.
+        declare = partial(queues.declare, queue, declaration, may_defer=in_main_loop.get())
+        return queue_declare_ok_t(queue, self._run_waiting(declare), 0)
 
     def queue_bind(self, queue: str, exchange: str, routing_key: str = "", **_: Any) -> None:
         """Route the exchange's messages with a matching routing key to the queue."""
@@ -114,7 +122,7 @@ class Channel(base.StdChannel):  # type: ignore[misc]
             exchange, connection.exchange_types.get(exchange, "direct"), routing_key or "", queue,
             declared.expires_s is not None, declared.message_ttl_s,
         )  # fmt: skip
-        self._run(connection.bindings.add, binding)
+        self._run_waiting(connection.bindings.add, binding)
 
     def queue_unbind(self, queue: str, exchange: str, routing_key: str = "", **_: Any) -> None:
         """Remove a binding."""
@@ -169,21 +177,30 @@ class Channel(base.StdChannel):  # type: ignore[misc]
         connection.check_process()
         exchange, routing_key = exchange or "", routing_key or ""
         route = {"exchange": exchange, "routing_key": routing_key}
+        if (scope := dedup_scope.get()) and message.task_id:
+            dedup_id = uuid5(NAMESPACE_OID, f"{scope} {message.task_id}").hex
+            message.properties.setdefault("dedup_id", dedup_id)
         outgoing = encode(message._replace(delivery_info=route))
         # A reply to a caller that has gone must not create a queue that nobody deletes.
         expendable = message.is_transient and message.task_id is None
         if not exchange:
             create = not expendable or routing_key in connection.queues.declared
-            connection.dss._run_direct(lambda _: outbox.send(routing_key, outgoing, create=create))
+            send = partial(outbox.send, routing_key, outgoing, create=create)
+            wait_out(connection.dss._run_direct, lambda _: send())
         elif expendable and connection.exchange_types.get(exchange) == "topic":
             with suppress(RuntimeError):  # The process is exiting, and has closed its client.
                 publish = partial(outbox.publish_event, exchange, routing_key, outgoing)
                 connection.loop.call_soon_threadsafe(publish)
+        elif not exchange.endswith(".pidbox"):
+            self._run_waiting(outbox.publish, exchange, routing_key, outgoing)
+        elif "ticket" in message.headers:
+            self._run(outbox.publish_reply, exchange, routing_key, outgoing)
         else:
-            is_command = exchange.endswith(".pidbox") and "ticket" not in message.headers
-            if is_command and (task_ids := revoked_by(message)):
-                self._run(connection.revocations.add, task_ids)
-            self._run(outbox.publish, exchange, routing_key, outgoing)
+            command = decode_command(message)
+            if task_ids := revoked_by(command):
+                self._run_waiting(connection.revocations.add, task_ids)
+            workers = command.get("destination") or []
+            self._run_waiting(outbox.publish_command, exchange, workers, outgoing)
 
     # --- consuming --------------------------------------------------------------------------
 

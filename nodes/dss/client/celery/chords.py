@@ -8,7 +8,8 @@ crash only leaves one empty. Every task reads after it has written, so the last 
 complete chord.
 
 Several tasks may see it. The cache's single-flight loading lets one of them send the body, and the
-loaded value then marks the chord as finished.
+loaded value then marks the chord as finished. If an outage outlasts the load lease, another task
+sends the body too, and the queue drops that duplicate.
 """
 
 from __future__ import annotations
@@ -22,8 +23,11 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from celery import states
 from celery.canvas import maybe_signature
 from celery.exceptions import ChordError
+from celery.exceptions import TimeoutError as ResultTimeout
 from celery.result import GroupResult, allow_join_result, result_from_tuple
 
+from dss.client.celery.outages import bound
+from dss.client.celery.outbox import dedup_scope
 from dss.client.celery.settings import OUTAGE
 
 if TYPE_CHECKING:
@@ -80,7 +84,9 @@ class Chord:
         self._backend.retrying(self._cache.set, self._size, size, ttl=self._ttl)
 
     def grow(self) -> None:
-        """Count one more task. This is not retried, because counting twice would hang the chord."""
+        """Count one more task."""
+        # Counting twice would hang the chord, so only a write without effect waits out an outage.
+        self._backend.retrying(self._cache.incr, self._added, 0, ttl=self._ttl)
         self._cache.incr(self._added, ttl=self._ttl)
 
     def on_part_return(self, request: Any, state: str, result: Any) -> None:
@@ -116,11 +122,14 @@ class Chord:
 
     def _finish_once(self, body: Any, parts: list[_Part], slots: list[str]) -> None:
         finished = False
+        # Each run of a frozen chord stores its size again, so the version identifies the run.
+        size = self._backend.retrying(self._cache.entry, self._size)
+        run = None if size is None else f"{self._group_id} {size.version}"
 
         def finish() -> bool:
             nonlocal finished
             if not finished:  # The request that follows may fail, and is then retried.
-                self._finish(body, parts)
+                self._finish(body, parts, run)
                 finished = True
             return True
 
@@ -128,14 +137,18 @@ class Chord:
             self._cache.get_or_load, self._finished, finish, ttl=FINISHED_S, load_time=SEND_S
         )
         if finished:
-            with suppress(*OUTAGE):  # The keys also expire.
-                self._cache.delete(self._size)
-                self._cache.delete_many([self._counter, self._added, self._nested, *slots])
+            self._backend.retrying(self._clean_up, slots)  # This pauses the time limits.
 
-    def _finish(self, body: Any, parts: list[_Part]) -> None:
+    def _clean_up(self, slots: list[str]) -> None:
+        with suppress(*OUTAGE):  # The keys also expire.
+            self._cache.delete(self._size)
+            self._cache.delete_many([self._counter, self._added, self._nested, *slots])
+
+    def _finish(self, body: Any, parts: list[_Part], run: str | None) -> None:
         """Send the body with the header's results, or fail it if a task of the header failed."""
         try:
-            body.delay(self._results(parts))
+            with bound(dedup_scope, run):
+                body.delay(self._results(parts))
         except Exception as error:
             _log.exception("chord %s failed: %r", self._group_id, error)
             failure = error
@@ -159,5 +172,14 @@ class Chord:
         if nested is None:
             return results
         header = result_from_tuple(backend.decode(nested), backend.app)
-        with allow_join_result():
-            return list(header.join_native(timeout=backend.app.conf.result_chord_join_timeout))
+        return backend.retrying(self._join, header)
+
+    def _join(self, header: Any) -> list[Any]:
+        timeout_s = self._backend.app.conf.result_chord_join_timeout
+        try:
+            with allow_join_result():
+                return list(header.join_native(timeout=timeout_s))
+        except ResultTimeout as error:
+            if isinstance(error.__cause__, OUTAGE):
+                raise error.__cause__ from None
+            raise

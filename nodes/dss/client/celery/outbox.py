@@ -7,13 +7,15 @@ import logging
 from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
+from contextvars import ContextVar
 from functools import partial
 from typing import Final, NamedTuple, TypeVar
 
-from dss.base.errors import DssError, NotFound
+from dss.base.errors import DssError, Forbidden, NotFound, Unavailable
 from dss.base.limits import BATCH_ITEMS_MAX
 from dss.client.celery.bindings import Binding, Bindings
 from dss.client.celery.envelope import Outgoing
+from dss.client.celery.settings import OUTAGE
 from dss.client.client import Client
 from dss.client.queues.new_messages import NewMessage
 from dss.client.queues.queue import Queue
@@ -24,6 +26,9 @@ EVENTS_LINGER_S: Final = 0.02
 """How long events are collected, so that a busy worker sends them in batches."""
 
 T = TypeVar("T")
+
+dedup_scope: Final[ContextVar[str | None]] = ContextVar("dss_celery_dedup_scope", default=None)
+"""While this is set, a task is sent only once by all publishers that have set the same value."""
 
 _log = logging.getLogger("dss.client")
 
@@ -44,27 +49,56 @@ class Queues:
         self._client = client
         self._prefix = prefix
         self.declared: dict[str, Declaration] = {}
+        self._incomplete: set[str] = set()
+        """The queues whose first declaration has not succeeded yet."""
 
     def __getitem__(self, name: str) -> Queue:
         return self._client.queue(self._prefix + name)
+
+    async def probe(self) -> None:
+        """Return once a queue node has responded, or raise the reason why none has."""
+        try:
+            with suppress(NotFound, Forbidden):
+                await self["celery"].settings()
+        except Unavailable as error:
+            # Without the lock nodes, a queue node cannot confirm that a queue is missing. It then
+            # suggests a delay, which the client's own connection errors do not.
+            if error.retry_after_ms is None:
+                raise
 
     def declaration(self, name: str) -> Declaration:
         """Return how this connection declared the queue, or else the defaults."""
         return self.declared.get(name, Declaration())
 
-    async def declare(self, name: str, declaration: Declaration) -> int:
-        """Create the queue unless it exists, and return the number of messages that are ready."""
-        is_new = name not in self.declared
+    async def declare(self, name: str, declaration: Declaration, *, may_defer: bool = False) -> int:
+        """Create the queue unless it exists, and return the number of messages that are ready.
+
+        With `may_defer`, an outage postpones the declaration until the queue is used.
+        """
+        if name not in self.declared:
+            self._incomplete.add(name)
+        elif may_defer and name in self._incomplete:
+            return 0
         self.declared[name] = declaration
+        try:
+            return await self._prepare(name)
+        except OUTAGE as error:
+            if not may_defer:
+                raise
+            _log.warning("queue %r is not declared yet: %s", name, error)
+            return 0
+
+    async def _prepare(self, name: str) -> int:
         try:
             ready: int = (await self[name].stats())["ready"]
         except NotFound:
             await self.create(name)
-            return 0
-        if ready and is_new and declaration.exclusive:
+            ready = 0
+        if ready and name in self._incomplete and self.declaration(name).exclusive:
             # A crashed worker left this queue behind. Its successor must not obey old commands.
             await self[name].purge()
-            return 0
+            ready = 0
+        self._incomplete.discard(name)
         return ready
 
     async def create(self, name: str) -> None:
@@ -74,6 +108,8 @@ class Queues:
 
     async def creating(self, name: str, request: Callable[[], Awaitable[T]]) -> T:
         """Return the result of `request`. If its queue is missing, create the queue and retry."""
+        if name in self._incomplete:
+            await self._prepare(name)
         try:
             return await request()
         except NotFound:
@@ -109,6 +145,26 @@ class Outbox:
         for outcome in await asyncio.gather(*sends, return_exceptions=True):
             if outcome is not None:
                 raise outcome
+
+    async def publish_command(self, exchange: str, workers: list[str], message: Outgoing) -> None:
+        """Broadcast a control command. One that names its `workers` also works without a cache."""
+        try:
+            await self.publish(exchange, "", message)
+        except OUTAGE:
+            if not workers:
+                raise
+            for worker in workers:
+                await self.send(f"{worker}.{exchange}", message, create=False)
+
+    async def publish_reply(self, exchange: str, caller: str, message: Outgoing) -> None:
+        """Send the reply to a control command to the queue that kombu names after the caller.
+
+        An outage drops the reply, because kombu would retry it forever in the worker's main loop.
+        """
+        try:
+            await self.send(f"{caller}.{exchange}", message, create=False)
+        except OUTAGE as error:
+            _log.warning("the reply to a Celery control command was dropped: %s", error)
 
     def publish_event(self, exchange: str, routing_key: str, message: Outgoing) -> None:
         """Publish a message in the background, and drop it if that fails.

@@ -12,12 +12,13 @@ from typing import Any, Final
 from kombu.exceptions import ChannelError
 from kombu.transport import base
 
-from dss.base.errors import DssError, Forbidden, NotFound, Unavailable
+from dss.base.errors import DssError, Unavailable
 from dss.client.cache.values import check_ttl
-from dss.client.celery import backports, revocations
+from dss.client.celery import backports, revocations, worker
 from dss.client.celery.bindings import Bindings
 from dss.client.celery.channel import EXCHANGE_TYPES, SETTLE_S, Channel
 from dss.client.celery.inbox import Inbox
+from dss.client.celery.outages import wait_out
 from dss.client.celery.outbox import Outbox, Queues
 from dss.client.celery.settings import DRIVER, OUTAGE, Cluster, broker_cluster, without_login
 from dss.client.client import Client
@@ -59,8 +60,7 @@ class Connection:
         expires_s = expires_ms / 1_000 if expires_ms else revocations.EXPIRES_S
         self.loop = asyncio.get_running_loop()
         self.queues = Queues(client, self._prefix)
-        with suppress(NotFound, Forbidden):  # Either response shows that a queue node is there.
-            await self.queues["celery"].settings()
+        await self.queues.probe()
         self.bindings = Bindings(client.cache, self._prefix)
         self.revocations = revocations.Revocations(client.cache, self._prefix, expires_s)
         self.outbox = Outbox(self.queues, self.bindings)
@@ -186,6 +186,7 @@ class Transport(base.Transport):  # type: ignore[misc]
     def __init__(self, client: Any, **options: Any) -> None:
         super().__init__(client, **options)
         backports.install()
+        worker.install()
         self._cluster = broker_cluster(client)
         # The DSS client uses all URLs at once. kombu would switch between them after an error, and
         # lose `broker_password` in doing so.
@@ -200,7 +201,7 @@ class Transport(base.Transport):  # type: ignore[misc]
 
     def establish_connection(self) -> Connection:
         """Return a new connection, once a queue node has responded."""
-        return Connection(self.client, self._cluster)
+        return wait_out(Connection, self.client, self._cluster)
 
     def verify_connection(self, connection: Connection) -> bool:
         """Return True if this process can use the connection."""
