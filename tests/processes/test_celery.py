@@ -60,6 +60,9 @@ def test_long_task_and_far_eta__outlast_the_lease_and_a_shutdown_and_run_once(la
     lab.task("note", "long", 8).delay()
     eta = lab.task("note", "eta").apply_async(countdown=7)
     lab.wait_for_run("long")
+    # At shutdown, Celery forgets a task whose start the main process has not noticed yet.
+    inspect = lab.app.control.inspect(["worker0@test"], timeout=TIMEOUT_S)
+    wait_until("the task is accepted", lambda: inspect.stats()["worker0@test"]["total"], TIMEOUT_S)
     worker.terminate()
     lab.worker(pool=pool)
     assert worker.wait(TIMEOUT_S) == 0
