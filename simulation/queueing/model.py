@@ -13,8 +13,14 @@ from typing import Any, Final
 
 import msgspec
 
-from dss.base.levels import BASE_LEVEL
-from dss.base.limits import DUE_ITEMS_MAX, DUE_TIMES_MAX, SWEEP_ITEMS_MAX
+from dss.base.levels import BASE_LEVEL, PROVISIONAL_LEVEL
+from dss.base.limits import (
+    DUE_ITEMS_MAX,
+    DUE_TIMES_MAX,
+    INTERRUPTIONS_MAX,
+    LOST_LEASES_MAX,
+    SWEEP_ITEMS_MAX,
+)
 from dss.core.machine import Result, Wake
 from dss.core.queueing.commands import (
     Ack,
@@ -175,8 +181,20 @@ class PartitionModel:
                     continue  # An earlier timer has unblocked the message.
                 elif ttl_is_next(message):
                     self._expire(queue, sequence)
+                elif message.leased:
+                    self._expire_lease(queue, sequence)
                 else:
-                    self._requeue(queue, sequence, "expired" if message.leased else "nacked")
+                    self._requeue(queue, sequence, "nacked")
+
+    def _expire_lease(self, queue: QueueModel, sequence: int) -> None:
+        message = queue.messages[sequence]
+        if message.unstarted and message.lost_leases < LOST_LEASES_MAX:
+            self.counts["lost_leases"] += 1
+            message.lost_leases += 1
+            message.leased, message.until_ms = False, 0
+        else:
+            message.interruptions += self._level >= PROVISIONAL_LEVEL
+            self._requeue(queue, sequence, "expired")
 
     def _end_delay(self, queue: QueueModel, sequence: int) -> None:
         self.counts["wall_clock_delays"] += 1
@@ -209,10 +227,17 @@ class PartitionModel:
         """
         message = queue.messages[sequence]
         message.failed += message.leased
+        once_more = message.leased and message.final_delivery
         message.leased, message.until_ms = False, 0
-        if message.failed >= queue.settings.max_deliveries:
+        if once_more and message.failed == queue.settings.max_deliveries:
+            self.counts["final_deliveries"] += 1
+        elif message.failed >= queue.settings.max_deliveries:
             self._dead_letter(queue, sequence, cause, reason)
-        elif delay_ms and self._has_wall_clock:
+        else:
+            self._delay(message, delay_ms)
+
+    def _delay(self, message: ModelMessage, delay_ms: int) -> None:
+        if delay_ms and self._has_wall_clock:
             message.visible_at_ms = self.now_ms + self._wall_offset_ms + delay_ms
         elif delay_ms:
             message.until_ms = self.now_ms + delay_ms
@@ -316,6 +341,8 @@ class PartitionModel:
             message.leased, message.until_ms = True, self.now_ms + visibility_ms
             message.deliveries += 1
             message.secret = command.secret if self._level >= BACKLOG_LEVEL else 0
+            message.unstarted = command.provisional and self._level >= PROVISIONAL_LEVEL
+            message.final_delivery = False
             self._token += self._level >= QUEUES_LEVEL
             delivered.append(
                 Delivered(
@@ -327,6 +354,8 @@ class PartitionModel:
                     tries=message.failed + 1,
                     token=self._token,
                     secret=message.secret,
+                    lost_leases=message.lost_leases if message.unstarted else None,
+                    interruptions=min(message.interruptions, INTERRUPTIONS_MAX) * message.unstarted,
                 )
             )
         self.counts["delivered"] += len(delivered)
@@ -362,12 +391,21 @@ class PartitionModel:
             self.acked[sequence] = queue.take(sequence, self.now_ms).body
         elif isinstance(command, Extend):
             message.until_ms = self.now_ms + command.visibility_ms
+            if command.started and message.unstarted:
+                message.unstarted, message.final_delivery = False, command.final_delivery
         elif isinstance(command, Release):
-            message.leased, message.until_ms = False, 0
+            message.interruptions += command.interrupted and self._level >= PROVISIONAL_LEVEL
+            if command.interrupted and message.interruptions > INTERRUPTIONS_MAX:
+                reason = "interrupted too many times"
+                self._requeue(queue, sequence, "nacked", command.delay_ms, reason)
+            else:
+                message.leased, message.until_ms = False, 0
+                self._delay(message, command.delay_ms)
         elif isinstance(command, Reject):
             message.failed += 1
             self._dead_letter(queue, sequence, "rejected", command.reason)
         else:
+            message.interruptions = 0
             reason = command.reason if isinstance(command, Fail) else ""
             self._requeue(queue, sequence, "nacked", command.delay_ms, reason)
 

@@ -22,6 +22,8 @@ class ModelMessage(msgspec.Struct):
         visible_at_ms: the Unix time at which a delay on the wall clock ends, or 0.
         secret: the secret of the message's latest delivery, or 0 if that had none.
         dead_headers: the headers that the message got when it moved to a dead-letter queue.
+        unstarted: True if the latest lease is provisional, and its start was not reported.
+        final_delivery: True if the latest lease's consumer has requested a final delivery.
     """
 
     body: bytes
@@ -37,6 +39,10 @@ class ModelMessage(msgspec.Struct):
     headers: dict[str, str] | None = None
     secret: int = 0
     visible_at_ms: int = 0
+    unstarted: bool = False
+    final_delivery: bool = False
+    lost_leases: int = 0
+    interruptions: int = 0
 
 
 class ModelDeadLetter(msgspec.Struct, frozen=True):

@@ -170,7 +170,8 @@ def consumer(load: QueueWorkload) -> User:
         requested_at = load.now
         queue = rng.choice(QUEUES)
         want, visibility_ms = rng.choice([1, 1, 5]), rng.choice([None, None, 50, 2_000])
-        status, taken = yield _receive(load, queue, want, visibility_ms)
+        receive = _receive(load, queue, want, visibility_ms)
+        status, taken = yield msgspec.structs.replace(receive, provisional=rng.random() < 0.5)
         if status != 200 or not taken:
             continue
         load.check_received(requested_at, taken)
@@ -179,9 +180,14 @@ def consumer(load: QueueWorkload) -> User:
         if rng.random() < 0.3:  # The receive was cancelled while its response was in transit.
             yield from _release(queue, receipts)
             continue
+        if taken[0].lost_leases is not None and (started := receipts[: rng.randint(0, want)]):
+            yield Extend(queue, started, 500, started=True, final_delivery=rng.random() < 0.5)
         yield load.think()
         if rng.random() < 0.1:
             continue  # The consumer crashes.
+        if rng.random() < 0.05:
+            yield Release(queue, receipts, rng.choice([0, 400]), interrupted=rng.random() < 0.7)
+            continue
         if rng.random() < 0.3:
             yield Extend(queue, receipts, rng.choice([50, 100, 3_000]))
             yield load.think()

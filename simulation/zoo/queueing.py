@@ -121,6 +121,25 @@ def one_attempt_too_few() -> Iterator[None]:
 
 
 @contextlib.contextmanager
+def unstarted_lease_uses_an_attempt() -> Iterator[None]:
+    """Planted bug: count the expiry of a provisional lease as a failed attempt."""
+    with mock.patch("dss.core.queueing.settlements.LOST_LEASES_MAX", 0):
+        yield
+
+
+@contextlib.contextmanager
+def lease_kind_lost_in_a_snapshot() -> Iterator[None]:
+    """Planted bug: a snapshot restore forgets which leases are provisional."""
+
+    def damage(machine: QueueMachine, queue: Queue) -> None:
+        for block in queue.messages.blocks:
+            block.fill(blocks.LEASE_KIND, 0, len(block), 0)
+
+    with _after_restore(damage):
+        yield
+
+
+@contextlib.contextmanager
 def retry_unblocks_its_key() -> Iterator[None]:
     """Planted bug: a message that awaits a retry is overtaken by others with its ordering key."""
     original = QueueMachine._requeue
@@ -407,6 +426,8 @@ BUGS: Final[tuple[Callable[[], Any], ...]] = (
     batch_acknowledges_its_first,
     stale_receipt_is_accepted,
     one_attempt_too_few,
+    unstarted_lease_uses_an_attempt,
+    lease_kind_lost_in_a_snapshot,
     retry_unblocks_its_key,
     key_order_lost_in_a_snapshot,
     extend_by_half,

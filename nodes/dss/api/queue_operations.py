@@ -9,6 +9,7 @@ so each transport has its own handlers for them.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from operator import attrgetter
 from typing import Any, Final
 
 import msgspec
@@ -159,8 +160,12 @@ SETTLEMENTS: Final[dict[str, Settlement]] = {
     "ack": Settlement(AckRequest, QueueService.ack, lambda args: ()),
     "nack": Settlement(NackRequest, QueueService.nack, lambda args: (args.delay_ms, args.reason)),
     "reject": Settlement(RejectRequest, QueueService.reject, lambda args: (args.reason,)),
-    "release": Settlement(ReleaseRequest, QueueService.release, lambda args: ()),
-    "extend": Settlement(ExtendRequest, QueueService.extend, lambda args: (args.visibility_ms,)),
+    "release": Settlement(
+        ReleaseRequest, QueueService.release, attrgetter("delay_ms", "interrupted")
+    ),
+    "extend": Settlement(
+        ExtendRequest, QueueService.extend, attrgetter("visibility_ms", "started", "final_delivery")
+    ),
 }
 """The operations on received messages (ack, nack, reject, release and extend), by name. The name is
 both the WebSocket stream's op and the last segment of the HTTP path.
@@ -170,6 +175,6 @@ both the WebSocket stream's op and the last segment of the HTTP path.
 def note_settlement(consumer: Consumer, op: str, count: int, options: tuple[Any, ...]) -> None:
     """Record in the list of consumers that a client has settled or extended `count` messages."""
     if op == "extend":
-        consumer.extend(count, *options)
+        consumer.extend(count, options[0])
     else:
         consumer.settle(count)

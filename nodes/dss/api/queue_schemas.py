@@ -106,6 +106,10 @@ class ReceiveRequest(msgspec.Struct, forbid_unknown_fields=True):
     """How long to wait if no message is ready (long polling), in ms. 0 responds immediately."""
     visibility_ms: VisibilityMs | None = None
     """The visibility timeout for these messages, in ms. If null, the queue's setting applies."""
+    provisional: bool = False
+    """If true, a lease that expires does not count as an attempt, unless the consumer has extended
+    it with `started`. It has no effect below feature level 5.
+    """
 
 
 class AckRequest(msgspec.Struct, forbid_unknown_fields=True):
@@ -122,6 +126,13 @@ class AckRequest(msgspec.Struct, forbid_unknown_fields=True):
 
 class ReleaseRequest(AckRequest, forbid_unknown_fields=True):
     """Identifies the received messages to requeue: either `receipts` or one `receipt`."""
+
+    delay_ms: LongDelayMs = 0
+    """How long to wait before the messages are redelivered, in ms. It needs feature level 5."""
+    interrupted: bool = False
+    """True if the work had started, and was stopped for a reason other than the message. After five
+    `interruptions`, such a release counts as an attempt.
+    """
 
 
 class NackRequest(AckRequest, forbid_unknown_fields=True):
@@ -145,6 +156,12 @@ class ExtendRequest(AckRequest, forbid_unknown_fields=True):
 
     visibility_ms: VisibilityMs = VISIBILITY_MS_DEFAULT
     """The new visibility timeout in ms, counted from now."""
+    started: bool = False
+    """True if the work has started, so that a provisional lease now counts as an attempt."""
+    final_delivery: bool = False
+    """With `started`: if this attempt is the last and fails, the message is delivered once more,
+    with `tries` above `max_deliveries`. A consumer can then store the failure and reject it.
+    """
 
 
 class SentMessage(msgspec.Struct, omit_defaults=True):
@@ -207,7 +224,7 @@ class ReceivedMessage(msgspec.Struct, omit_defaults=True):
     """
     tries: int
     """The number of deliveries that count towards `max_deliveries`, including this one. A delivery
-    does not count if the consumer released (requeued) the message.
+    does not count if the consumer released (requeued) the message, or a provisional lease expired.
     """
     token: int | None = None
     """A fencing token, which increases with every delivery. Messages with the same ordering key
@@ -222,6 +239,14 @@ class ReceivedMessage(msgspec.Struct, omit_defaults=True):
     """The message's headers. Absent if it has none."""
     key: str | None = None
     """The message's ordering key. Absent if it has none."""
+    lost_leases: int | None = None
+    """How many provisional leases of the message have expired. After 20, each counts as an attempt.
+    Absent if this lease is not provisional.
+    """
+    interruptions: int = 0
+    """How many attempts since the last nack ended with an expired lease or an `interrupted`
+    release, up to five. Absent if it is 0, or if this lease is not provisional.
+    """
 
 
 class ReceivedMessages(msgspec.Struct):
@@ -452,6 +477,8 @@ def render_received(taken: Leased) -> ReceivedMessage:
         one.token or None,
         headers=one.headers,
         key=one.key,
+        lost_leases=one.lost_leases,
+        interruptions=one.interruptions,
     )
     if one.base64:
         message.body_base64 = base64.b64encode(one.body).decode()

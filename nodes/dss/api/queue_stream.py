@@ -3,7 +3,7 @@
 | op | args, besides `queue` | response |
 |---|---|---|
 | send | `body_json` or `body_bytes`, and the MessageFields; or a batch | 201, 200 |
-| receive | `max`, `wait_ms`, `visibility_ms` | 200 `{messages}` |
+| receive | `max`, `wait_ms`, `visibility_ms`, `provisional` | 200 `{messages}` |
 | cancel | `request`: the id of a receive; no `queue` | 200, and the receive returns no messages |
 | ack, nack, reject, release, extend | `receipts` or `receipt`, and the options as over HTTP | 200 |
 | queue.put, queue.change | `settings` | 201 or 200, the queue |
@@ -96,7 +96,8 @@ class _Batch:
         self.items = 0
 
 
-_BatchKey = tuple[str, str, tuple[Any, ...]]
+_Options = tuple[Any, ...]
+_BatchKey = tuple[str, str, _Options]
 """The op, queue and options that all requests of a batch have in common."""
 
 
@@ -157,7 +158,7 @@ class QueueStream(StreamDispatcher):
 
     def _receive(self, request_id: int, args: ReceiveArgs, size: int) -> bool:
         request = _Request(request_id, range(args.max), wait_ms=args.wait_ms)
-        self._add_to_batch(("receive", args.queue, (args.visibility_ms,)), request)
+        self._add_to_batch(("receive", args.queue, (args.visibility_ms, args.provisional)), request)
         self._batched_receives[request_id] = False
         return True
 
@@ -267,15 +268,15 @@ class QueueStream(StreamDispatcher):
         request_ids = [request.request_id for request in requests]
         if op == "receive" and len(requests) == 1:
             cancelled = self._batched_receives.pop(request_ids[0])
-            self._start_poll(queue, options[0], requests[0], skip=cancelled)
+            self._start_poll(queue, options, requests[0], skip=cancelled)
         elif op == "receive":
-            work = self._run_receive(queue, options[0], requests)
+            work = self._run_receive(queue, options, requests)
             self.spawn(request_ids, work, cancel_on_disconnect=True)
         else:
             self.spawn(request_ids, self._run_settle(op, queue, options, requests))
 
     async def _run_settle(
-        self, op: str, queue: str, options: tuple[Any, ...], requests: list[_Request]
+        self, op: str, queue: str, options: _Options, requests: list[_Request]
     ) -> None:
         outcomes = await SETTLEMENTS[op].method(self._service, queue, _items(requests), *options)
         note_settlement(self._service.consumers.of(queue, self._client), op, len(outcomes), options)
@@ -288,9 +289,7 @@ class QueueStream(StreamDispatcher):
         self._service.consumers.of(queue, self._client).settle(len(outcomes))
         self.finish(request.request_id, *self._render_settled(outcomes, request.single))
 
-    async def _run_receive(
-        self, queue: str, visibility_ms: int | None, requests: list[_Request]
-    ) -> None:
+    async def _run_receive(self, queue: str, options: _Options, requests: list[_Request]) -> None:
         """Fetch ready messages for several receive requests at once, and distribute them in order.
 
         A request that gets none of these messages continues with its own long poll.
@@ -299,7 +298,7 @@ class QueueStream(StreamDispatcher):
         try:
             while waiting:
                 max_messages = min(BATCH_ITEMS_MAX, sum(len(request.items) for request in waiting))
-                taken = await self._lease(queue, max_messages, 0, visibility_ms)
+                taken = await self._lease(queue, max_messages, 0, options)
                 if not taken:
                     break
                 self._distribute(queue, waiting, taken)
@@ -310,7 +309,7 @@ class QueueStream(StreamDispatcher):
             }
         for request in waiting:
             skip = cancelled[request.request_id] or not request.wait_ms
-            self._start_poll(queue, visibility_ms, request, skip=skip)
+            self._start_poll(queue, options, request, skip=skip)
 
     def _distribute(self, queue: str, waiting: deque[_Request], taken: Sequence[Leased]) -> None:
         """Distribute leased messages to the waiting receive requests, and requeue any surplus."""
@@ -323,9 +322,7 @@ class QueueStream(StreamDispatcher):
         if given < len(taken):
             self._service.release_undelivered(queue, taken[given:])
 
-    def _start_poll(
-        self, queue: str, visibility_ms: int | None, request: _Request, *, skip: bool
-    ) -> None:
+    def _start_poll(self, queue: str, options: _Options, request: _Request, *, skip: bool) -> None:
         """Start a long poll for a receive request, or with `skip`, respond with no messages.
 
         `skip` is True if the request was cancelled or does not want to wait.
@@ -333,15 +330,15 @@ class QueueStream(StreamDispatcher):
         if skip:
             self._finish_receive(request, [])
             return
-        work = self._run_poll(queue, visibility_ms, request)
+        work = self._run_poll(queue, options, request)
         self._polls[request.request_id] = self.spawn(
             [request.request_id], work, cancel_on_disconnect=True
         )
 
-    async def _run_poll(self, queue: str, visibility_ms: int | None, request: _Request) -> None:
+    async def _run_poll(self, queue: str, options: _Options, request: _Request) -> None:
         taken: Sequence[Leased] = []
         try:
-            taken = await self._lease(queue, len(request.items), request.wait_ms, visibility_ms)
+            taken = await self._lease(queue, len(request.items), request.wait_ms, options)
         except asyncio.CancelledError:
             self._finish_receive(request, [])
             raise
@@ -350,12 +347,18 @@ class QueueStream(StreamDispatcher):
         self._finish_receive(request, taken)
 
     async def _lease(
-        self, queue: str, max_messages: int, wait_ms: int, visibility_ms: int | None
+        self, queue: str, max_messages: int, wait_ms: int, options: _Options
     ) -> list[Leased]:
         """Lease messages, and return them once the connection can take another response."""
         await self._wait_for_client()
+        visibility_ms, provisional = options
         taken = await self._service.receive(
-            queue, max_messages, wait_ms, visibility_ms, client=self._client
+            queue,
+            max_messages,
+            wait_ms,
+            visibility_ms,
+            client=self._client,
+            provisional=provisional,
         )
         try:
             await self._wait_for_client()

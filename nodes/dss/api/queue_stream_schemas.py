@@ -87,6 +87,8 @@ class StreamReceived(msgspec.Struct, omit_defaults=True, gc=False):
     body_bytes: bytes | None = None
     headers: dict[str, str] | None = None
     key: str | None = None
+    lost_leases: int | None = None
+    interruptions: int = 0
 
 
 class StreamReceivedMessages(msgspec.Struct):
@@ -181,6 +183,8 @@ def render_received(taken: Sequence[Leased]) -> StreamReceivedMessages:
                 one.body if one.base64 else None,
                 one.headers,
                 one.key,
+                one.lost_leases,
+                one.interruptions,
             )
         )
     return StreamReceivedMessages(messages)

@@ -163,7 +163,13 @@ class _Handlers:
         body = await read_json(request, ReceiveRequest)
         disconnected = partial(is_disconnected, request)
         taken = await self._service.receive(
-            name, body.max, body.wait_ms, body.visibility_ms, disconnected, _client(request)
+            name,
+            body.max,
+            body.wait_ms,
+            body.visibility_ms,
+            disconnected,
+            _client(request),
+            body.provisional,
         )
         return result_response(200, ReceivedMessages([render_received(one) for one in taken]))
 

@@ -24,6 +24,10 @@ TIMERS_LEVEL: Final = 5
 """The lowest feature level at which delays follow the wall clock, and a leader change does not
 restart the TTLs of lock sessions.
 """
+PROVISIONAL_LEVEL: Final = 5
+"""The lowest feature level at which a message's lease can be provisional, and its release can have
+a delay.
+"""
 
 LEVELS: Final[dict[int, str]] = {
     1: "everything before there were levels",
@@ -35,6 +39,7 @@ LEVELS: Final[dict[int, str]] = {
     4: "queues: payloads on disk, a number of partitions per queue, max_bytes, receipts that "
     "cannot be guessed, and a message whose TTL expires after a failed attempt becomes a dead "
     "letter; cache: waiting for a key without polling, deduplication of retried writes",
-    5: "queues: delays count downtime; locks: a leader change does not restart session TTLs",
+    5: "queues: delays count downtime, and a task that never started uses no attempt; locks: a "
+    "leader change does not restart session TTLs",
 }
 """The features that each level adds. Every level up to FEATURE_LEVEL must have an entry."""

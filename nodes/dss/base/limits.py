@@ -648,6 +648,14 @@ enough for prompt redelivery after a crash.
 QUEUE_DELIVERIES_MAX: Final = 1_000
 """A message that fails more often than this is a poison message, and should become a dead letter.
 """
+LOST_LEASES_MAX: Final = 20
+"""How many provisional leases of a message may expire without using an attempt. Further ones count,
+so that a message that no consumer can start, such as a damaged one, becomes a dead letter.
+"""
+INTERRUPTIONS_MAX: Final = 5
+"""After this many interrupted attempts in a row, a release of an interrupted message uses an
+attempt. A task that shares its process with one that keeps timing out would otherwise never end.
+"""
 WORKER_PROCESSES_MAX: Final = 256
 """The number of processes of one `Worker`. Each uses three of the parent's file descriptors, of
 which there are usually 1,024.

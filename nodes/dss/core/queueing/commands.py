@@ -14,7 +14,7 @@ from typing import Annotated, ClassVar
 
 import msgspec
 
-from dss.base.levels import TIMERS_LEVEL
+from dss.base.levels import PROVISIONAL_LEVEL, TIMERS_LEVEL
 from dss.base.limits import (
     BATCH_ITEMS_MAX,
     BODY_BYTES_MAX,
@@ -274,6 +274,10 @@ class Receive(msgspec.Struct, frozen=True, omit_defaults=True):
     A partition below feature level 4 ignores it, just as older releases do. The proposer therefore
     need not know the level at which the command will be applied.
     """
+    provisional: bool = False
+    """If True, a lease that expires before `Extend.started` does not count as an attempt. Like
+    `secret`, the field is ignored below its feature level, which is 5.
+    """
 
 
 Delivery = tuple[Counter, Counter]
@@ -374,13 +378,17 @@ class Reject(msgspec.Struct, frozen=True, omit_defaults=True):
 class Release(msgspec.Struct, frozen=True, omit_defaults=True):
     """Requeue leased messages that the consumer did not process, without counting an attempt.
 
-    The messages become visible again immediately.
+    The messages become visible again after `delay_ms`.
     """
 
     since_level: ClassVar[int] = 3
+    field_levels: ClassVar[dict[str, int]] = {"delay_ms": PROVISIONAL_LEVEL}
 
     queue: Name
     deliveries: Deliveries
+    delay_ms: LongDelayMs = 0
+    interrupted: bool = False
+    """If True, count an interruption. The field is ignored below feature level 5."""
 
 
 class Extend(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -389,6 +397,12 @@ class Extend(msgspec.Struct, frozen=True, omit_defaults=True):
     queue: Name
     deliveries: Deliveries
     visibility_ms: VisibilityMs
+    started: bool = False
+    """If True, a provisional lease counts as an attempt from now on. Other leases ignore this."""
+    final_delivery: bool = False
+    """With `started`: if this attempt is the last and fails, deliver the message once more instead
+    of dead-lettering it. The consumer that gets it stores the failure and rejects the message.
+    """
 
 
 class Redrive(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -535,6 +549,10 @@ class Delivered(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The random number in this delivery's receipt, or 0 if the receipt has none."""
     on_disk: OnDisk | None = None
     """If set, the body, headers and key are missing, and the queue service must read them."""
+    lost_leases: int | None = None
+    """See `Record.lost_leases`. None if this lease is not provisional."""
+    interruptions: int = 0
+    """See `Record.interruptions`. It is reported only with a provisional lease."""
 
     @property
     def receipt_number(self) -> int:

@@ -87,6 +87,7 @@ class DeadLetters(Partition):
         record.metadata_size += headers_size(failure.headers) - headers_size(record.failure.headers)
         record.failure = failure
         record.discount_tries(record.tries)
+        record.lost_leases = record.interruptions = 0
         record.not_before_ms = record.expires_ms = record.visible_at_ms = 0
         if queue.keys is not None:
             record.priority = 0

@@ -18,7 +18,10 @@ from dss.core.queueing.blocks import (
     DUE,
     EXPIRES,
     FAILURE,
+    INTERRUPTIONS,
     KEY,
+    LEASE_KIND,
+    LOST_LEASES,
     METADATA_SIZE,
     NOT_BEFORE,
     PRIORITY,
@@ -37,7 +40,7 @@ from dss.core.queueing.blocks import (
     state_code,
 )
 from dss.core.queueing.failures import Failures
-from dss.core.queueing.records import LEASED, Failure, Record
+from dss.core.queueing.records import COUNTED, LEASED, Failure, Record
 from dss.core.queueing.sizes import Totals
 from dss.core.queueing.timers import Timers
 
@@ -301,7 +304,7 @@ class MessageIndex:
     def add(self, record: Record) -> None:
         """Add one row at its place in the sequence order."""
         if record.state != LEASED:
-            record.receipt_number = 0
+            record.receipt_number, record.lease_kind = 0, COUNTED
         record.failure_id = self.failures.add(record.failure, record.sequence)
         if not self.blocks:
             self.blocks.append(Block())
@@ -346,11 +349,15 @@ class MessageIndex:
     def update(self, record: Record) -> None:
         """Store the state, deadlines and delivery counts of an existing row.
 
-        If the row is no longer leased, its receipt number is erased.
+        If the row is no longer leased, its receipt number and lease kind are erased.
         """
         span = self.row(record.sequence)
         if record.state != LEASED:
             span.block.set(RECEIPT, span.start, 0)
+            record.lease_kind = COUNTED
+        span.block.set(LEASE_KIND, span.start, record.lease_kind)
+        span.block.set(LOST_LEASES, span.start, record.lost_leases)
+        span.block.set(INTERRUPTIONS, span.start, record.interruptions)
         span.block.set(TRIES, span.start, record.tries)
         span.block.set(UNCOUNTED, span.start, record.uncounted)
         span.block.set(NOT_BEFORE, span.start, record.not_before_ms)
@@ -367,7 +374,7 @@ class MessageIndex:
         span.block.set(FAILURE, span.start, self.failures.add(failure, sequence))
         self._count(0, 0, 0)
 
-    def lease(self, span: Span, until_ms: int, secret: int) -> None:
+    def lease(self, span: Span, until_ms: int, secret: int, kind: int = COUNTED) -> None:
         """Lease visible messages that have the same priority, and count a delivery and attempt.
 
         Each message's receipt number is `secret`, or its delivery count if `secret` is 0.
@@ -375,6 +382,8 @@ class MessageIndex:
         block, start, end = span.block, span.start, span.end
         block.assign(TRIES, start, [value + 1 for value in span.values(TRIES)])
         block.fill(DUE, start, end, until_ms)
+        if kind:
+            block.fill(LEASE_KIND, start, end, kind)
         if secret:
             block.fill(RECEIPT, start, end, secret)
         else:

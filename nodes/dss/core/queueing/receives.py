@@ -10,6 +10,7 @@ from typing import Final
 
 import msgspec
 
+from dss.base.levels import PROVISIONAL_LEVEL
 from dss.base.limits import DUE_ITEMS_MAX
 from dss.core.machine import Result
 from dss.core.queueing import blocks
@@ -25,7 +26,13 @@ from dss.core.queueing.dead_letters import DeadLetters
 from dss.core.queueing.index import Span
 from dss.core.queueing.partition import ROW_EFFORT, unknown_queue
 from dss.core.queueing.queue import Queue
-from dss.core.queueing.records import BACKLOG_LEVEL, QUEUES_LEVEL, with_dead_headers
+from dss.core.queueing.records import (
+    BACKLOG_LEVEL,
+    COUNTED,
+    PROVISIONAL,
+    QUEUES_LEVEL,
+    with_dead_headers,
+)
 
 ABANDONED_MAX: Final = 1_000
 """The maximum number of timed-out or cancelled receive commands that a node tracks, in order to
@@ -43,7 +50,8 @@ def with_payload(delivered: Delivered, payload: bytes) -> Delivered:
     message = with_dead_headers(decode_payload(payload), delivered.on_disk.dead_headers)
     return Delivered(
         delivered.sequence, delivered.deliveries, message.body, message.base64, message.headers,
-        message.key, delivered.tries, delivered.token, (), delivered.secret,
+        message.key, delivered.tries, delivered.token, (), delivered.secret, None,
+        delivered.lost_leases, delivered.interruptions,
     )  # fmt: skip
 
 
@@ -59,6 +67,7 @@ class Receives(DeadLetters):
             return 200, delivered
         until_ms = self._log_ms + (command.visibility_ms or queue.settings.visibility_ms)
         secret = command.secret if self.level >= BACKLOG_LEVEL else 0
+        kind = PROVISIONAL if command.provisional and self.level >= PROVISIONAL_LEVEL else COUNTED
         bytes_left = command.bytes_max
         while len(delivered) < command.max:
             span = self._next_unexpired(queue, command.max - len(delivered))
@@ -69,8 +78,8 @@ class Receives(DeadLetters):
             fit = max(bisect_right(sizes, bytes_left), 0 if delivered else 1)
             if not fit:
                 break
-            queue.messages.lease(span.head(fit), until_ms, secret)
-            delivered += self._deliver(queue, span.head(fit), secret)
+            queue.messages.lease(span.head(fit), until_ms, secret, kind)
+            delivered += self._deliver(queue, span.head(fit), secret, kind)
             bytes_left -= sizes[fit - 1]
         self.effort += len(delivered)
         if delivered and command.mark in self._abandoned:
@@ -108,7 +117,7 @@ class Receives(DeadLetters):
             sizes = map(add, sizes, span.values(blocks.METADATA_SIZE))
         return list(accumulate(sizes))
 
-    def _deliver(self, queue: Queue, span: Span, secret: int) -> list[Delivered]:
+    def _deliver(self, queue: Queue, span: Span, secret: int, kind: int) -> list[Delivered]:
         """Count newly leased messages, give them fencing tokens, and describe them."""
         sequences, attempts = span.values(blocks.SEQUENCE), span.values(blocks.TRIES)
         deliveries = span.deliveries(attempts)
@@ -122,13 +131,17 @@ class Receives(DeadLetters):
             _UNREAD if payload is None else decode_payload(payload)
             for payload in self.payloads.get(sequences)
         ]
-        rows = zip(sequences, deliveries, messages, attempts, tokens, strict=False)
+        history: Iterable[tuple[int | None, int]] = repeat((None, 0))
+        if kind == PROVISIONAL:
+            losses = span.values(blocks.LOST_LEASES)
+            history = zip(losses, span.values(blocks.INTERRUPTIONS), strict=True)
+        rows = zip(sequences, deliveries, messages, attempts, tokens, history, strict=False)
         delivered = [
             Delivered(
                 sequence, number, message.body, message.base64, message.headers, message.key, tries,
-                token, (), secret, _ON_DISK if message is _UNREAD else None,
+                token, (), secret, _ON_DISK if message is _UNREAD else None, lost, interruptions,
             )
-            for sequence, number, message, tries, token in rows
+            for sequence, number, message, tries, token, (lost, interruptions) in rows
         ]  # fmt: skip
         if span.has(blocks.FAILURE):
             for at, failure_id in enumerate(span.values(blocks.FAILURE)):

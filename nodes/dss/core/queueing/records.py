@@ -39,6 +39,12 @@ STATES: Final = {
     BEHIND: "behind",
 }
 
+COUNTED: Final = 0
+PROVISIONAL: Final = 1
+"""A lease whose consumer has not started the message, so its expiry is not a failed attempt."""
+FINAL_DELIVERY: Final = 2
+"""A counted lease with `Extend.final_delivery`."""
+
 NACKED: Final = 1
 EXPIRED: Final = 2
 REJECTED: Final = 3
@@ -112,7 +118,7 @@ class Record(msgspec.Struct, gc=False):
     """A copy of one message's row in a `MessageIndex`. Changing the copy does not change the row.
 
     Times are on the leader's clock as recorded in the Raft log, and 0 means none. Each field up to
-    `visible_at_ms` is a column of blocks.py, so the order of the fields is part of the disk format.
+    `interruptions` is a column of blocks.py, so the order of the fields is part of the disk format.
     """
 
     sequence: int
@@ -150,6 +156,14 @@ class Record(msgspec.Struct, gc=False):
     visible_at_ms: int = 0
     """The Unix time at which the message's delay ends. From feature level 5, a new delay is stored
     here instead of in `due_ms` and `not_before_ms`, so that it also counts downtime.
+    """
+    lease_kind: int = COUNTED
+    """COUNTED, PROVISIONAL or FINAL_DELIVERY. It is COUNTED while the message is not leased."""
+    lost_leases: int = 0
+    """The provisional leases that have expired, up to LOST_LEASES_MAX."""
+    interruptions: int = 0
+    """The attempts since the last nack that ended without an outcome, up to INTERRUPTIONS_MAX. Each
+    may have crashed its consumer. They are counted from feature level 5.
     """
     state: int = READY
     failure: Failure = NO_FAILURE

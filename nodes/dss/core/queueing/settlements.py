@@ -2,13 +2,19 @@
 
 Ack deletes a message, nack records a failed attempt, reject dead-letters the message, and release
 requeues it without counting an attempt. The timers end leases, delivery delays and TTLs.
+
+A partition cannot see whether a consumer has started a leased message: the message may be
+prefetched, or the response may have been lost. A consumer can therefore take a provisional lease,
+and report the start with `Extend.started`. If the lease expires before that, it is not an attempt.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from typing import Final
 
-from dss.base.limits import DUE_ITEMS_MAX, DUE_TIMES_MAX
+from dss.base.levels import PROVISIONAL_LEVEL
+from dss.base.limits import DUE_ITEMS_MAX, DUE_TIMES_MAX, INTERRUPTIONS_MAX, LOST_LEASES_MAX
 from dss.core.machine import Result
 from dss.core.queueing.blocks import RECEIPT, SEQUENCE
 from dss.core.queueing.commands import (
@@ -33,12 +39,17 @@ from dss.core.queueing.receipts import ReceiptRange
 from dss.core.queueing.records import (
     BACKLOG_LEVEL,
     BEHIND,
+    COUNTED,
     EXPIRED,
+    FINAL_DELIVERY,
     LEASED,
     NACKED,
+    PROVISIONAL,
     REJECTED,
     Record,
 )
+
+INTERRUPTED_REASON: Final = "interrupted too many times"
 
 AnyAck = Ack | AckRanges | AckReceiptRanges
 _Range = tuple[int, list[int]]
@@ -96,6 +107,7 @@ class Settlements(DeadLetters):
         queue.counters.nacked += len(leased)
         reason = command.reason if isinstance(command, Fail) else ""
         for record in leased:
+            record.interruptions = 0
             self._requeue(queue, record, command.delay_ms, NACKED, reason)
         return 200, Settled(stale)
 
@@ -116,9 +128,13 @@ class Settlements(DeadLetters):
         leased, stale = self._leased_records(queue, command.deliveries)
         queue.counters.released += len(leased)
         for record in leased:
+            if command.interrupted:
+                if record.interruptions == INTERRUPTIONS_MAX:
+                    self._requeue(queue, record, command.delay_ms, NACKED, INTERRUPTED_REASON)
+                    continue
+                self._count_interruption(record)
             record.discount_tries(1)
-            self._make_ready(queue, record)
-            queue.messages.update(record)
+            self._redeliver(queue, record, command.delay_ms)
         return 200, Settled(stale)
 
     def _extend(self, command: Extend) -> Result:
@@ -128,6 +144,8 @@ class Settlements(DeadLetters):
         leased, stale = self._leased_records(queue, command.deliveries)
         for record in leased:
             record.due_ms = self._log_ms + command.visibility_ms
+            if command.started and record.lease_kind == PROVISIONAL:
+                record.lease_kind = FINAL_DELIVERY if command.final_delivery else COUNTED
             queue.messages.update(record)
         return 200, Settled(stale)
 
@@ -182,22 +200,37 @@ class Settlements(DeadLetters):
         """Handle the end of a message's visibility timeout, delay or TTL."""
         if record.state != LEASED and 0 < record.expires_ms <= record.due_ms:
             self._expire_message(queue, record)
-            return
-        # A delayed message is dead-lettered here only if `max_deliveries` was lowered after its
-        # nack.
-        cause = NACKED
-        if record.state == LEASED:
-            queue.counters.expired += 1
-            cause = EXPIRED
-        self._requeue(queue, record, 0, cause, "")
+        elif record.state == LEASED:
+            self._expire_lease(queue, record)
+        else:  # This dead-letters the message only if `max_deliveries` was lowered after its nack.
+            self._requeue(queue, record, 0, NACKED, "")
+
+    def _expire_lease(self, queue: Queue, record: Record) -> None:
+        queue.counters.expired += 1
+        if record.lease_kind == PROVISIONAL and record.lost_leases < LOST_LEASES_MAX:
+            record.lost_leases += 1
+            record.discount_tries(1)
+            self._redeliver(queue, record, 0)
+        else:
+            self._count_interruption(record)
+            self._requeue(queue, record, 0, EXPIRED, "")
+
+    def _count_interruption(self, record: Record) -> None:
+        if self.level >= PROVISIONAL_LEVEL:
+            record.interruptions = min(record.interruptions + 1, INTERRUPTIONS_MAX)
 
     def _requeue(
         self, queue: Queue, record: Record, delay_ms: int, cause: int, reason: str
     ) -> None:
         """Requeue a message, or dead-letter it if it has used all its delivery attempts."""
-        if record.tries >= queue.settings.max_deliveries:
+        if record.tries < queue.settings.max_deliveries:
+            self._redeliver(queue, record, delay_ms)
+        elif record.tries == queue.settings.max_deliveries and record.lease_kind == FINAL_DELIVERY:
+            self._redeliver(queue, record, 0)
+        else:
             self._dead_letter(queue, record, cause, reason)
-            return
+
+    def _redeliver(self, queue: Queue, record: Record, delay_ms: int) -> None:
         if delay_ms:
             self._delay(record, delay_ms)
         else:

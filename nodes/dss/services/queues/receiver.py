@@ -88,6 +88,8 @@ class ReceiveRequest(msgspec.Struct, frozen=True, array_like=True):
     """True if the receipts may contain a secret. A node of an older release does not set this. It
     builds receipts from delivery counts, so a secret would leave its clients unable to ack.
     """
+    provisional: bool = False
+    """See `Receive.provisional`. Older releases ignore it."""
 
 
 class RegistryView(Protocol):
@@ -225,7 +227,9 @@ class Receiver:
             mean_size = self._partitions.machines[partition].mean_size(queue)
             self._budget.charge(min(bytes_max, share * mean_size))
             mark, secret = getrandbits(62), next(self._secrets) if request.with_secret else 0
-            command = Receive(queue, share, request.visibility_ms, bytes_max, mark, secret)
+            command = Receive(
+                queue, share, request.visibility_ms, bytes_max, mark, secret, request.provisional
+            )
             pending.append((partition, self._scheduler.propose_receive(partition, command)))
         return pending
 

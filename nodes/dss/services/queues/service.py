@@ -205,6 +205,7 @@ class QueueService(Settlements, Management):
         visibility_ms: int | None,
         disconnected: Callable[[], bool] = lambda: False,
         client: Client = NO_CLIENT,
+        provisional: bool = False,
     ) -> list[Leased]:
         """Lease up to `max_messages`, waiting up to `wait_ms` for the first one.
 
@@ -215,9 +216,17 @@ class QueueService(Settlements, Management):
             disconnected: returns True once the client can no longer get the response. The receive
                 then ends and releases its messages.
             client: the connection to list as a consumer of the queue.
+            provisional: see `Receive.provisional`.
         """
         await self._touch(queue)
-        request = ReceiveRequest(queue, max_messages, visibility_ms, wait_ms > 0, with_secret=True)
+        request = ReceiveRequest(
+            queue,
+            max_messages,
+            visibility_ms,
+            wait_ms > 0,
+            with_secret=True,
+            provisional=provisional,
+        )
         consumer, leased = self.consumers.of(queue, client), []
         consumer.waiting += 1
         try:

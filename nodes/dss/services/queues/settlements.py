@@ -19,6 +19,7 @@ from dss.core.queueing.commands import (
     Fail,
     Nack,
     Reject,
+    Release,
     Settled,
 )
 from dss.core.queueing.receipts import parse_receipt, parse_receipts, receipt_ranges
@@ -114,22 +115,33 @@ class Settlements(QueueBase):
         self._counts_of(queue).rejected += count_succeeded(outcomes)
         return outcomes
 
-    async def release(self, queue: str, receipts: Sequence[str]) -> list[Outcome]:
-        """Make unprocessed messages visible again now, without counting a delivery attempt."""
-        outcomes = await self._settle(
-            queue,
-            receipts,
-            lambda partition, deliveries: self.partitions.release(partition, queue, deliveries),
-        )
+    async def release(
+        self, queue: str, receipts: Sequence[str], delay_ms: int = 0, interrupted: bool = False
+    ) -> list[Outcome]:
+        """Make unprocessed messages visible after `delay_ms`, without counting an attempt."""
+
+        def release(partition: int, deliveries: Deliveries) -> Awaitable[Result]:
+            newer = Release(queue, deliveries, delay_ms, interrupted)
+            older = None if delay_ms else Nack(queue, deliveries)
+            return self.partitions.submit_with_fallback(partition, newer, older)
+
+        outcomes = await self._settle(queue, receipts, release)
         self._counts_of(queue).released += count_succeeded(outcomes)
         return outcomes
 
     async def extend(
-        self, queue: str, receipts: Sequence[str], visibility_ms: int
+        self,
+        queue: str,
+        receipts: Sequence[str],
+        visibility_ms: int,
+        started: bool = False,
+        final_delivery: bool = False,
     ) -> list[Outcome]:
         """Reset the visibility timeout of leased messages to `visibility_ms` from now."""
         outcomes = await self._submit(
-            queue, receipts, lambda deliveries: Extend(queue, deliveries, visibility_ms)
+            queue,
+            receipts,
+            lambda deliveries: Extend(queue, deliveries, visibility_ms, started, final_delivery),
         )
         self._counts_of(queue).extended += count_succeeded(outcomes)
         return outcomes

@@ -8,7 +8,14 @@ import msgspec
 import pytest
 
 from dss.base.errors import Invalid
-from dss.base.limits import DUE_ITEMS_MAX, EXPIRY_RETRY_MS, MIB, RECEIVE_BYTES_MAX
+from dss.base.limits import (
+    DUE_ITEMS_MAX,
+    EXPIRY_RETRY_MS,
+    INTERRUPTIONS_MAX,
+    LOST_LEASES_MAX,
+    MIB,
+    RECEIVE_BYTES_MAX,
+)
 from dss.core.machine import join_items
 from dss.core.queueing.commands import (
     Ack,
@@ -21,6 +28,7 @@ from dss.core.queueing.commands import (
     Nack,
     QueueSettings,
     Receive,
+    Redrive,
     Release,
     Send,
     Settled,
@@ -190,6 +198,58 @@ def test_released_message__keeps_its_position_and_counts_no_attempt() -> None:
     bench.now_ms += 100
     bench.do(Expire())
     assert bench.stats()["dead"] == 1, "an expired lease counts as an attempt"
+
+
+def one_attempt_at_level(level: int) -> Bench:
+    bench = Bench(max_deliveries=1, visibility_ms=100)
+    bench.machine.set_level(1, bench.now_ms, level)
+    bench.send(b"1")
+    return bench
+
+
+def deliver_until_dead(bench: Bench, commands_for=lambda deliveries: ()) -> list[Delivered]:
+    """Lease the message provisionally, restore a snapshot, and let the lease expire, repeatedly."""
+    seen: list[Delivered] = []
+    while taken := bench.do(Receive("jobs", provisional=True))[1]:
+        seen += taken
+        assert len(seen) < 100
+        for command in commands_for((key(taken[0]),)):
+            assert bench.do(command) == DONE
+        bench.machine.restore(bench.machine.snapshot())
+        bench.now_ms += 100
+    assert bench.stats()["dead"] == 1
+    return seen
+
+
+def test_provisional_leases_expire__they_have_their_own_limit_until_a_redrive() -> None:
+    bench = one_attempt_at_level(5)
+    for _ in range(2):
+        seen = deliver_until_dead(bench, lambda held: [Extend("jobs", held, 100)])
+        expected = [(1, lost, 0) for lost in range(LOST_LEASES_MAX + 1)]
+        assert [(one.tries, one.lost_leases, one.interruptions) for one in seen] == expected
+        bench.do(Redrive("jobs"))
+
+
+def test_provisional_lease_below_level_5__counts_as_an_attempt() -> None:
+    [one] = deliver_until_dead(one_attempt_at_level(4))
+    assert one.lost_leases is None
+
+
+@pytest.mark.parametrize("nacks", [False, True])
+@pytest.mark.parametrize(("final_delivery", "tries"), [(False, [1]), (True, [1, 2])])
+def test_last_attempt_fails__at_most_one_final_delivery(final_delivery, tries, nacks) -> None:
+    def fail(held):
+        yield Extend("jobs", held, 100, started=True, final_delivery=final_delivery)
+        if nacks:
+            yield Nack("jobs", held, 60_000)
+
+    assert [one.tries for one in deliver_until_dead(one_attempt_at_level(5), fail)] == tries
+
+
+def test_interrupted_again_and_again__eventually_uses_an_attempt() -> None:
+    bench = one_attempt_at_level(5)
+    seen = deliver_until_dead(bench, lambda held: [Release("jobs", held, interrupted=True)])
+    assert [one.interruptions for one in seen] == list(range(INTERRUPTIONS_MAX + 1))
 
 
 def test_released_on_the_last_attempt__not_dead_until_the_next_one_fails() -> None:
