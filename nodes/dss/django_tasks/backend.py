@@ -7,6 +7,7 @@ import secrets
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -17,7 +18,7 @@ from dss.client.checks import Duration
 from dss.client.sync import Client, connect
 from dss.client.worker import sending
 from dss.client.worker.options import WorkerOptions
-from dss.client.worker.results import Outcome, result_key
+from dss.client.worker.results import Outcome, dead_letter_outcome, result_key
 from dss.client.worker.tasks import RetryPolicy
 from dss.django_tasks.discovery import check_discoverable, import_task_modules, imported_task
 from dss.django_tasks.framework import backends, base, exceptions, normalize_json, signals
@@ -117,7 +118,9 @@ class DssBackend(backends.BaseTaskBackend):  # type: ignore[misc] # Django has n
         if record is None:
             raise exceptions.TaskResultDoesNotExist(result_id)
         entry = cache.entry(result_key(record.queue, record.message_id), type=Outcome)
-        if entry is not None and record.status != "FAILED":  # the task may have ended meanwhile
+        lookup = partial(dead_letter_outcome, record.queue, record.message_id)
+        outcome = self.client.run(lookup) if entry is None else entry.value
+        if outcome is not None and record.status != "FAILED":  # the task may have ended meanwhile
             record = load_record(cache, result_id) or record
         if imported_task(record.path) is None:
             import_task_modules(self.options.get("imports", ()))
@@ -125,7 +128,7 @@ class DssBackend(backends.BaseTaskBackend):  # type: ignore[misc] # Django has n
             raise exceptions.TaskResultDoesNotExist(
                 f"{result_id} belongs to the task {record.path!r:.200}, which this program lacks"
             )
-        return record.to_result(task, self.alias, None if entry is None else entry.value)
+        return record.to_result(task, self.alias, outcome)
 
 
 def queue_priority(priority: int) -> int:

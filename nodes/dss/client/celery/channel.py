@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial
@@ -19,10 +20,11 @@ from dss.base.errors import DssError, NotFound
 from dss.base.limits import QUEUE_EXPIRES_MS_MIN
 from dss.client.celery.bindings import Binding
 from dss.client.celery.envelope import Envelope, encode, message_ttl
-from dss.client.celery.inbox import Delivery, Outcome, Subscription, Window
+from dss.client.celery.inbox import Consumer, Delivery, Outcome, Window
 from dss.client.celery.outages import in_main_loop, wait_out
 from dss.client.celery.outbox import Declaration, dedup_scope
 from dss.client.celery.revocations import decode_command, revoked_by
+from dss.client.clock import clock_s
 
 if TYPE_CHECKING:
     from dss.client.celery.transport import Connection
@@ -30,8 +32,36 @@ if TYPE_CHECKING:
 EXCHANGE_TYPES: Final = frozenset(("direct", "topic", "fanout"))
 SETTLE_S: Final = 2.0
 """How long an operation waits for earlier acknowledgements, which are sent in the background."""
+START_S: Final = 5.0
+"""How long a task waits for the nodes to record its start. The worker's main loop waits too."""
 
 T = TypeVar("T")
+
+
+class Message(kombu.Message):  # type: ignore[misc]
+    """A kombu message with the delivery that carried it."""
+
+    delivery: Delivery
+    is_guarded = False
+    """True if the worker's pool calls `start` for this task (starts.py)."""
+
+    def start(self, *, final_delivery: bool = False) -> bool:
+        """Record that work on the message starts. If it must not, release it and return False."""
+        is_started = self.record_start(final_delivery=final_delivery)
+        if not is_started:
+            self.channel._settle(self.delivery_tag, "release")
+        return is_started
+
+    def record_start(self, *, final_delivery: bool = False) -> bool:
+        """Do as `Subscription.start`, but return False instead of waiting for an outage to end."""
+        subscription, message = self.delivery.subscription, self.delivery.message
+        if self.delivery.consumer.no_ack or subscription.try_start(message):
+            return True
+        if subscription.leases.is_certainly_leased(message, clock_s()):
+            start = partial(subscription.start, message, final_delivery=final_delivery)
+            with suppress(DssError, TimeoutError):
+                return bool(self.channel._run(lambda: asyncio.wait_for(start(), START_S)))
+        return False
 
 
 class Channel(base.StdChannel):  # type: ignore[misc]
@@ -43,7 +73,7 @@ class Channel(base.StdChannel):  # type: ignore[misc]
         self._connection = connection
         self._inbox = connection.inbox
         self._window = Window()
-        self._subscriptions: dict[str, Subscription] = {}
+        self._consumers: dict[str, Consumer] = {}
         self._unacknowledged: dict[int, Delivery] = {}
         self._tags = count(1)
         connection.channels.add(self)
@@ -63,7 +93,7 @@ class Channel(base.StdChannel):  # type: ignore[misc]
         self._connection.channels.discard(self)
         if self._connection.is_open:
             with suppress(DssError):
-                for consumer_tag in list(self._subscriptions):
+                for consumer_tag in list(self._consumers):
                     self.basic_cancel(consumer_tag)
             self.basic_recover()
 
@@ -222,43 +252,53 @@ class Channel(base.StdChannel):  # type: ignore[misc]
         """Have `drain_events` pass the queue's messages to `callback`."""
 
         def deliver(delivery: Delivery) -> None:
-            callback(self._message(delivery))
+            message = self._message(delivery)
+            if delivery.envelope.task_id is not None:
+                callback(message)
+                if not message.is_guarded:  # The consumer is no worker, or has its own strategy.
+                    message.record_start()
+            elif message.start():
+                callback(message)
 
         consumer_tag = consumer_tag or uuid4().hex
         self.basic_cancel(consumer_tag)
-        subscription = Subscription(queue, self._window, bool(no_ack), deliver)
-        self._run(self._subscribe, subscription)
-        self._subscriptions[consumer_tag] = subscription
+        consumer = Consumer(queue, self._window, bool(no_ack), deliver)
+        self._run(self._subscribe, consumer)
+        self._consumers[consumer_tag] = consumer
         return consumer_tag
 
-    async def _subscribe(self, subscription: Subscription) -> None:
-        self._inbox.subscribe(subscription)
+    async def _subscribe(self, consumer: Consumer) -> None:
+        self._inbox.subscribe(consumer)
         self._connection.bindings.start_renewing(self._inbox.is_consumed)
 
     def basic_cancel(self, consumer_tag: str, **_: Any) -> None:
         """Stop a consumer. The messages that it was given stay leased until they are settled."""
-        subscription = self._subscriptions.pop(consumer_tag, None)
-        if subscription is not None and self._connection.is_open:
-            self._run(self._inbox.unsubscribe, subscription)
+        consumer = self._consumers.pop(consumer_tag, None)
+        if consumer is not None and self._connection.is_open:
+            self._run(self._inbox.unsubscribe, consumer)
 
     def basic_get(self, queue: str, no_ack: bool = False, **_: Any) -> Any:
         """Return the queue's next message, or None."""
         self._run(self._inbox.settled, SETTLE_S)
-        subscription = Subscription(queue, self._window, bool(no_ack), lambda _: None)
-        delivery = self._run(self._inbox.get, subscription)
-        return None if delivery is None else self._message(delivery)
+        consumer = Consumer(queue, self._window, bool(no_ack), lambda _: None)
+        delivery = self._run(self._inbox.get, consumer)
+        message = None if delivery is None else self._message(delivery)
+        return message if message is not None and message.start() else None
 
-    def _message(self, delivery: Delivery) -> Any:
+    def _message(self, delivery: Delivery) -> Message:
         """Return the `kombu.Message` for a consumer, and start tracking its delivery tag."""
         tag, envelope = next(self._tags), delivery.envelope
-        if delivery.subscription.no_ack:
+        if delivery.consumer.no_ack:
             self._inbox.settle(delivery, "ack")
         else:
             self._unacknowledged[tag] = delivery
         if delivery.revoked:  # The worker then discards the task, as after the broadcast.
             worker_state.revoked.add(envelope.task_id)
-        envelope.delivery_info["redelivered"] = delivery.message.tries > 1
-        return kombu.Message(channel=self, delivery_tag=tag, **envelope._asdict())
+        received = delivery.message
+        envelope.delivery_info["redelivered"] = received.tries > 1 or bool(received.lost_leases)
+        message = Message(channel=self, delivery_tag=tag, **envelope._asdict())
+        message.delivery = delivery
+        return message
 
     def basic_ack(self, delivery_tag: int, multiple: bool = False) -> None:
         """Acknowledge a message, or with `multiple` all messages up to it."""

@@ -10,7 +10,10 @@ they can return more messages than the limit allows. The excess waits briefly fo
 then released to other workers. Its queue receives first when there is capacity again, or a queue
 with a faster node would starve the others.
 
-While every subscription has a receive pending, acknowledgements wait for the next receive. They
+The solo pool runs a task during its delivery, and a full gevent pool blocks there. If a delivery
+takes long, the waiting messages are released to other workers, and receiving pauses until it ends.
+
+While every consumer has a receive pending, acknowledgements wait for the next receive. They
 then travel in one request, which shares a log write with that receive.
 """
 
@@ -18,22 +21,24 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict, deque
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Final, Literal
+from typing import Final, Literal
 
 from dss.client.celery.envelope import Envelope, decode
 from dss.client.celery.outbox import Queues
 from dss.client.celery.revocations import Revocations
 from dss.client.queues.leases import Leases, retry_during_outage
 from dss.client.queues.messages import Message
+from dss.client.queues.poison import Isolation
+from dss.client.queues.subscription import Subscription
 
 READY_MAX: Final = 256
 """The most messages that wait for Celery's thread, whatever the prefetch limit."""
 EXCESS_S: Final = 0.5
-"""How long messages beyond the prefetch limit wait for capacity before they are released."""
+"""How long messages wait for capacity, or for a busy Celery thread, before they are released."""
 LINGER_S: Final = 0.01
 """The longest time for which an acknowledgement waits for the next receive."""
 
@@ -52,12 +57,12 @@ class Window:
     limit: int = 0
     """0 means no limit."""
     unsettled: set[Delivery] = field(default_factory=set)
-    passed_over: deque[Subscription] = field(default_factory=deque)
-    """The subscriptions that had to release messages, in the order in which they receive next."""
+    passed_over: deque[Consumer] = field(default_factory=deque)
+    """The consumers that had to release messages, in the order in which they receive next."""
 
 
 @dataclass(eq=False)
-class Subscription:
+class Consumer:
     """A kombu consumer of one queue."""
 
     queue: str
@@ -71,18 +76,20 @@ class Subscription:
 class Delivery:
     """A received message that is leased until it is settled."""
 
+    consumer: Consumer
     subscription: Subscription
-    leases: Leases
     message: Message
     envelope: Envelope
     revoked: bool = False
+    reason: str = ""
+    """The reason for the dead letter, if it is known."""
 
 
 class Inbox:
-    """The receiving side of a connection. Only `take` and `settle` are for other threads.
+    """The receiving side of a connection. Only `deliver` and `settle` are for other threads.
 
     Args:
-        on_ready: called in the I/O thread when `take` has something to return.
+        on_ready: called in the I/O thread when `deliver` has something to deliver.
     """
 
     def __init__(
@@ -94,21 +101,26 @@ class Inbox:
         self._on_ready = on_ready
         self._loop = asyncio.get_running_loop()
         self.ready: deque[Delivery | Exception] = deque()
-        self._leases: dict[str, Leases] = {}
-        self._receivers: dict[Subscription, asyncio.Task[None]] = {}
+        self._isolation = Isolation()
+        self._subscriptions: dict[tuple[str, bool], Subscription] = {}
+        """The subscriptions, by queue and by whether their messages can be tasks of a worker."""
+        self._receivers: dict[Consumer, asyncio.Task[None]] = {}
         self._capacity_changed = asyncio.Event()
         self._outcomes: deque[tuple[Delivery, Outcome]] = deque()
         self._flush_scheduled = False
         self._lingering = False
         self._linger_timer: asyncio.TimerHandle | None = None
         self._blocked = 0
-        """The number of subscriptions that are waiting for capacity."""
-        self._settling: set[asyncio.Task[None]] = set()
+        """The number of consumers that are waiting for capacity."""
+        self._delivering: Delivery | None = None
+        self._slow: Delivery | None = None
+        """The last message whose delivery has taken longer than EXCESS_S."""
+        self._watchdog: asyncio.TimerHandle | None = None
 
     # --- in any thread ----------------------------------------------------------------------
 
-    def take(self) -> Delivery | None:
-        """Return the next message, or None. Raise the error that has ended a subscription."""
+    def deliver(self) -> Delivery | None:
+        """Deliver and return the next message, if any. Raise the error that ended a consumer."""
         try:
             item = self.ready.popleft()
         except IndexError:
@@ -117,6 +129,13 @@ class Inbox:
             self.schedule_flush()
         if isinstance(item, Exception):
             raise item
+        self._delivering = item
+        try:
+            item.consumer.deliver(item)
+        finally:
+            self._delivering = None
+            if self._slow is item:
+                self.schedule_flush()
         return item
 
     def settle(self, delivery: Delivery, outcome: Outcome) -> None:
@@ -149,26 +168,20 @@ class Inbox:
         if self._linger_timer is not None:
             self._linger_timer.cancel()
             self._linger_timer = None
-        batches = defaultdict(list)
+        releases = defaultdict(list)
         while self._outcomes:
             delivery, outcome = self._outcomes.popleft()
-            delivery.subscription.window.unsettled.discard(delivery)
-            batches[delivery.leases, outcome].append(delivery.message)
-        for (leases, outcome), messages in batches.items():
+            delivery.consumer.window.unsettled.discard(delivery)
+            subscription, message = delivery.subscription, delivery.message
             if outcome == "ack":
-                self._start_settling(leases.acknowledge(messages))
+                subscription.ack(message)
             elif outcome == "release":
-                self._start_settling(leases.release(*messages))
+                releases[subscription].append(message)
             else:
-                request = getattr(leases.queue, outcome)
-                for message in messages:
-                    self._start_settling(leases.settle(request, message, reason=_REASONS[outcome]))
+                subscription.fail(outcome, message, reason=delivery.reason or _REASONS[outcome])
+        for subscription, messages in releases.items():
+            subscription.release(*messages)
         self._notify()
-
-    def _start_settling(self, work: Coroutine[Any, Any, None]) -> None:
-        task = self._loop.create_task(work)
-        self._settling.add(task)
-        task.add_done_callback(self._settling.discard)
 
     def _release(self, deliveries: Iterable[Delivery]) -> None:
         self._outcomes.extend((delivery, "release") for delivery in deliveries)
@@ -177,49 +190,53 @@ class Inbox:
     async def settled(self, timeout_s: float) -> None:
         """Wait until the nodes have confirmed the outcomes so far."""
         self._flush()
-        if self._settling:
-            await asyncio.wait(self._settling, timeout=timeout_s)
+        await asyncio.gather(*[one.settled(timeout_s) for one in self._subscriptions.values()])
 
     # --- receiving --------------------------------------------------------------------------
 
     def is_consumed(self, queue: str) -> bool:
-        """Return True if the queue has a subscription."""
-        return any(subscription.queue == queue for subscription in self._receivers)
+        """Return True if the queue has a consumer."""
+        return any(consumer.queue == queue for consumer in self._receivers)
 
-    def subscribe(self, subscription: Subscription) -> None:
-        """Start receiving from the subscription's queue."""
-        self._receivers[subscription] = self._loop.create_task(self._receive_forever(subscription))
+    def subscribe(self, consumer: Consumer) -> None:
+        """Start receiving from the consumer's queue."""
+        self._receivers[consumer] = self._loop.create_task(self._receive_forever(consumer))
 
-    async def unsubscribe(self, subscription: Subscription) -> None:
+    async def unsubscribe(self, consumer: Consumer) -> None:
         """Stop receiving, and release the messages that the consumer has not taken."""
-        receiver = self._receivers.pop(subscription)
+        receiver = self._receivers.pop(consumer)
         receiver.cancel()
         await asyncio.wait([receiver])
         with suppress(ValueError):
-            subscription.window.passed_over.remove(subscription)
+            consumer.window.passed_over.remove(consumer)
+        if subscription := self._subscriptions.get((consumer.queue, True)):
+            subscription.release_suspect()
+        self._release_ready(lambda other: other is consumer)
+
+    def _release_ready(self, is_selected: Callable[[Consumer], bool]) -> None:
         untaken = []
         for item in self.ready.copy():
-            if isinstance(item, Delivery) and item.subscription is subscription:
+            if isinstance(item, Delivery) and is_selected(item.consumer):
                 with suppress(ValueError):  # Another thread has just taken it.
                     self.ready.remove(item)
                     untaken.append(item)
         self._release(untaken)
 
-    async def get(self, subscription: Subscription) -> Delivery | None:
+    async def get(self, consumer: Consumer) -> Delivery | None:
         """Receive one message without waiting for it, regardless of the prefetch limit."""
-        batch = await self._receive(subscription, 1, 0)
+        batch = await self._receive(consumer, 1, 0)
         return batch[0] if batch else None
 
-    async def _receive_forever(self, subscription: Subscription) -> None:
-        passed_over = subscription.window.passed_over
-        queue = self._queues[subscription.queue]
+    async def _receive_forever(self, consumer: Consumer) -> None:
+        passed_over = consumer.window.passed_over
+        queue = self._queues[consumer.queue]
         # A temporary queue expires unless it is used, so it gets a receive even without capacity.
-        expires_s = self._queues.declaration(subscription.queue).expires_s
+        expires_s = self._queues.declaration(consumer.queue).expires_s
         keepalive_s = None if expires_s is None else expires_s / 3
 
         def may_receive() -> bool:
-            is_next = not passed_over or passed_over[0] is subscription or subscription.no_ack
-            return is_next and self._capacity(subscription) > 0
+            is_next = not passed_over or passed_over[0] is consumer or consumer.no_ack
+            return is_next and self._capacity(consumer) > 0
 
         try:
             while True:
@@ -227,35 +244,28 @@ class Inbox:
                     async with asyncio.timeout(keepalive_s):
                         await self._until(may_receive)
                 # A queue that others are waiting for must not wait for messages itself.
-                wait = None if may_receive() and subscription not in passed_over else 0
-                count = max(1, self._capacity(subscription))
-                receive = partial(self._receive, subscription, count, wait)
+                wait = None if may_receive() and consumer not in passed_over else 0
+                count = max(1, self._capacity(consumer))
+                receive = partial(self._receive, consumer, count, wait)
                 admitted_all = await self._admit(await retry_during_outage(queue, receive))
-                if subscription in passed_over:
+                if consumer in passed_over:
                     if admitted_all:
-                        passed_over.remove(subscription)
+                        passed_over.remove(consumer)
                         self._notify()
-                elif not admitted_all and not subscription.no_ack:
-                    passed_over.append(subscription)
+                elif not admitted_all and not consumer.no_ack:
+                    passed_over.append(consumer)
         except Exception as error:
             self.ready.append(error)
             self._on_ready()
 
-    async def _receive(
-        self, subscription: Subscription, count: int, wait: float | None
-    ) -> list[Delivery]:
-        name = subscription.queue
-        leases = self._leases.get(name)
-        if leases is None:
-            leases = self._leases[name] = Leases(self._queues[name], self._lease_s)
-            leases.start()
-        batch = []
-        for message in await self._queues.creating(name, partial(leases.receive, count, wait)):
+    async def _receive(self, consumer: Consumer, count: int, wait: float | None) -> list[Delivery]:
+        subscription, batch = self._subscription_of(consumer), []
+        receive = partial(subscription.receive, count, wait)
+        for message in await self._queues.creating(consumer.queue, receive):
             try:
-                batch.append(Delivery(subscription, leases, message, decode(message.data)))
+                batch.append(Delivery(consumer, subscription, message, decode(message.data)))
             except ValueError as error:
-                reason = f"not a Celery message: {error}"
-                self._start_settling(leases.settle(leases.queue.reject, message, reason=reason))
+                subscription.fail("reject", message, reason=f"not a Celery message: {error}")
         try:
             task_ids = [task_id for one in batch if (task_id := one.envelope.task_id)]
             revoked = await self._revocations.among(task_ids)
@@ -266,20 +276,34 @@ class Inbox:
             delivery.revoked = delivery.envelope.task_id in revoked
         return batch
 
+    def _subscription_of(self, consumer: Consumer) -> Subscription:
+        """Return the queue's subscription. Control commands and `get` do not wait for suspects."""
+        has_tasks = consumer in self._receivers and not consumer.no_ack
+        key = consumer.queue, has_tasks
+        if key not in self._subscriptions:
+            leases = Leases(self._queues[consumer.queue], self._lease_s)
+            if has_tasks:
+                self._subscriptions[key] = Subscription(leases, self._isolation)
+            else:
+                self._subscriptions[key] = Subscription(leases, attempts_of=lambda _: 0)
+        return self._subscriptions[key]
+
     async def _admit(self, batch: list[Delivery]) -> bool:
         """Pass messages to Celery's thread. Return False if some were released instead."""
         waiting = deque(batch)
         try:
             while waiting:
-                subscription = waiting[0].subscription
-                if self._capacity(subscription) <= 0:
+                consumer = waiting[0].consumer
+                if self._capacity(consumer) <= 0:
                     async with asyncio.timeout(EXCESS_S):
-                        await self._until(lambda: self._capacity(waiting[0].subscription) > 0)
-                for _ in range(min(len(waiting), self._capacity(subscription))):
-                    if not subscription.no_ack:
-                        subscription.window.unsettled.add(waiting[0])
+                        await self._until(lambda: self._capacity(waiting[0].consumer) > 0)
+                for _ in range(min(len(waiting), self._capacity(consumer))):
+                    if not consumer.no_ack:
+                        consumer.window.unsettled.add(waiting[0])
                     self.ready.append(waiting.popleft())
                 self._on_ready()
+                if self._watchdog is None:
+                    self._watch_delivery(None)
         except TimeoutError:
             return False
         finally:
@@ -287,9 +311,20 @@ class Inbox:
                 self._release(waiting)
         return True
 
-    def _capacity(self, subscription: Subscription) -> int:
-        capacity, window = READY_MAX - len(self.ready), subscription.window
-        if window.limit and not subscription.no_ack:
+    def _watch_delivery(self, earlier: Delivery | None) -> None:
+        """Release the ready messages, if the delivery of `earlier` has still not ended."""
+        self._watchdog, current = None, self._delivering
+        if current is not None and current is earlier:
+            self._slow = current
+            self._release_ready(lambda consumer: not consumer.no_ack)
+        elif self.ready:
+            self._watchdog = self._loop.call_later(EXCESS_S, self._watch_delivery, current)
+
+    def _capacity(self, consumer: Consumer) -> int:
+        if self._slow is not None and self._slow is self._delivering and not consumer.no_ack:
+            return 0
+        capacity, window = READY_MAX - len(self.ready), consumer.window
+        if window.limit and not consumer.no_ack:
             return min(capacity, window.limit - len(window.unsettled))
         return capacity
 
@@ -299,7 +334,6 @@ class Inbox:
         try:
             if self._outcomes:
                 self._flush()
-                await asyncio.sleep(0)  # The node expects the acknowledgement before the receive.
             while not condition():
                 await self._capacity_changed.wait()
         finally:
@@ -313,16 +347,16 @@ class Inbox:
 
     async def forget(self, queue: str) -> None:
         """Stop extending leases in a queue that is about to be deleted, unless it is consumed."""
-        if queue in self._leases and not self.is_consumed(queue):
-            self._flush()
-            await self._leases.pop(queue).end()
+        if not self.is_consumed(queue):
+            await self._end([key for key in self._subscriptions if key[0] == queue])
 
     async def close(self) -> None:
         """Stop receiving, and release all messages that are not settled."""
-        for subscription in list(self._receivers):
-            await self.unsubscribe(subscription)
-        try:
-            await asyncio.gather(*[leases.end() for leases in self._leases.values()])
-        finally:
-            for task in self._settling:
-                task.cancel()
+        for consumer in list(self._receivers):
+            await self.unsubscribe(consumer)
+        self.ready.clear()  # An error that nobody takes would keep the watchdog running.
+        await self._end(list(self._subscriptions))
+
+    async def _end(self, keys: list[tuple[str, bool]]) -> None:
+        self._flush()
+        await asyncio.gather(*[self._subscriptions.pop(key).end() for key in keys])

@@ -14,7 +14,7 @@ from kombu.transport import base
 
 from dss.base.errors import DssError, Unavailable
 from dss.client.cache.values import check_ttl
-from dss.client.celery import backports, revocations, worker
+from dss.client.celery import backports, revocations, starts, worker
 from dss.client.celery.bindings import Bindings
 from dss.client.celery.channel import EXCHANGE_TYPES, SETTLE_S, Channel
 from dss.client.celery.inbox import Inbox
@@ -95,12 +95,11 @@ class Connection:
         """Pass the ready messages to their consumers. Return False if there were none."""
         delivered, until_s = False, clock_s() + DELIVER_S
         for _ in range(len(self.inbox.ready)):
-            if (delivery := self.inbox.take()) is None:
+            if (delivery := self.inbox.deliver()) is None:
                 break
             delivered = True
-            delivery.subscription.deliver(delivery)
             # kombu counts the replies to a control command by counting calls of `drain_events`.
-            if delivery.subscription.no_ack or clock_s() >= until_s:
+            if delivery.consumer.no_ack or clock_s() >= until_s:
                 break
         return delivered
 
@@ -187,6 +186,7 @@ class Transport(base.Transport):  # type: ignore[misc]
         super().__init__(client, **options)
         backports.install()
         worker.install()
+        starts.install()
         self._cluster = broker_cluster(client)
         # The DSS client uses all URLs at once. kombu would switch between them after an error, and
         # lose `broker_password` in doing so.

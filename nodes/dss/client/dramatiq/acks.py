@@ -13,8 +13,8 @@ import asyncio
 import threading
 from typing import Final
 
-from dss.client.queues.leases import Leases
 from dss.client.queues.messages import Message
+from dss.client.queues.subscription import Request, Subscription
 
 LINGER_S: Final = 0.002
 """How long an ack waits for the next receive, and a receive for more free prefetch slots."""
@@ -32,36 +32,22 @@ class AckBatch:
         is_sent: True if the request is on its way. It is then retried in the background if needed.
     """
 
-    def __init__(self, leases: Leases) -> None:
+    def __init__(self, subscription: Subscription) -> None:
         self.messages: list[Message] = []
         self.ended = threading.Event()
         self.is_sent = False
-        self._leases = leases
-        self._task: asyncio.Task[None] | None = None
-        self._sent = asyncio.Event()
+        self._subscription = subscription
+        self._request: Request | None = None
 
-    def start(self) -> asyncio.Task[None]:
+    def start(self) -> Request:
         """Send the request, unless that was done before. No message may be added any more."""
-        if self._task is None:
-            self._task = asyncio.create_task(self._leases.acknowledge(self.messages))
-            self._task.add_done_callback(lambda _: self._sent.set())
-        return self._task
+        if self._request is None:
+            self._request = self._subscription.ack(*self.messages)
+        return self._request
 
-    async def start_before_receive(self) -> asyncio.Task[None]:
-        """Queue the request, so that it shares a message with the caller's next request."""
-        task = self.start()
-        await asyncio.sleep(0)  # The task queues the request, and the stream schedules its flush.
-        asyncio.get_running_loop().call_soon(self._check_written)
-        return task
-
-    def _check_written(self) -> None:
-        if self._leases.queue._is_flushed():
-            self._sent.set()
-
-    async def send(self) -> None:
+    async def send(self, *, with_receive: bool) -> None:
         """Send the request if necessary, and wait until it has left with a receive or is done."""
-        task = self.start()
-        await self._sent.wait()
-        if task.done():
-            task.result()
-        self.is_sent = True
+        request = self.start()
+        if not (with_receive and await self._subscription.flush()):
+            await asyncio.wait([request])
+        self.is_sent = not request.cancelled()

@@ -16,6 +16,7 @@ import asyncio
 import os
 import threading
 import time
+from collections import defaultdict
 from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, Final, TypeVar
@@ -32,13 +33,14 @@ from dss.client.affinity import to_io_thread
 from dss.client.checks import Duration
 from dss.client.client import Client
 from dss.client.clock import clock_s
-from dss.client.dramatiq.consumer import DssConsumer, InFlight, Received, Redelivery, Subscription
+from dss.client.dramatiq.consumer import DssConsumer, Received, Redelivery
 from dss.client.errors import RETRYABLE
 from dss.client.queues.consumer import reason_of
+from dss.client.queues.deferrals import check_unknown_retries
 from dss.client.queues.leases import OUTAGE_S, Leases, is_full, lease_seconds, retry_during_outage
-from dss.client.queues.poison import PoisonDetector
+from dss.client.queues.poison import Isolation
 from dss.client.queues.queue import Queue
-from dss.client.worker.deferrals import check_unknown_retries
+from dss.client.queues.subscription import Subscription
 
 UNFINISHED_STATES: Final = ("ready", "leased", "delayed", "behind")
 """The message states in a queue's statistics that count as unfinished work."""
@@ -77,7 +79,9 @@ class DssBroker(Broker):
     ) -> None:
         self._lease = lease_seconds(lease)
         self._unknown_retries = check_unknown_retries(unknown_retries)
-        self._in_flight = InFlight()
+        self._isolation = Isolation()
+        self._running: defaultdict[str, set[str]] = defaultdict(set)
+        """The receipts of the messages that an actor has started, by queue."""
         self._thread = threading.local()
         """Thread-local state. Its `finishing` attribute is the message whose
         `after_process_message` hooks are running in this thread.
@@ -94,9 +98,11 @@ class DssBroker(Broker):
 
     def emit_before(self, signal: str, *args: Any, **kwargs: Any) -> None:
         """Run the middleware's `before_*` hooks, and record when an actor starts on a message."""
-        if signal == "process_message" and args and isinstance(args[0], Received):
-            with self._in_flight.changed:
-                self._in_flight.running.add(args[0].delivery)
+        if args and isinstance(args[0], Received):
+            if args[0].is_lost:
+                return
+            if signal == "process_message":
+                args[0].consumer.start(args[0])
         super().emit_before(signal, *args, **kwargs)
 
     def emit_after(self, signal: str, *args: Any, **kwargs: Any) -> None:
@@ -106,8 +112,11 @@ class DssBroker(Broker):
         message, to keep it from being acknowledged.
         """
         outer = getattr(self._thread, "finishing", None)
-        if signal in ("process_message", "skip_message") and args and isinstance(args[0], Received):
-            self._thread.finishing = args[0]
+        if args and isinstance(args[0], Received):
+            if args[0].is_lost:
+                return
+            if signal in ("process_message", "skip_message"):
+                self._thread.finishing = args[0]
         try:
             super().emit_after(signal, *args, **kwargs)
         finally:
@@ -118,16 +127,13 @@ class DssBroker(Broker):
 
         Also close the DSS client, unless the application passed it to the constructor.
         """
-        with self._in_flight.changed:
-            running = list(self._in_flight.running)
 
         async def end(_: Client) -> None:
             for name, subscription in self._subscriptions.items():
-                receipts = {one.receipt for one in running if one.queue_name == name}
-                await subscription.leases.end(receipts)
+                await subscription.end(running=self._running[name])
 
         self.client.run(end)
-        self._in_flight = InFlight()
+        self._isolation = Isolation()
         self._subscriptions = {}
         if self._own_client:
             self.client.close()
@@ -250,16 +256,15 @@ class DssBroker(Broker):
             raise QueueNotFound(queue_name)
 
         async def subscribe(queue: Queue) -> Subscription:
-            max_deliveries = (await queue.settings())["max_deliveries"]
-            leases = Leases(queue, self._lease)
-            leases.start()
-            return Subscription(leases, PoisonDetector(queue), max_deliveries)
+            await queue.settings()  # If this raises NotFound, `ask` creates the queue.
+            return Subscription(Leases(queue, self._lease), self._isolation)
 
         if queue_name not in self._subscriptions:
             self._subscriptions[queue_name] = self.ask(queue_name, subscribe)
         return DssConsumer(
-            self, partial(self.ask, queue_name), self._subscriptions[queue_name], self._in_flight,
-            prefetch=prefetch, timeout_s=timeout / 1_000, unknown_retries=self._unknown_retries,
+            self, partial(self.ask, queue_name), self._subscriptions[queue_name],
+            self._running[queue_name], prefetch=prefetch, timeout_s=timeout / 1_000,
+            unknown_retries=self._unknown_retries,
         )  # fmt: skip
 
     def flush(self, queue_name: str) -> None:

@@ -2,37 +2,31 @@
 
 from __future__ import annotations
 
-import asyncio
 import math
 import threading
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable
+from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
 
 from dramatiq import Message
 from dramatiq.broker import Broker, Consumer, MessageProxy
 from dramatiq.common import current_millis
-from dramatiq.errors import DecodeError
+from dramatiq.errors import ConnectionClosed, DecodeError
+from dramatiq.middleware import SkipMessage
+from dramatiq.results import Results
 
+from dss.base.errors import DssError
 from dss.base.limits import DELAY_MS_MAX
-from dss.client.clock import clock_s
 from dss.client.dramatiq.acks import BACKLOG_LINGER_S, LINGER_S, SHARED_WAIT_S, AckBatch
 from dss.client.queues import messages as dss_messages
-from dss.client.queues import poison
 from dss.client.queues.consumer import reason_of
-from dss.client.queues.leases import Leases
-from dss.client.worker.deferrals import defer
+from dss.client.queues.deferrals import defer
+from dss.client.queues.subscription import Subscription, exhausted_reason
 
 Run = Callable[[Callable[[Any], Coroutine[Any, Any, Any]]], Any]
 """Calls a coroutine function on the client's event loop, and returns its result."""
-
-
-class Delivery(NamedTuple):
-    """Identifies one delivery of a message, uniquely across all queues."""
-
-    queue_name: str
-    receipt: str
 
 
 class Redelivery(NamedTuple):
@@ -45,7 +39,9 @@ class Redelivery(NamedTuple):
 class Received(MessageProxy):
     """A Dramatiq message with the DSS message that carried it."""
 
-    def __init__(self, queue_name: str, received: dss_messages.Message) -> None:
+    def __init__(
+        self, consumer: DssConsumer, queue_name: str, received: dss_messages.Message
+    ) -> None:
         # After a redrive to another queue, the body still names the old one. Dramatiq uses that
         # name to find the consumer that acknowledges, and as the destination of retries.
         message = Message.decode(received.data)
@@ -53,7 +49,9 @@ class Received(MessageProxy):
             message = message.copy(queue_name=queue_name)  # raises TypeError for invalid options
         super().__init__(message)
         self.received = received
-        self.delivery = Delivery(queue_name, received.receipt)
+        self.consumer = consumer
+        self.is_lost = False
+        """True if the lease ended before an actor started. The middleware must not see it."""
         self.retried = False
         """True if a retry was sent as a new message, so this failed message may be acknowledged."""
         self.redelivery: Redelivery | None = None
@@ -63,80 +61,20 @@ class Received(MessageProxy):
         """
 
 
-class Subscription(NamedTuple):
-    """The state for consuming one queue. The broker reuses it if Dramatiq restarts the consumer."""
-
-    leases: Leases
-    detector: poison.PoisonDetector
-    max_deliveries: int
-
-
-class InFlight:
-    """Tracks the messages, from all queues, that Dramatiq's worker has been given and not finished.
-
-    It lets a message that may have crashed a worker run alone, with no other message in progress.
-    """
-
-    def __init__(self) -> None:
-        self.changed = threading.Condition()
-        self.running: set[Delivery] = set()
-        """The messages that an actor has started."""
-        self._admitted: set[Delivery] = set()
-        self._alone: Delivery | None = None
-        self._drained_by_s = 0.0
-        self._alone_until_s = math.inf
-
-    @property
-    def alone(self) -> Delivery | None:
-        """The suspected poison message that must now run with no other message, or None.
-
-        This message first waits for the messages in progress to finish, and then runs. Dramatiq is
-        given no other message during either step.
-        """
-        return self._alone if clock_s() < self._alone_until_s else None
-
-    def admit(self, delivery: Delivery, *, alone: bool, timeout_s: float) -> bool:
-        """Return True if the message may be given to Dramatiq's worker now, and record it if so.
-
-        `alone` means that the message may have crashed a worker, and so must run by itself. This
-        method then first waits up to `timeout_s` for the messages in progress to finish.
-        """
-        with self.changed:
-            if alone and self.alone is None:
-                self._alone, self._alone_until_s = delivery, math.inf
-                self._drained_by_s = clock_s() + poison.DRAIN_S
-            if self.alone not in (None, delivery):
-                return False
-            if alone:
-                if not self.changed.wait_for(self._drained, timeout_s):
-                    return False
-                self._alone_until_s = clock_s() + poison.ALONE_S
-            self._admitted.add(delivery)
-            return True
-
-    def _drained(self) -> bool:
-        return not self._admitted or clock_s() >= self._drained_by_s
-
-    def remove(self, deliveries: set[Delivery]) -> None:
-        """Stop tracking messages that were acknowledged, nacked, rejected or requeued."""
-        with self.changed:
-            self._admitted -= deliveries
-            self.running -= deliveries
-            if self._alone is not None:
-                self.changed.notify_all()
-            if self._alone in deliveries:
-                self._alone = None
-
-
 class DssConsumer(Consumer):
-    """A Dramatiq consumer. One thread fetches its messages, and other threads ack or nack them."""
+    """A Dramatiq consumer. One thread fetches its messages, and other threads ack or nack them.
+
+    Args:
+        running: the receipts of the messages that an actor has started. Like `subscription`, the
+            set outlives a consumer that Dramatiq restarts.
+    """
 
     def __init__(
         self,
         broker: Broker,
         run: Run,
         subscription: Subscription,
-        in_flight: InFlight,
+        running: set[str],
         *,
         prefetch: int,
         timeout_s: float,
@@ -144,50 +82,41 @@ class DssConsumer(Consumer):
     ) -> None:
         self._broker = broker
         self._run = run
-        self._leases, self._detector, self._max_deliveries = subscription
+        self._subscription = subscription
+        self._leases = subscription.leases
         self._queue = self._leases.queue
-        self._in_flight = in_flight
+        self._running = running
+        self._changed = threading.Condition()
         self._prefetch = prefetch
         self._timeout_s = timeout_s
         self._unknown_retries = unknown_retries
         self._waiting: deque[Received] = deque()
-        self._alone = False
-        """True if the one fetched message may have crashed a worker, and so must run with no other
-        message in progress.
-        """
-        self._unsettled: set[Delivery] = set()
-        """The messages that occupy a prefetch slot."""
+        self._unsettled: set[str] = set()
+        """The receipts of the messages that occupy a prefetch slot."""
         self._acks: AckBatch | None = None
-        """The batch that takes further acks. `InFlight.changed` guards it."""
-        self._unconfirmed: set[asyncio.Task[None]] = set()
-        """The requests of acks whose threads may have continued without the response."""
+        """The batch that takes further acks. `_changed` guards it."""
         self._has_backlog = False
         """True if the last receive returned as many messages as it requested."""
         self._is_fetching = False
 
     def __next__(self) -> MessageProxy | None:
         if not self._waiting:
-            with self._in_flight.changed:
-                if not self._in_flight.changed.wait_for(self._has_capacity, self._timeout_s):
+            with self._changed:
+                if not self._changed.wait_for(self._has_capacity, self._timeout_s):
                     return None
-                self._in_flight.changed.wait_for(self._is_half_free, LINGER_S)
+                self._changed.wait_for(self._is_half_free, LINGER_S)
                 count = self._prefetch - len(self._unsettled)
                 acks, self._acks = self._acks, None
-                self._in_flight.changed.notify_all()
+                self._changed.notify_all()
             self._fetch(count, acks)
             if not self._waiting:
                 return None
-        delivery = self._waiting[0].delivery
-        if not self._in_flight.admit(delivery, alone=self._alone, timeout_s=self._timeout_s):
-            if self._in_flight.alone != delivery:
-                self.close()  # a crash must not cost the waiting messages an attempt
-            return None
-        with self._in_flight.changed:
-            self._unsettled.add(delivery)
+        with self._changed:
+            self._unsettled.add(self._waiting[0].received.receipt)
         return self._waiting.popleft()
 
     def _has_capacity(self) -> bool:
-        return len(self._unsettled) < self._prefetch and self._in_flight.alone is None
+        return len(self._unsettled) < self._prefetch
 
     def _is_half_free(self) -> bool:
         return 2 * len(self._unsettled) <= self._prefetch
@@ -195,7 +124,7 @@ class DssConsumer(Consumer):
     def _fetch(self, count: int, acks: AckBatch | None) -> None:
         self._is_fetching = True
         try:
-            batch, self._alone, crashed = self._run(lambda _: self._receive(count, acks))
+            batch, crashed = self._run(lambda _: self._receive(count, acks))
         finally:
             self._is_fetching = False
         self._has_backlog = len(batch) == count
@@ -203,7 +132,7 @@ class DssConsumer(Consumer):
             message = self._decode(received)
             if message is None or self._delay_until_eta(message) or self._defer_unknown(message):
                 continue
-            if received.tries > 1 and not crashed:
+            if received.tries > 1 and not (crashed or received.interruptions):
                 # The earlier attempts were retries by nack, which cannot update the body.
                 retries = message.options.get("retries", 0)
                 if isinstance(retries, int):
@@ -212,30 +141,22 @@ class DssConsumer(Consumer):
 
     async def _receive(
         self, count: int, acks: AckBatch | None
-    ) -> tuple[list[dss_messages.Message], bool, bool]:
-        """Send `acks`, receive up to `count` messages, and return `(messages, alone, crashed)`.
+    ) -> tuple[list[dss_messages.Message], bool]:
+        """Send `acks`, receive up to `count` messages, and return `(messages, crashed)`.
 
-        `alone` is True if `messages` holds a single message that may have crashed a worker, and so
-        must run by itself. `crashed` is True if the list contains redelivered messages, and a
-        worker may have crashed recently.
+        `crashed` is True if older nodes have redelivered messages, and a worker may have crashed
+        recently.
         """
         if acks is not None:
-            request = await acks.start_before_receive()
-            self._unconfirmed.add(request)
-            request.add_done_callback(self._unconfirmed.discard)
-        batch = await self._leases.receive(count, self._timeout_s)
-        if all(one.tries == 1 for one in batch):
-            return batch, False, False
-        suspect = await self._detector.select(batch, lambda _: self._max_deliveries)
-        if suspect is None:
-            return batch, False, await self._detector.crashed_recently()
-        await self._leases.release(*[one for one in batch if one is not suspect])
-        return [suspect], True, True
+            acks.start()
+        batch = await self._subscription.receive(count, self._timeout_s)
+        is_unclear = any(one.tries > 1 and one.lost_leases is None for one in batch)
+        return batch, is_unclear and await self._subscription.detector.crashed_recently()
 
     def _decode(self, received: dss_messages.Message) -> Received | None:
         """Decode a received message. If it is not a Dramatiq message, reject it and return None."""
         try:
-            message = Received(self._queue.name, received)
+            message = Received(self, self._queue.name, received)
             hash(message.actor_name)
         except (DecodeError, TypeError) as error:
             cause = error.error if isinstance(error, DecodeError) else error
@@ -286,6 +207,23 @@ class DssConsumer(Consumer):
             )
         return False
 
+    def start(self, message: Received) -> None:
+        """Record that an actor starts on the message, or raise SkipMessage if it must not."""
+        subscription, received = self._subscription, message.received
+        self._running.add(received.receipt)
+        if subscription.is_exhausted(received):
+            message.fail()
+            raise SkipMessage(exhausted_reason(received))
+        if not subscription.try_start(received):
+            has_results = any(isinstance(one, Results) for one in self._broker.middleware)
+            message.is_lost = True
+            with suppress(DssError, ConnectionClosed):
+                message.is_lost = not self._run(
+                    lambda _: subscription.start(received, final_delivery=has_results)
+                )
+            if message.is_lost:
+                raise SkipMessage("its lease has expired")
+
     def ack(self, message: MessageProxy) -> None:
         """Acknowledge the message. If its `redelivery` attribute is set, nack it instead.
 
@@ -295,7 +233,9 @@ class DssConsumer(Consumer):
         """
         if not hasattr(message, "received"):
             return
-        if message.redelivery is None:
+        if message.is_lost:
+            self.requeue([message])
+        elif message.redelivery is None:
             self._acknowledge(message)
         else:
             delay_s, reason = message.redelivery
@@ -303,13 +243,13 @@ class DssConsumer(Consumer):
 
     def _acknowledge(self, message: MessageProxy) -> None:
         """Add the message to the open batch of acks, and wait until that batch is sent."""
-        with self._in_flight.changed:
-            acks = self._acks = self._acks or AckBatch(self._leases)
+        with self._changed:
+            acks = self._acks = self._acks or AckBatch(self._subscription)
             acks.messages.append(message.received)
             is_first = len(acks.messages) == 1
-            self._unsettled.discard(message.delivery)
+            self._unsettled.discard(message.received.receipt)
             if is_first or self._is_half_free():
-                self._in_flight.changed.notify_all()
+                self._changed.notify_all()
         try:
             if is_first:
                 self._send_acks(acks)
@@ -321,7 +261,7 @@ class DssConsumer(Consumer):
 
     def _send_acks(self, acks: AckBatch) -> None:
         """Wait briefly for more acks or for the next receive, and then send the batch."""
-        changed = self._in_flight.changed
+        changed = self._changed
         try:
             with changed:
                 try:
@@ -332,9 +272,10 @@ class DssConsumer(Consumer):
                             lambda: self._acks is not acks or not self._unsettled, LINGER_S
                         )
                 finally:
-                    if self._acks is acks:
+                    with_receive = self._acks is not acks
+                    if not with_receive:
                         self._acks = None
-            self._run(lambda _: acks.send())
+            self._run(lambda _: acks.send(with_receive=with_receive))
         finally:
             acks.ended.set()
 
@@ -362,19 +303,19 @@ class DssConsumer(Consumer):
             self._forget(leased)
 
     def _forget(self, messages: Iterable[MessageProxy]) -> None:
-        deliveries = {message.delivery for message in messages}
-        with self._in_flight.changed:
-            if not self._unsettled.isdisjoint(deliveries):
-                self._unsettled -= deliveries
-                self._in_flight.changed.notify_all()
-            self._in_flight.remove(deliveries)
+        receipts = {message.received.receipt for message in messages}
+        with self._changed:
+            if not self._unsettled.isdisjoint(receipts):
+                self._unsettled -= receipts
+                self._changed.notify_all()
+            self._running -= receipts
 
     def close(self) -> None:
         """Requeue the messages that Dramatiq's worker has not got, and wait for pending acks."""
         waiting, self._waiting = self._waiting, deque()
         self.requeue(waiting)
-        self._run(lambda _: self._wait_for_acks())
+        self._run(lambda _: self._stop_receiving())
 
-    async def _wait_for_acks(self) -> None:
-        if self._unconfirmed:
-            await asyncio.wait(self._unconfirmed, timeout=SHARED_WAIT_S)
+    async def _stop_receiving(self) -> None:
+        self._subscription.release_suspect()
+        await self._subscription.settled(SHARED_WAIT_S)

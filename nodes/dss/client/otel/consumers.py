@@ -17,10 +17,11 @@ from opentelemetry.trace import Span
 from dss.client.otel import spans
 from dss.client.otel.messaging import OUTCOME, start_processing
 from dss.client.otel.spans import Function, Patch, is_enabled, sdk_scope, untraced
-from dss.client.queues.consumer import Consumer, _ConsumerState
+from dss.client.queues.consumer import Consumer
 from dss.client.queues.leases import Leases
 from dss.client.queues.messages import Message
 from dss.client.queues.poison import PoisonDetector
+from dss.client.queues.subscription import Subscription
 from dss.client.sync.worker import Consumer as BlockingConsumer
 
 _interrupted: Final[WeakKeyDictionary[Consumer, Span]] = WeakKeyDictionary()
@@ -34,7 +35,7 @@ def patches() -> Iterator[Patch]:
     yield Consumer, "__aiter__", _aiter
     yield Consumer, "__aexit__", _aexit
     yield BlockingConsumer, "__iter__", _iter
-    yield _ConsumerState, "_prepare", untraced
+    yield Subscription, "_read_settings", untraced
     yield PoisonDetector, "crashed_recently", untraced
     for name in ("receive", "release", "acknowledge", "_settled", "_extend"):
         yield Leases, name, untraced

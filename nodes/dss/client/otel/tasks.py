@@ -60,9 +60,9 @@ def _send_task(send: Function) -> Function:
 
 
 def _process_message(process: Function) -> Function:
-    async def call(self: Run, message: Message) -> None:
+    async def call(self: Run, message: Message, *args: Any) -> None:
         if not is_enabled():
-            await process(self, message)
+            await process(self, message, *args)
             return
         # Only a registered name is recorded, because a message can contain any text.
         task = self._task_of(message)
@@ -71,7 +71,7 @@ def _process_message(process: Function) -> Function:
         span.set_attribute(OUTCOME, "requeued")  # unless the worker settles the message
         _attempt_span.set(span)
         with Scope(current, span):
-            await process(self, message)
+            await process(self, message, *args)
 
     return call
 
@@ -112,12 +112,12 @@ def _dead_letter(reject: Function) -> Function:
 
 
 def _settle(settle: Function) -> Function:
-    async def call(self: Run, method: Function, message: Message, **more: Any) -> None:
+    async def call(self: Run, outcome: str, message: Message, **more: Any) -> None:
         span = _open_span()
-        span.set_attribute(OUTCOME, _OUTCOMES[method.__name__])
+        span.set_attribute(OUTCOME, _OUTCOMES[outcome])
         if "delay" in more:
             span.set_attribute("dss.task.retry_delay_s", more["delay"])
-        await settle(self, method, message, **more)
+        await settle(self, outcome, message, **more)
 
     return call
 

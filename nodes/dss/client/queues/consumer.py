@@ -10,7 +10,6 @@ import asyncio
 import weakref
 from collections import deque
 from collections.abc import Callable, Coroutine
-from operator import attrgetter
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final
 
@@ -18,9 +17,9 @@ from dss.base.errors import Invalid
 from dss.base.limits import BATCH_ITEMS_MAX
 from dss.client.checks import Duration, check_seconds
 from dss.client.clock import now_s
-from dss.client.queues.leases import Leases, retry_during_outage
+from dss.client.queues.leases import Leases
 from dss.client.queues.messages import Message
-from dss.client.queues.poison import ALONE_FROM_ATTEMPT
+from dss.client.queues.subscription import Subscription
 
 if TYPE_CHECKING:
     from dss.client.queues.queue import Queue
@@ -32,7 +31,6 @@ ACK_LINGER_S: Final = 0.001
 that the collected acks are sent as one batch.
 """
 ONE_LOOP: Final = "one loop per consumer: call queue.consume() in each"
-_TRIES: Final = attrgetter("tries")
 
 RunInBackground = Callable[[Coroutine[Any, Any, None]], None]
 """Starts a background task that the client waits for before it disconnects."""
@@ -132,6 +130,9 @@ class _Iterator:
 class _ConsumerState:
     """A Consumer's state, kept separate so that the Consumer itself can be garbage-collected."""
 
+    _subscription: Subscription
+    """Set with `_loop`, by the first `next`."""
+
     def __init__(
         self, queue: Queue, prefetch: int, idle: Duration | None, run_in_background: RunInBackground
     ) -> None:
@@ -149,19 +150,8 @@ class _ConsumerState:
         self._current: Message | None = None
         self._unprocessed: Message | None = None
         """The message that was being processed when the `async for` was left. It will be nacked."""
-        self._done: list[Message] = []
-        """Processed messages for the next ack request."""
-        self._settling: set[asyncio.Task[None]] = set()
-        self._acks_in_flight = 0
-        """The number of messages in ack requests that are in flight."""
         self._yielded_s = 0.0
         """When the consumer last yielded to the event loop between two messages."""
-        self._alone_from = 0
-        """The delivery attempt from which messages are received one at a time, in case one of them
-        crashes the consumer. It is 0 until the queue's settings are read.
-        """
-        self._batch_size = prefetch
-        """How many messages the next `receive` requests."""
         self._previous: _ConsumerState | None = None
         """The state of the consumer's previous `async for`, until its messages are acked, nacked or
         requeued.
@@ -186,7 +176,7 @@ class _ConsumerState:
             raise StopAsyncIteration
         if self._loop is None:
             self._loop = asyncio.get_running_loop()
-            self._leases.start()
+            self._subscription = Subscription(self._leases)
         task = asyncio.current_task(self._loop)
         if not (
             self._consuming_task is task
@@ -197,15 +187,14 @@ class _ConsumerState:
         self._consuming_task = task
         done, self._current = self._current, None
         if done is not None:
-            if not self._done:
-                self._start_ack()
-            self._done.append(done)
-            # Send the acks before a redelivered message, because it may have crashed its last
-            # consumer.
+            self._subscription.ack(done)
+            # The next message may block the event loop. If it is redelivered, it may also have
+            # crashed its last consumer.
             if self._waiting and (
                 self._waiting[0].deliveries > 1 or now_s() - self._yielded_s >= ACK_LINGER_S
             ):
-                await self._flush_acks()
+                await self._subscription.flush()
+                self._yielded_s = now_s()
         if self._unprocessed is not None:
             await self._fail("")
         while True:
@@ -214,80 +203,28 @@ class _ConsumerState:
             if not self._waiting:
                 await self.end("")
                 raise StopAsyncIteration
-            message = self._waiting.popleft()
-            leases = self._leases
-            if leases.is_certainly_leased(message, now_s()) or await leases.is_leased(message):
+            message, subscription = self._waiting[0], self._subscription
+            is_leased = subscription.try_start(message) or await subscription.start(message)
+            if self._ending is not None:
+                raise StopAsyncIteration
+            self._waiting.popleft()  # not earlier, because the caller may be cancelled
+            if is_leased:
                 self._current = message
                 return message
 
-    def _start_ack(self) -> None:
-        """Schedule one request that acknowledges all processed messages, and do not wait for it.
-
-        Messages that are processed before the request is sent are added to it.
-        """
-
-        async def acknowledge() -> None:
-            done, self._done = self._done, []
-            self._acks_in_flight += len(done)
-            try:
-                await self._leases.acknowledge(done)
-            finally:
-                self._acks_in_flight -= len(done)
-
-        self._start_settlement(acknowledge())
-
-    def _start_settlement(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """Run an ack or requeue request in the background. The consumer's shutdown waits for it."""
-        assert self._loop is not None
-        task = self._loop.create_task(work)
-        self._settling.add(task)
-        task.add_done_callback(self._settling.discard)
-        return task
-
-    async def _flush_acks(self) -> None:
-        """Yield to the event loop so that it sends the pending acks.
-
-        Otherwise the acks would be delayed if the application blocks the event loop while it
-        processes the next message.
-        """
-        for _ in range(2):
-            await asyncio.sleep(0)
-        self._yielded_s = now_s()
-
     async def _receive(self) -> None:
-        """Fetch more messages. Pending acks are sent together with the receive request."""
-        if not self._alone_from:
-            await self._prepare()
-        if self._done:
-            await asyncio.sleep(0)
-        if self._idle is not None and self._settling:
-            # The loop ends if nothing arrives, and a key's next message is delivered only after the
-            # ack.
-            await asyncio.wait(self._settling, timeout=END_S)
-        while self._acks_in_flight > self._prefetch:
-            await asyncio.wait(self._settling, return_when=asyncio.FIRST_COMPLETED)
-        messages = await self._leases.receive(self._batch_size, self._idle)
-        kept = len(messages)
-        self._batch_size = self._prefetch
-        if max(map(_TRIES, messages), default=1) >= self._alone_from:
-            self._batch_size = 1
-            # older nodes count a release as an attempt
-            if messages and messages[0].token is not None:
-                kept = next(at for at, one in enumerate(messages) if one.tries >= self._alone_from)
-                kept = max(1, kept)
-        self._waiting.extend(messages[:kept])
-        if kept < len(messages):
-            await asyncio.shield(self._start_settlement(self._leases.release(*messages[kept:])))
-        self._yielded_s = now_s()
-
-    async def _prepare(self) -> None:
         if self._previous is not None:
             await self._previous.end("")
             self._previous = None
-        call = self._queue.settings
-        settings = await (retry_during_outage(self._queue, call) if self._idle is None else call())
-        self._alone_from = min(ALONE_FROM_ATTEMPT, settings["max_deliveries"])
-        self._batch_size = 1 if self._alone_from == 1 else self._prefetch
+        subscription = self._subscription
+        if self._idle is not None:
+            # The loop ends if nothing arrives, and a key's next message is delivered only after the
+            # ack.
+            await subscription.settled(END_S)
+        while self._leases.in_progress > self._prefetch and subscription.requests:
+            await asyncio.wait(subscription.requests, return_when=asyncio.FIRST_COMPLETED)
+        self._waiting += await subscription.receive(self._prefetch, self._idle)
+        self._yielded_s = now_s()
 
     async def put_back(self, message: Message) -> None:
         """Put `message` back in the prefetch buffer, so that the consumer returns it next.
@@ -326,12 +263,9 @@ class _ConsumerState:
             raise
 
     async def _settle(self, reason: str) -> None:
-        settling = {asyncio.create_task(self._fail(reason)), *self._settling}
-        _, unsettled = await asyncio.wait(settling, timeout=END_S)
-        # no node responds, so these messages are redelivered when their leases expire
-        for task in unsettled:
-            task.cancel()
-        await self._leases.end()
+        if self._loop is not None:
+            self._subscription.spawn(self._fail(reason))
+            await self._subscription.end(END_S)
 
     def abandon(self) -> None:
         """Schedule the consumer's shutdown, because its `async for` has ended. Thread-safe."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -21,6 +22,7 @@ from dss.client.clock import clock_s
 from dss.client.errors import RETRYABLE, Closed
 from dss.client.queues.batches import Result
 from dss.client.queues.messages import Message
+from dss.client.transport.older_nodes import OlderNode
 
 if TYPE_CHECKING:
     from dss.client.queues.queue import Queue
@@ -43,6 +45,8 @@ POSTPONED_MAX: Final = 5_000
 """The most messages that `release_later` may keep leased while they wait to be requeued. The limit
 is small enough that five batch requests can extend all their leases.
 """
+OLDER_NODE_S: Final = 60.0
+"""How long ordinary leases are requested, after an older node has refused a provisional one."""
 
 _OUTAGE: Final = (Indeterminate, *RETRYABLE)
 """The errors that mean that the queue nodes are temporarily unavailable or overloaded."""
@@ -117,6 +121,7 @@ class Leases:
         """
         self._extending: asyncio.Task[Any] | None = None
         self._ended = False
+        self._provisional_from_s = 0.0
 
     def start(self) -> None:
         """Start extending the leases of received messages."""
@@ -152,7 +157,7 @@ class Leases:
 
     async def receive(self, max: int, wait: Duration | None) -> list[Message]:
         """Receive messages and keep them leased. If `wait` is None, retry while nodes are down."""
-        call = partial(self.queue.receive, max, wait=wait, visibility=self.seconds)
+        call = partial(self._receive_provisionally, max, wait)
         stalls = self._stalls
         messages = await (retry_during_outage(self.queue, call) if wait is None else call())
         # If the process stalled, the response may have waited for longer than the lease.
@@ -162,6 +167,43 @@ class Leases:
             receipt = message.receipt
             held[receipt], untils_s[receipt] = message, until_s
         return messages
+
+    async def _receive_provisionally(self, max: int, wait: Duration | None) -> list[Message]:
+        if clock_s() >= self._provisional_from_s:
+            with suppress(OlderNode):
+                args = {"max": max, "provisional": True}
+                return await self.queue._receive(args, wait, self.seconds)
+            self._provisional_from_s = clock_s() + OLDER_NODE_S
+        return await self.queue.receive(max, wait=wait, visibility=self.seconds)
+
+    @property
+    def in_progress(self) -> int:
+        """The number of leased messages, except those that only wait to be requeued."""
+        return len(self._held) - len(self._postponed)
+
+    def unsettled(self, receipts: Iterable[str]) -> list[Message]:
+        """Return the messages with these receipts that are leased, and have no outcome yet."""
+        held, settling, postponed = self._held, self._settling, self._postponed
+        return [
+            held[one]
+            for one in receipts
+            if one in held and not (one in settling or one in postponed)
+        ]
+
+    async def record_start(
+        self, messages: Sequence[Message], *, final_delivery: bool = False
+    ) -> None:
+        """Make provisional leases count as attempts. During an outage, keep retrying."""
+        extend = partial(
+            self.queue._settle, "extend", check=False, visibility_ms=round(1_000 * self.seconds),
+            started=True, final_delivery=final_delivery,
+        )  # fmt: skip
+        receipts = [one.receipt for one in messages]
+        with suppress(OlderNode):  # At worst, this attempt is not counted.
+            while messages := self.unsettled(receipts):
+                refused = await self._await_extension(extend(messages))
+                if receipts := [one for one in refused if isinstance(refused[one], _OUTAGE)]:
+                    await asyncio.sleep(OUTAGE_S)
 
     def is_certainly_leased(self, message: Message, now_s: float) -> bool:
         """Return True if the message's lease cannot have expired by `now_s`. Send no request."""
@@ -317,9 +359,12 @@ class Leases:
 
     async def _extend(self) -> dict[str, DssError]:
         """Extend all leases, and return the errors by receipt."""
+        request = self.queue.extend(*self._held.values(), visibility=self.seconds, check=False)
+        return await self._await_extension(request)
+
+    async def _await_extension(self, request: Awaitable[list[Result]]) -> dict[str, DssError]:
         until_s = clock_s() + self._safe_s
-        held = list(self._held.values())
-        results = await self.queue.extend(*held, visibility=self.seconds, check=False)
+        results = await request
         for result in results:
             if result.ok and result.item.receipt in self._held:
                 self._until_s[result.item.receipt] = until_s

@@ -28,8 +28,8 @@ class _Content(msgspec.Struct, frozen=True, kw_only=True):
     deliveries: int = 1
     """How often the message has been delivered, starting at 1."""
     tries: int = 1
-    """The number of delivery attempts, not counting deliveries that the consumer gave back with
-    `release`. After `max_deliveries` attempts, the message becomes a dead letter.
+    """The number of delivery attempts, not counting deliveries that ended with `release` or that a
+    worker never started. After `max_deliveries` attempts, the message becomes a dead letter.
     """
 
     @property
@@ -54,6 +54,14 @@ class Message(_Content, frozen=True, kw_only=True):
     """A fencing token that increases with each delivery of this message, and from each message to
     the next with the same key. Store it with the data that you change, and reject smaller ones. It
     is None while the cluster has nodes of an older release.
+    """
+    lost_leases: int | None = None
+    """How many of the message's leases have expired without using an attempt. It is None if the
+    message comes from `receive`, or the cluster has nodes of an older release.
+    """
+    interruptions: int = 0
+    """How many attempts in a row have ended without an outcome, as in a crash, up to five. It is 0
+    if `lost_leases` is None.
     """
 
 
@@ -112,6 +120,9 @@ class _CompactMessage(msgspec.Struct, array_like=True, gc=False):
     """
     secret: int = 0
     """The last part of the receipt. If it is 0, the delivery count takes its place."""
+    on_disk: None = None
+    lost_leases: int | None = None
+    interruptions: int = 0
 
 
 class _PartitionMessage(msgspec.Struct, array_like=True, gc=False):
@@ -152,6 +163,8 @@ def messages_of(response: dict[str, Any]) -> list[Message]:
                 tries=one.tries or deliveries,
                 receipt=name + suffix,
                 token=one.token or None,
+                lost_leases=one.lost_leases,
+                interruptions=one.interruptions,
             )
         )
     return messages

@@ -137,8 +137,12 @@ class Queue:
             visibility: the visibility timeout: seconds until an unacknowledged message is
                 redelivered.
         """
+        return await self._receive({"max": max}, wait, visibility)
+
+    async def _receive(
+        self, args: dict[str, Any], wait: Duration | None, visibility: Duration | None
+    ) -> list[Message]:
         end_s = clock_s() + check_wait(wait)
-        args: dict[str, Any] = {"max": max}
         if visibility is not None:
             args["visibility_ms"] = check_seconds("visibility", visibility)
         while True:
@@ -202,6 +206,15 @@ class Queue:
             return await self._settle("release", messages, check)
         except OlderNode:
             return await self._settle("nack", messages, check)
+
+    async def _release(
+        self, *messages: Message | str, check: bool = True, **options: Any
+    ) -> list[Result]:
+        """Release messages with options of the HTTP API, or without them on an older node."""
+        try:
+            return await self._settle("release", messages, check, **options)
+        except OlderNode:
+            return await self.release(*messages, check=check)
 
     async def extend(
         self, *messages: Message | str, visibility: Duration = LEASE_S, check: bool = True

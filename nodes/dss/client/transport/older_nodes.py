@@ -13,12 +13,13 @@ _FIELDS: Final = {
     "queue": frozenset(
         ("at_ms", "dedup_id", "dedup_window_ms", "dead_letter_queue", "expires_ms",
          "max_dead_letters", "ordered", "paused", "priority", "reason", "ttl_ms", "bodies_json",
-         "bodies_bytes", "max_bytes", "partitions", "state", "cause", "contains", "source", "match")
+         "bodies_bytes", "max_bytes", "partitions", "state", "cause", "contains", "source", "match",
+         "provisional", "started", "final_delivery", "delay_ms", "interrupted")
     ),
     "cache": frozenset(("claim", "request_id", "tags", "ttl_from")),
 }  # fmt: skip
 """Maps a node role ("queue" or "cache") to the request fields that were added in feature levels
-(protocol versions) 3 and 4. A node that rejects one of these fields as unknown runs an older
+(protocol versions) 3 to 5. A node that rejects one of these fields as unknown runs an older
 release.
 """
 

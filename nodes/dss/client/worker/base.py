@@ -18,12 +18,12 @@ from dss.client.checks import Duration, check_seconds
 from dss.client.client import Client
 from dss.client.errors import Closed
 from dss.client.json_text import json_text
+from dss.client.queues.deferrals import UNKNOWN_RETRIES
 from dss.client.queues.leases import Leases
 from dss.client.queues.messages import Message
 from dss.client.worker.attempts import current_attempt
 from dss.client.worker.capacity import Capacity
 from dss.client.worker.cron import Cron
-from dss.client.worker.deferrals import UNKNOWN_RETRIES
 from dss.client.worker.django_connections import close_before_fork
 from dss.client.worker.hooks import Hook, Hooks
 from dss.client.worker.options import WorkerOptions, check_queues

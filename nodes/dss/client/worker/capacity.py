@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 
 from dss.base.limits import MIB
+from dss.client.queues.poison import Isolation
 from dss.client.worker.options import WorkerOptions
 
 
@@ -25,6 +26,7 @@ class Capacity:
         self.is_recycled = False
         """True once `recycle` was called. A task that started now would get only the grace period.
         """
+        self.isolation = Isolation()
         self._options = options
         self._recycle = recycle
         self._attempts = 0

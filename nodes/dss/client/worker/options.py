@@ -9,8 +9,8 @@ from typing import Final, NamedTuple
 from dss.base.errors import Invalid
 from dss.base.limits import BATCH_ITEMS_MAX, WORKER_PROCESSES_MAX, WORKER_QUEUES_MAX
 from dss.client.checks import Duration, check_seconds, seconds_of
+from dss.client.queues.deferrals import check_unknown_retries
 from dss.client.queues.leases import lease_seconds
-from dss.client.worker.deferrals import check_unknown_retries
 
 CONCURRENCY: Final = 16
 

@@ -2,21 +2,30 @@
 
 The id identifies the outcome, so a message needs no further field, and a send that the queue has
 deduplicated leads to the outcome of the original message.
+
+No worker stores the failure of a task that it does not know, or that a node has dead-lettered, for
+example at the end of its TTL. A reader that finds no outcome therefore looks for the dead letter.
 """
 
 from __future__ import annotations
 
+import asyncio
 import time
+from contextlib import suppress
 from typing import Any, Final
 
 import msgspec
 
+from dss.base.errors import DssError
 from dss.base.limits import REASON_CHARS_MAX
 from dss.client.cache.cache import Cache
 from dss.client.cache.values import fitting_key
+from dss.client.client import Client
 from dss.client.worker.thread_sends import with_plain_ids
 
 PREFIX: Final = "dss/results/"
+LOOKUP_S: Final = 1.0
+"""How long a reader waits for the queue nodes. Reading a result must also work without them."""
 
 
 class Outcome(msgspec.Struct, frozen=True):
@@ -33,6 +42,24 @@ class Outcome(msgspec.Struct, frozen=True):
 def result_key(queue: str, message_id: str) -> str:
     """Return the cache key of a message's outcome."""
     return fitting_key(f"{PREFIX}{queue}/{message_id}")
+
+
+async def dead_letter_outcome(queue: str, message_id: str, client: Client) -> Outcome | None:
+    """Return the failure of a message that is a dead letter, or None if none can be found."""
+    source, query = client.queue(queue), {"id": message_id, "body_bytes_max": 0}
+    with suppress(DssError, TimeoutError):
+        async with asyncio.timeout(LOOKUP_S):
+            letters = (await source._call("dead.list", query))["items"]
+            if not letters and (
+                target := (await source._call("queue.get", {})).get("dead_letter_queue")
+            ):
+                moved = await client.queue(target)._call("dead.list", query | {"source": queue})
+                letters = moved["items"]
+        for letter in letters:
+            if letter["id"] == message_id:  # Over HTTP, an older node ignores the filter.
+                reason = letter.get("reason") or f"it is a dead letter ({letter.get('cause')})"
+                return Outcome(time.time() - (letter.get("dead_ms") or 0) / 1_000, error=reason)
+    return None
 
 
 async def store_value(cache: Cache, queue: str, message_id: str, value: Any, ttl_s: float) -> None:

@@ -18,20 +18,20 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 
 from dss.base.errors import DssError, Indeterminate, Invalid, NotFound
 from dss.base.limits import QUEUE_DELIVERIES_MAX
 from dss.client.cache.cache import Cache
 from dss.client.clock import clock_s
 from dss.client.errors import RETRYABLE
-from dss.client.queues import poison
 from dss.client.queues.consumer import reason_of
+from dss.client.queues.deferrals import defer
 from dss.client.queues.leases import OUTAGE_S, Leases, retry_during_outage
 from dss.client.queues.messages import Message
+from dss.client.queues.subscription import Request, Subscription
 from dss.client.worker.attempts import Attempt, current_attempt, track_executor_calls
 from dss.client.worker.capacity import Capacity
-from dss.client.worker.deferrals import defer
 from dss.client.worker.errors import Reject, Retry
 from dss.client.worker.hooks import Hooks, TaskCall
 from dss.client.worker.options import WorkerOptions
@@ -43,7 +43,7 @@ from dss.client.worker.threads import Threads
 PROGRESS_S: Final = 10.0
 """The interval between progress log lines. A line is logged only if something has changed."""
 CLEANUP_S: Final = 5.0
-"""How long tasks that the shutdown cancelled get to clean up and to have their messages nacked."""
+"""How long a task gets to clean up after the shutdown or its timeout has cancelled it."""
 THREAD_POLL_S: Final = 0.05
 """How often the worker checks whether the threads of a cancelled task have ended."""
 SLOT_WAIT_S: Final = 0.25
@@ -127,7 +127,7 @@ class Run:
         self._unknown_retries = options.unknown_retries
         self._only_queue = only_queue
         self._leases = leases
-        self._poison = poison.PoisonDetector(leases.queue)
+        self._subscription = Subscription(leases, self._capacity.isolation, self._attempts_of)
         self._threads = Threads()
         self._jobs: dict[asyncio.Task[None], Message] = {}
         self._running: dict[str, Attempt] = {}
@@ -159,6 +159,7 @@ class Run:
             for task in (receiving, stopped):
                 task.cancel()
             await asyncio.wait((receiving, stopped))  # messages that arrive late are released
+            self._subscription.release_suspect()
             try:
                 await self._finish(0.0 if cancelled else self._grace, force_stop)
                 if not cancelled:
@@ -187,7 +188,6 @@ class Run:
             "worker of queue %r: up to %d at a time of %s",
             self._queue.name, self._concurrency, ", ".join(self._tasks) or "no tasks",
         )  # fmt: skip
-        self._leases.start()
         while True:
             async with self._capacity.reserve() as free:
                 if messages := await self._receive(free):
@@ -198,14 +198,14 @@ class Run:
     async def _receive(self, free: int) -> deque[Message]:
         """Receive up to `free` messages. Wait for them only if no other queue needs the slots."""
         with suppress(Indeterminate, *RETRYABLE):  # `_wait_for_message` waits for the nodes
-            return deque(await self._leases.receive(free, None if self._only_queue else 0.0))
+            return deque(await self._subscription.receive(free, None if self._only_queue else 0.0))
         return deque()
 
     async def _wait_for_message(self) -> None:
         """Wait for one message without reserving a slot. Requeue it if all slots stay busy."""
         messages: deque[Message] = deque()
         async with self._capacity.until_full():
-            messages += await self._leases.receive(1, None)
+            messages += await self._subscription.receive(1, None)
         if not messages:
             await asyncio.sleep(PROBE_INTERVAL_S)
             return
@@ -220,21 +220,25 @@ class Run:
             await self._leases.release(*messages)
 
     async def _start_jobs(self, messages: deque[Message]) -> None:
-        """Start each message's task, yielding to the event loop after each one.
+        """Start each message's task, and record the attempts at the node.
 
-        Yielding lets the acks of finished tasks be sent even if the task functions block the loop.
+        An `async def` task may block the loop or crash before the next one starts. Each start is
+        therefore sent separately, together with the acks of the tasks that have finished.
         """
         try:
             await self._capacity.prepare_to_start(len(messages))
-            suspect = None
-            if self._concurrency > 1:
-                suspect = await self._poison.select(messages, self._attempts_of)
-            if suspect is not None:
-                await self._run_alone(suspect, messages)
             while messages and not self._capacity.is_recycled:
-                message = messages.popleft()
-                self._start(message, self._process_message(message))
-                await asyncio.sleep(0)
+                task, start = self._task_of(messages[0]), None
+                if task is not None and not self._subscription.is_exhausted(messages[0]):
+                    start = self._subscription.record_start(messages[0])
+                is_async = task is not None and task.is_async
+                if is_async and await self._subscription.flush():
+                    start = None
+                if not self._capacity.is_recycled:
+                    message = messages.popleft()
+                    self._start(message, self._process_message(message, start))
+                if is_async:
+                    await asyncio.sleep(0)
         finally:
             unstarted = list(messages)  # there are some only if the process is stopping
             messages.clear()
@@ -254,24 +258,6 @@ class Run:
     def _attempts_of(self, message: Message) -> int:
         task = self._task_of(message)
         return 0 if task is None else 1 + task.rules.retries
-
-    async def _run_alone(self, suspect: Message, messages: deque[Message]) -> None:
-        """Run `suspect`, a message that may have crashed a worker, with no other task running.
-
-        First requeue the other `messages`, and wait for the running tasks to finish.
-        """
-        _log.info("message %s runs alone, because it may have crashed a worker", suspect.id)
-        await self._leases.release(*[one for one in messages if one is not suspect])
-        messages.clear()
-        messages.append(suspect)  # the caller releases it if the worker stops now
-        if self._capacity.jobs:
-            await asyncio.wait(self._capacity.jobs, timeout=poison.DRAIN_S)
-        if self._capacity.is_recycled:
-            return
-        messages.clear()
-        await asyncio.wait(
-            [self._start(suspect, self._process_message(suspect))], timeout=poison.ALONE_S
-        )
 
     async def _finish(self, grace: float, force_stop: asyncio.Event) -> None:
         if self._jobs and grace:
@@ -313,7 +299,7 @@ class Run:
 
     async def _end(self) -> None:
         self._cancel(settling=True)  # `Leases.end` retries their settlements once
-        await self._leases.end(running=self._running.keys())
+        await self._subscription.end(running=self._running.keys())
         self._threads.close()
         _log.info("worker of queue %r has stopped: %s", self._queue.name, self._progress())
         if self._running:
@@ -335,8 +321,13 @@ class Run:
 
     # --- one task ---------------------------------------------------------------------------
 
-    async def _process_message(self, message: Message) -> None:
+    async def _process_message(self, message: Message, start: Request | None) -> None:
+        """Run a message's task, once the request `start` has recorded the attempt."""
         try:
+            if start is not None:
+                is_last = message.tries == self._attempts_of(message)
+                if is_last or not await self._subscription.flush():
+                    await asyncio.shield(start)
             if not await self._leases.is_leased(message):
                 return
         except DssError as error:
@@ -356,7 +347,7 @@ class Run:
                 advice = f"Start a worker that runs it, then: dss queue redrive {self._queue.name}"
                 await self._dead_letter(message, f"{error!s:.500}. {advice}")
             return
-        if message.tries > 1 + task.rules.retries:
+        if self._subscription.is_exhausted(message):
             await self._dead_letter(
                 message,
                 f"{task.name}: its worker crashed, was stopped or lost the lease in the last of "
@@ -376,6 +367,8 @@ class Run:
         attempt = self._running[message.receipt] = Attempt(task.name, call.queue, message)
         current_attempt.set(attempt)
         try:
+            if isinstance(self._leases, SharedLeases):
+                self._leases.publish_start(message)
             with self._time_limit(task, message):
                 value = await self._hooks.run_task(task, call, attempt, self._threads)
         except BaseException as error:  # PyO3's panics and gevent's Timeout are no Exception
@@ -426,7 +419,7 @@ class Run:
                 await self._fail(message, task, failure.with_traceback(error.__traceback__))
                 return
         self._done += 1
-        await self._settle(self._queue.ack, message)
+        await self._settle("ack", message)
 
     async def _store(self, store: Callable[[], Awaitable[None]]) -> None:
         """Store an outcome. While the cache is unavailable, keep the message leased and retry."""
@@ -475,7 +468,7 @@ class Run:
             task.name, message.id, tries, attempts, backoff_s, reason,
             exc_info=None if requested else error,
         )  # fmt: skip
-        await self._settle(self._queue.nack, message, delay=backoff_s, reason=reason)
+        await self._settle("nack", message, delay=backoff_s, reason=reason)
 
     def _reason(self, task: AnyTask, error: BaseException) -> str:
         if self._grace_over:
@@ -500,18 +493,23 @@ class Run:
                 )
             except DssError as refusal:
                 _log.error("the failure of message %s was not stored: %s", message.id, refusal)
-        await self._settle(self._queue.reject, message, reason=reason)
+        await self._settle("reject", message, reason=reason)
 
-    async def _settle(self, settle: Callable[..., Any], message: Message, **more: Any) -> None:
-        """Ack, nack or reject the message. Retry if cancelled, until the shutdown deadline.
+    async def _settle(
+        self, outcome: Literal["ack", "nack", "reject"], message: Message, **more: Any
+    ) -> None:
+        """Ack, nack or reject the message. Keep waiting if cancelled, until the shutdown deadline.
 
         User code may cancel its own asyncio task, and the cancellation may arrive after the task
-        function has returned. Without the retry, the message would stay leased until the worker
-        stops.
+        function has returned. The message must keep its slot until a node has responded.
         """
-        while True:
+        if outcome == "ack":
+            request = self._subscription.ack(message)
+        else:
+            request = self._subscription.fail(outcome, message, **more)
+        while not request.done():
             try:
-                return await self._leases.settle(settle, message, **more)
+                await asyncio.shield(request)
             except asyncio.CancelledError:
                 if self._grace_over:
                     raise

@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Mapping
+from itertools import count
 from typing import Any, Final, Protocol
 
 from dss.base.errors import Invalid, NotFound
+from dss.client.backoff import Backoff
 from dss.client.checks import Duration, check_wait, seconds_of
 from dss.client.client import Client
 from dss.client.worker.errors import TaskFailed
-from dss.client.worker.results import Outcome, result_key
+from dss.client.worker.results import Outcome, dead_letter_outcome, result_key
 from dss.client.worker.tasks import P, R, RetryPolicy, TaskBase
 
 RESULT_WAIT_S: Final = 60.0
 """How long `Task.result` waits by default. There is a limit because a result may never arrive: it
 may have expired, or no worker may be running.
 """
+LOOKUP_BACKOFF: Final = Backoff(1.0, 10.0, factor=1.5, jitter=True)
+"""The intervals at which `Task.result` checks whether the task has become a dead letter."""
 
 
 class _HasQueue(Protocol):
@@ -63,18 +68,37 @@ class SendableTask(TaskBase[P, R]):
             )
         if not isinstance(message_id, str):
             raise Invalid(f"result takes the id that send returned, not {message_id!r:.60}")
-        key = result_key(self.queue, message_id)
-        entry = await client.cache.wait_for(key, wait=wait, type=Outcome)
-        if entry is None:
+        outcome = await _wait_for_outcome(self.queue, message_id, wait, client)
+        if outcome is None:
             raise TimeoutError(
                 f"task {self.name!r}, message {message_id}, has no result after "
                 f"{check_wait(wait):g} s: it has not ended yet, or its result has expired"
             )
-        outcome: Outcome = entry.value
         if outcome.error is not None:
             raise TaskFailed(f"task {self.name!r}, message {message_id}, failed: {outcome.error}")
         convert = self._converter.convert_result
         return convert(outcome.value) if self.rules.convert else outcome.value
+
+
+async def _wait_for_outcome(
+    queue: str, message_id: str, wait: Duration | None, client: Client
+) -> Outcome | None:
+    """Return a task's stored outcome, or else that of its dead letter. Return None on timeout."""
+    key, failure = result_key(queue, message_id), None
+    stored = asyncio.create_task(client.cache.wait_for(key, wait=wait, type=Outcome))
+    try:
+        for lookups in count():
+            await asyncio.wait([stored], timeout=LOOKUP_BACKOFF.delay_s(lookups))
+            if stored.done() and stored.result() is not None:
+                break
+            failure = await dead_letter_outcome(queue, message_id, client)
+            if failure is not None or stored.done():
+                break
+        # An attempt may have stored a value, and then lost its worker before the ack.
+        entry = stored.result() if stored.done() else await client.cache.entry(key, type=Outcome)
+    finally:
+        stored.cancel()
+    return failure if entry is None else entry.value
 
 
 async def send_task(

@@ -5,7 +5,7 @@ leases. Each child therefore publishes its messages' receipts in shared memory, 
 system call per task. The parent polls that memory, and extends a message's lease if its receipt is
 present in two consecutive polls.
 
-A child publishes the time limits of its `def` tasks in the same way. A thread cannot be stopped, so
+A child publishes the time limits of its tasks in the same way. Blocking code cannot be stopped, so
 the parent kills the child when a limit is exceeded, and then settles the child's messages.
 """
 
@@ -15,7 +15,7 @@ import asyncio
 import logging
 import mmap
 import time
-from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Hashable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, Final, NamedTuple
 
@@ -30,7 +30,7 @@ from dss.client.queues.queue import Queue
 from dss.client.worker.results import store_error
 from dss.client.worker.tasks import RetryPolicy, timeout_reason
 
-RECEIPT_BYTES: Final = 72
+RECEIPT_BYTES: Final = 80
 """The size of a `Receipt` in shared memory. Its text is three decimal numbers of at most 20 digits,
 with two separators.
 """
@@ -48,6 +48,7 @@ class Receipt(NamedTuple):
     queue: int
     """The index of the message's queue among the worker's queues."""
     text: str
+    started: bool = True
 
 
 class TimeLimit(NamedTuple):
@@ -124,13 +125,19 @@ class SharedLeases(Leases):
     async def receive(self, max: int, wait: Duration | None) -> list[Message]:
         messages = await super().receive(max, wait)
         for message in messages:
-            self._tables.receipts.add(Receipt(self._index, message.receipt))
+            self._tables.receipts.add(Receipt(self._index, message.receipt, started=False))
         return messages
+
+    def publish_start(self, message: Message) -> None:
+        """Let the parent know that the message's task runs."""
+        self._tables.receipts.discard(Receipt(self._index, message.receipt, started=False))
+        self._tables.receipts.add(Receipt(self._index, message.receipt))
 
     def drop(self, *messages: Message) -> None:
         super().drop(*messages)
         for message in messages:
-            self._tables.receipts.discard(Receipt(self._index, message.receipt))
+            for started in (False, True):
+                self._tables.receipts.discard(Receipt(self._index, message.receipt, started))
 
     @contextmanager
     def time_limit(
@@ -200,14 +207,22 @@ class LeaseKeeper:
         """Start to settle the messages of a child that was killed because of a time limit.
 
         The `overdue` tasks fail. The other messages in `held` are requeued without using up an
-        attempt. If a request fails, the message is redelivered when its lease expires.
+        attempt, and a task that this happens to repeatedly runs alone. If a request fails, the
+        message is redelivered when its lease expires.
         """
         others = set(held) - {limit.receipt for limit in overdue}
-        releases = [queue.release(*texts, check=False) for queue, texts in self._by_queue(others)]
-        for work in (*map(self._fail, overdue), *releases):
+        releases = [
+            queue._release(*texts, check=False, interrupted=True)
+            for queue, texts in self._by_queue(one for one in others if one.started)
+        ]
+        for work in (*map(self._fail, overdue), *releases, *self._release_unstarted(others)):
             settling = asyncio.create_task(work)
             self._settling.add(settling)
             settling.add_done_callback(self._settling.discard)
+
+    def _release_unstarted(self, held: Iterable[Receipt]) -> list[Coroutine[Any, Any, Any]]:
+        unstarted = self._by_queue(one for one in held if not one.started)
+        return [queue.release(*texts, check=False) for queue, texts in unstarted]
 
     async def _fail(self, limit: TimeLimit) -> None:
         queue, receipt = self._queues[limit.receipt.queue], limit.receipt.text
@@ -238,7 +253,7 @@ class LeaseKeeper:
         await queue.reject(receipt, reason=reason, check=False)
 
     async def end(self, unfinished: list[Receipt], reason: str) -> None:
-        """Stop extending leases, and nack the messages that child processes did not finish.
+        """Stop extending leases, and requeue the messages that child processes did not finish.
 
         `unfinished` lists the receipts of those messages.
         """
@@ -248,8 +263,8 @@ class LeaseKeeper:
             _log.warning("requeueing %d tasks: %s", len(unfinished), reason)
         nacks = [
             queue.nack(*texts, reason=reason, check=False)
-            for queue, texts in self._by_queue(unfinished)
+            for queue, texts in self._by_queue(one for one in unfinished if one.started)
         ]
         with suppress(TimeoutError):  # their leases expire instead
             async with asyncio.timeout(REQUEUE_S):
-                await asyncio.gather(*nacks, *self._settling)
+                await asyncio.gather(*nacks, *self._release_unstarted(unfinished), *self._settling)

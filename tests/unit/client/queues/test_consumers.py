@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 from queue_servers import Setting, run_with_queue_servers
 from queue_stats import counts
+from waiting import until
 
 from dss.base.errors import Invalid, NotFound
 from dss.client import Client, Queue, connect, sync
@@ -120,7 +121,7 @@ def test_poison_message__does_not_dead_letter_other_messages(
     async def scenario(client: Client, queue: Queue) -> None:
         await queue.send_many(range(12))
         done: dict[int, int] = {}
-        for _ in range(max_deliveries + 1):
+        for _ in range(max_deliveries + 2):  # The first crash comes before its start is recorded.
             messages = queue.consume(idle=0)
             while (message := await anext(messages, None)) and message.body != 2:
                 done[message.body] = message.tries
@@ -130,9 +131,22 @@ def test_poison_message__does_not_dead_letter_other_messages(
             await counts(queue, leased=0)
         assert [letter.body async for letter in queue.dead_letters()] == [2]
         assert sorted(done) == [0, 1, *range(3, 12)]
-        assert max(done.values()) <= consumer.ALONE_FROM_ATTEMPT
+        assert set(done.values()) == {1}
 
     with_client(scenario, max_deliveries=max_deliveries)
+
+
+def test_consumer_crashes_in_a_long_message__only_that_message_uses_an_attempt() -> None:
+    async def scenario(client: Client, queue: Queue) -> None:
+        await queue.send_many([1, 2, 3])
+        messages = queue.consume()
+        await anext(messages)
+        await until(lambda: not messages._state._subscription._unrecorded)
+        await messages._state._subscription.settled(NEVER_S)
+        await queue.extend(*messages._state._leases._held.values(), visibility=0.001)
+        assert await tries(queue, 3) == {1: 2, 2: 1, 3: 1}
+
+    with_client(scenario)
 
 
 def test_after_an_isolated_message__prefetching_resumes() -> None:
@@ -390,7 +404,7 @@ def test_event_loop_blocked__messages_with_expired_leases_are_not_yielded(
             consuming = asyncio.to_thread(lambda: asyncio.run(consume(setting.urls)))
             consuming = asyncio.create_task(consuming)
             await asyncio.to_thread(began.wait)
-            assert await tries(queue, 3) == {1: 2, 2: 2, 3: 2}
+            assert await tries(queue, 3) == {1: 1, 2: 1, 3: 1}
             proceed.set()
             assert await consuming == [1]
             await counts(queue, acked=0, leased=3)

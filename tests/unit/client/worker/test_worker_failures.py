@@ -15,8 +15,8 @@ from waiting import run, until
 from worker_scenarios import dead_letter_reasons, running, with_worker
 
 from dss.client import Queue, Worker, connect
-from dss.client.queues import leases, poison
-from dss.client.worker import attempts, deferrals
+from dss.client.queues import deferrals, leases, poison
+from dss.client.worker import attempts
 
 
 class Panic(BaseException):
@@ -54,8 +54,9 @@ def test_base_exception__is_retried_and_then_a_dead_letter(kind: type[BaseExcept
 
 
 @pytest.mark.parametrize(("retries", "crashes", "together"), [(5, 2, 1), (1, 1, 1), (5, 1, 4)])
+@pytest.mark.parametrize("level", [4, 5])
 def test_redelivery_after_crashes__alone_from_the_third_attempt_and_on_the_last(
-    retries: int, crashes: int, together: int
+    retries: int, crashes: int, together: int, level: int
 ) -> None:
     async def scenario(worker: Worker, queue: Queue) -> None:
         barrier, active, seen = asyncio.Barrier(together), set(), []
@@ -74,6 +75,29 @@ def test_redelivery_after_crashes__alone_from_the_third_attempt_and_on_the_last(
         async with running(worker):
             await counts(queue, acked=4)
         assert max(seen) == (together, together, crashes + 1)
+
+    with_worker(scenario, level)
+
+
+def test_lease_of_another_message_has_expired__a_retry_does_not_run_alone() -> None:
+    async def scenario(worker: Worker, queue: Queue) -> None:
+        retried = asyncio.Event()
+
+        @worker.task("long")
+        async def long() -> None:
+            await asyncio.wait_for(retried.wait(), 30)
+
+        @worker.task("flaky", pause=0)
+        async def flaky() -> None:
+            assert worker.message.tries == 3
+            retried.set()
+
+        await long.send()
+        await crash(queue, 1, 1)
+        await flaky.send()
+        async with running(worker):
+            await counts(queue, acked=2)
+        assert await counter(queue, "nacked") == 2
 
     with_worker(scenario)
 
@@ -176,7 +200,10 @@ def test_unknown_task_is_redriven__it_is_offered_to_others_again() -> None:
     with_worker(scenario, unknown_retries=1)
 
 
-def test_many_unknown_tasks__the_excess_waits_in_the_queue(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(
+    ("level", "expected"), [(4, {"leased": 3, "delayed": 2}), (5, {"delayed": 5, "nacked": 0})]
+)
+def test_many_unknown_tasks__the_excess_waits_in_the_queue(monkeypatch, level, expected) -> None:
     monkeypatch.setattr(leases, "POSTPONED_MAX", 3)
     monkeypatch.setattr(deferrals, "BACKOFF", deferrals.BACKOFF._replace(initial_s=600))
 
@@ -186,9 +213,9 @@ def test_many_unknown_tasks__the_excess_waits_in_the_queue(monkeypatch: pytest.M
         await queue.send_many([{"task": "new"}] * 5)
         await known.send()
         async with running(worker):
-            await counts(queue, leased=3, delayed=2, acked=1)
+            await counts(queue, acked=1, **expected)
 
-    with_worker(scenario, concurrency=1)
+    with_worker(scenario, level, concurrency=1)
 
 
 @pytest.mark.parametrize("kind", ["def", "to_thread", "slow cleanup"])
@@ -239,7 +266,7 @@ def test_task_outlives_the_grace__it_stays_leased_until_it_ends(
 
 
 def test_process_stalls_during_a_receive__the_expired_delivery_is_not_run() -> None:
-    tries: list[int] = []
+    seen = []
     stalled, proceed = threading.Event(), threading.Event()
 
     async def work(urls: list[str]) -> None:
@@ -254,7 +281,7 @@ def test_process_stalls_during_a_receive__the_expired_delivery_is_not_run() -> N
 
             @worker.task("note")
             async def note() -> None:
-                tries.append(worker.message.tries)
+                seen.append((worker.message.tries, worker.message.deliveries))
                 worker.stop()
 
             await stall.send()
@@ -276,7 +303,8 @@ def test_process_stalls_during_a_receive__the_expired_delivery_is_not_run() -> N
             was_lost = await expired()
             proceed.set()
             await thread
-            assert tries[0] > was_lost
+            assert seen[0][0] == 1
+            assert seen[0][1] > was_lost
 
     run_with_queue_servers(scenario)
 

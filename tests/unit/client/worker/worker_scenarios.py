@@ -9,6 +9,7 @@ from typing import Any
 
 from queue_servers import Setting, run_with_queue_servers
 
+from dss.base.levels import FEATURE_LEVEL
 from dss.client import Queue, Worker, connect
 
 
@@ -24,14 +25,16 @@ async def running(worker: Worker) -> AsyncIterator[asyncio.Task[None]]:
         await task
 
 
-def with_worker(scenario: Callable[[Worker, Queue], Awaitable[None]], **options: Any) -> None:
+def with_worker(
+    scenario: Callable[[Worker, Queue], Awaitable[None]], level: int = FEATURE_LEVEL, **options: Any
+) -> None:
     """Run `scenario` with a new worker, which is not started, and the worker's queue."""
 
     async def main(setting: Setting) -> None:
         async with connect(setting.urls) as client:
             await scenario(Worker(client, **options), client.queue("tasks"))
 
-    run_with_queue_servers(main)
+    run_with_queue_servers(main, level=level)
 
 
 async def dead_letter_reasons(queue: Queue) -> dict[str, str]:

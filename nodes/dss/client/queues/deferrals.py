@@ -1,8 +1,8 @@
 """Retries messages that this worker cannot run but another may, as during a rolling deploy.
 
 Nacking such a message could use up its delivery attempts before it reaches a worker that knows its
-task. Instead, this worker keeps the message leased for a backoff delay and then requeues it with
-`release`, which does not count as an attempt.
+task. Instead, this worker releases the message with a backoff delay, which does not count as an
+attempt. Below feature level 5, a release has no delay, so the worker first holds the message.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ async def defer(leases: Leases, message: Message, reason: str, retries: int) -> 
     Returns False and does nothing if the message has been requeued `retries` times already.
     """
     # A redrive resets `tries` but not `deliveries`. The modulo restarts the count in that case.
-    offers = (message.deliveries - message.tries) % (retries + 1)
+    offers = (message.deliveries - message.tries - (message.lost_leases or 0)) % (retries + 1)
     if offers == retries:
         return False
     _log.log(
@@ -49,6 +49,9 @@ async def defer(leases: Leases, message: Message, reason: str, retries: int) -> 
         "message %s of queue %r is left for another worker: %s",
         message.id, leases.queue.name, reason,
     )  # fmt: skip
-    if not leases.release_later(message, BACKOFF.delay_s(offers)):
+    delay_s = BACKOFF.delay_s(offers)
+    if message.lost_leases is not None:
+        await leases.settle(leases.queue._release, message, delay_ms=round(1_000 * delay_s))
+    elif not leases.release_later(message, delay_s):
         await leases.settle(leases.queue.nack, message, delay=BACKOFF.max_s, reason=reason)
     return True

@@ -1,0 +1,306 @@
+"""The core of every consumer: it receives, starts, acknowledges and isolates a queue's messages.
+
+`consume()`, `Worker`, Dramatiq and Celery each decide how many messages to request, and in which
+thread to run them. They leave these rules to a `Subscription`:
+
+* A message starts only while its lease is certainly valid.
+* A message uses an attempt only if it has started. Its lease is provisional until the consumer has
+  recorded the start at the node. That costs a log write, so `try_start` records only the messages
+  that are still running after START_LINGER_S. A message that crashes its consumer sooner gets one
+  uncounted attempt. Its later starts, and every last attempt, are recorded in advance.
+* A message that may have crashed a consumer runs alone (poison.py).
+* Acks are batched, and are sent just ahead of the next receive, so that both share a log write.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import deque
+from collections.abc import Callable, Collection, Coroutine, Sequence
+from contextlib import suppress
+from typing import Any, Final, Literal
+
+from dss.base.limits import QUEUE_EXPIRES_MS_MIN
+from dss.client.checks import Duration, check_wait
+from dss.client.clock import clock_s, now_s
+from dss.client.queues.leases import Leases, retry_during_outage
+from dss.client.queues.messages import Message
+from dss.client.queues.poison import ALONE_FROM_ATTEMPT, Isolation, PoisonDetector
+
+START_LINGER_S: Final = 0.1
+"""The longest delay before the start of a message is recorded."""
+SETTINGS_S: Final = 1.0
+"""How long the queue's `max_deliveries` is reused for redelivered messages."""
+KEEPALIVE_S: Final = QUEUE_EXPIRES_MS_MIN / 3_000
+"""How often a queue gets a receive while a message runs alone, so that it does not expire."""
+END_S: Final = 1.0
+"""How long the end of a subscription waits by default for the responses to its requests."""
+
+Request = asyncio.Task[None]
+"""A request that is retried in the background until a node has responded."""
+
+
+class Subscription:
+    """A consumer's use of one queue. Only `try_start` and `is_exhausted` are thread-safe.
+
+    Args:
+        isolation: shared by all subscriptions whose messages run concurrently in one worker. None
+            if the consumer runs one message at a time.
+        attempts_of: returns how many attempts a message is allowed. By default, that is the queue's
+            `max_deliveries`.
+    """
+
+    def __init__(
+        self,
+        leases: Leases,
+        isolation: Isolation | None = None,
+        attempts_of: Callable[[Message], int] | None = None,
+    ) -> None:
+        self.leases = leases
+        self.queue = leases.queue
+        self.detector = PoisonDetector(leases.queue)
+        self.requests: set[Request] = set()
+        self._loop = asyncio.get_running_loop()
+        self._isolation = isolation
+        self._attempts_of = attempts_of or (lambda _: self._max_deliveries)
+        self._uses_settings = attempts_of is None
+        self._max_deliveries: int = 0
+        """0 until the queue's settings are read."""
+        self._settings_s = -math.inf
+        self._received_s = clock_s()
+        self._expects_suspect = False
+        """True if the next message probably has to run alone, so that prefetching is useless."""
+        self._suspect: Message | None = None
+        """A received message that runs alone as soon as the worker's other messages have ended."""
+        self._acks = _Batcher(self, leases.acknowledge)
+        self._starts = _Batcher(self, leases.record_start)
+        self._unrecorded: deque[str] = deque()
+        """The receipts of the messages that `try_start` has let start since the last record."""
+        self._is_lingering = False
+        leases.start()
+        if isolation is not None:
+            isolation.members.add(leases)
+
+    # --- receiving --------------------------------------------------------------------------
+
+    async def receive(self, count: int, wait: Duration | None) -> list[Message]:
+        """Return up to `count` leased messages. If `wait` is None, retry while nodes are down."""
+        if self._uses_settings and not self._max_deliveries:
+            await self._read_settings(wait)
+        if self._acks.messages:
+            await asyncio.sleep(0)  # The node expects the acks before the receive.
+        while True:
+            messages = []
+            if self._suspect is None and await self._may_receive(wait):
+                messages = await self._receive_batch(count, wait)
+            if not messages and self._suspect is not None:
+                messages = await self._take_suspect(wait)
+            if messages or wait is not None:
+                return messages
+
+    async def _read_settings(self, wait: Duration | None) -> None:
+        call = self.queue.settings
+        settings = await (retry_during_outage(self.queue, call) if wait is None else call())
+        self._max_deliveries, self._settings_s = settings["max_deliveries"], clock_s()
+        self._expects_suspect |= self._isolation is None and self._max_deliveries == 1
+
+    async def _may_receive(self, wait: Duration | None) -> bool:
+        """Wait while a message runs alone. Return False if `wait` ends first."""
+        if self._isolation is None or not self._isolation.is_active:
+            return True
+        keepalive_s = self._received_s + KEEPALIVE_S - clock_s()
+        return keepalive_s <= 0 or await self._isolation.ended(min(check_wait(wait), keepalive_s))
+
+    async def _receive_batch(self, count: int, wait: Duration | None) -> list[Message]:
+        """Receive messages, and release those that must not run beside a suspect."""
+        messages = await self.leases.receive(1 if self._expects_suspect else count, wait)
+        self._received_s = clock_s()
+        if not messages:
+            return messages
+        try:
+            tries = max([one.tries for one in messages])
+            if self._uses_settings and tries > 1:
+                is_stale = self._received_s >= self._settings_s + SETTINGS_S
+                if is_stale or tries > self._max_deliveries:
+                    await self._read_settings(wait)
+            if self._isolation is None:
+                kept = self._up_to_suspect(messages, tries)
+            else:
+                kept = await self._isolate_suspect(messages, self._isolation)
+            if len(kept) < len(messages):
+                others = [one for one in messages[len(kept) :] if one is not self._suspect]
+                await asyncio.shield(self.release(*others))
+        except BaseException:
+            self.release(*self.leases.unsettled([one.receipt for one in messages]))
+            raise
+        return kept
+
+    def _up_to_suspect(self, messages: list[Message], tries: int) -> list[Message]:
+        """Return the messages before the first suspect, or that suspect if there are none.
+
+        Running alone costs a sequential consumer little, so it needs no evidence of a crash.
+        """
+        alone_from = min(ALONE_FROM_ATTEMPT, self._max_deliveries)
+        self._expects_suspect = tries >= alone_from > 0
+        # Without a token the nodes are too old for releases: each would count as an attempt.
+        if not self._expects_suspect or messages[0].token is None:
+            return messages
+        first = next(at for at, one in enumerate(messages) if one.tries >= alone_from)
+        return messages[: max(1, first)]
+
+    async def _isolate_suspect(
+        self, messages: list[Message], isolation: Isolation
+    ) -> list[Message]:
+        """Return all `messages`, or none if one of them or an earlier message must run alone."""
+        suspect = await self.detector.select(messages, self._attempts_of)
+        self._expects_suspect = suspect is not None
+        if isolation.is_active:
+            return []
+        if suspect is None:
+            return messages
+        self.release_suspect()
+        self._suspect = suspect
+        isolation.begin(self.leases, suspect)
+        return []
+
+    async def _take_suspect(self, wait: Duration | None) -> list[Message]:
+        assert self._isolation is not None
+        try:
+            if not await self._isolation.drained(check_wait(wait)):
+                return []
+        except asyncio.CancelledError:
+            self.release_suspect()
+            raise
+        suspect, self._suspect = self._suspect, None
+        return self.leases.unsettled([suspect.receipt] if suspect else [])
+
+    def release_suspect(self) -> None:
+        """Release the message that waits to run alone, because the consumer stops receiving."""
+        if self._suspect is not None:
+            self.release(self._suspect)
+            self._suspect = None
+
+    # --- starting ---------------------------------------------------------------------------
+
+    def try_start(self, message: Message) -> bool:
+        """Return True if the message may start now. Otherwise, the caller must await `start`."""
+        if not self.leases.is_certainly_leased(message, now_s()):
+            return False
+        if message.lost_leases is None:  # The node counts the attempt already.
+            return True
+        if message.lost_leases or message.interruptions:
+            return False
+        if message.tries >= self._attempts_of(message):
+            return False
+        self._unrecorded.append(message.receipt)
+        if not self._is_lingering:
+            self._is_lingering = True
+            with suppress(RuntimeError):  # The process is exiting, and has closed its client.
+                loop = self._loop
+                loop.call_soon_threadsafe(loop.call_later, START_LINGER_S, self._record_running)
+        return True
+
+    def _record_running(self) -> None:
+        self._is_lingering = False
+        receipts = [self._unrecorded.popleft() for _ in range(len(self._unrecorded))]
+        if running := self.leases.unsettled(receipts):
+            self._starts.add(*running)
+
+    async def start(self, message: Message, *, final_delivery: bool = False) -> bool:
+        """Record that a message starts now. Return False if its lease is lost, so that it must not.
+
+        Args:
+            final_delivery: if this is the last attempt and it fails, have the message delivered
+                once more, so that a consumer can store its failure. See `is_exhausted`.
+
+        Raises:
+            DssError: the queue was deleted, or its nodes refuse this client.
+        """
+        if message.lost_leases is not None:
+            await self.leases.record_start([message], final_delivery=final_delivery)
+        return await self.leases.is_leased(message)
+
+    def record_start(self, message: Message) -> Request | None:
+        """Record a start in the background. Return None if the lease is not provisional."""
+        return None if message.lost_leases is None else self._starts.add(message)
+
+    def is_exhausted(self, message: Message) -> bool:
+        """Return True if the message has no attempt left, and must be rejected instead of run."""
+        return message.tries > self._attempts_of(message) > 0
+
+    # --- settling ---------------------------------------------------------------------------
+
+    def ack(self, *messages: Message) -> Request:
+        """Acknowledge messages, together with the others of this event-loop iteration."""
+        return self._acks.add(*messages)
+
+    def fail(self, outcome: Literal["nack", "reject"], message: Message, **more: Any) -> Request:
+        """Nack or reject a message, with the options of that method of `Queue`."""
+        return self.spawn(self.leases.settle(getattr(self.queue, outcome), message, **more))
+
+    def release(self, *messages: Message) -> Request:
+        """Requeue messages that have not started."""
+        self.leases.drop(*messages)
+        return self.spawn(self.leases.release(*messages))
+
+    def spawn(self, work: Coroutine[Any, Any, None]) -> Request:
+        """Run a request in the background, until `end` at the latest."""
+        request = self._loop.create_task(work)
+        self.requests.add(request)
+        request.add_done_callback(self.requests.discard)
+        return request
+
+    async def flush(self) -> bool:
+        """Send the pending acks and starts. Return True if they are in the socket now.
+
+        A node executes them even if the client has disconnected, so they survive a crash in the
+        next message.
+        """
+        await asyncio.sleep(0)  # The batchers queue their requests.
+        await asyncio.sleep(0)  # The stream writes them.
+        return self.queue._is_flushed()
+
+    async def settled(self, timeout_s: float) -> None:
+        """Wait until the nodes have responded to the requests so far."""
+        if self.requests:
+            await asyncio.wait(self.requests, timeout=timeout_s)
+
+    async def end(self, timeout_s: float = END_S, running: Collection[str] = ()) -> None:
+        """Wait up to `timeout_s` for the pending requests, and then do as `Leases.end` does."""
+        try:
+            await self.settled(timeout_s)
+        finally:
+            for request in self.requests:
+                request.cancel()
+            if self._isolation is not None:
+                self._isolation.members.discard(self.leases)
+        await self.leases.end(running)
+
+
+def exhausted_reason(message: Message) -> str:
+    """Return the failure reason of a message for which `Subscription.is_exhausted` holds."""
+    cause = "crashed, was stopped or lost the lease" if message.interruptions else "requeued it"
+    return f"its worker {cause} in the last of {message.tries - 1} attempts"
+
+
+class _Batcher:
+    """Passes all messages that are added in one event-loop iteration to one call of `send`."""
+
+    def __init__(
+        self, owner: Subscription, send: Callable[[Sequence[Message]], Coroutine[Any, Any, None]]
+    ) -> None:
+        self.messages: list[Message] = []
+        self._owner = owner
+        self._send = send
+        self._request: Request | None = None
+
+    def add(self, *messages: Message) -> Request:
+        if self._request is None or self._request.done():  # `end` may have cancelled it.
+            self._request = self._owner.spawn(self._flush())
+        self.messages += messages
+        return self._request
+
+    async def _flush(self) -> None:
+        messages, self.messages, self._request = self.messages, [], None
+        await self._send(messages)

@@ -1,0 +1,253 @@
+"""The rules for every consumer: `consume()`, `Worker`, Django tasks, Dramatiq and Celery."""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections import Counter
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from uuid import uuid4
+
+import pytest
+from cluster_process import Cluster, environment
+from memory_servers import redis_server
+from waiting import wait_until
+
+from dss.client import sync
+
+pytestmark = pytest.mark.slow
+
+PREFETCHED = {
+    "consume": 3, "worker": 0, "django": 0, "dramatiq": 1, "celery-prefork": 3,
+    "celery-threads": 3, "celery-gevent": 1, "celery-solo": 0,
+}  # fmt: skip
+"""How many more messages each kind of consumer keeps while its only slot is busy."""
+KINDS = list(PREFETCHED)
+MAIN_KINDS = KINDS[:5]
+OTHERS = ["a", "b", "c", "d", "e"]
+TIMEOUT_S = 90
+
+
+class Site:
+    """Runs `consumer_site` as processes, on a queue of its own."""
+
+    def __init__(self, kind, cluster, folder, results_url):
+        self.kind, self.folder = kind, folder
+        self.client = sync.connect(cluster.endpoints())
+        suffix = "/celery" if kind.startswith("celery") else ""
+        self.queue = self.client.queue(f"contract-{uuid4().hex[:8]}{suffix}")
+        self._env = environment() | {
+            "KIND": kind, "QUEUE": self.queue.name, "RESULTS": results_url, "TMPDIR": str(folder),
+            "DSS_ENDPOINTS": ",".join(map(cluster.url, cluster.all_names())),
+            "PYTHONPATH": str(Path(__file__).parent),
+        }  # fmt: skip
+        self._processes = []
+        (folder / "runs").touch()
+
+    def configure(self, attempts):
+        self.queue.create(max_deliveries=attempts)
+        self._env["ATTEMPTS"] = str(attempts)
+        self._producer = self._start("client", 15, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+
+    def worker(self, lease_s=15):
+        return self._start("work", lease_s)
+
+    def _start(self, role, lease_s, **pipes):
+        code = f"import consumer_site; consumer_site.main({role!r})"
+        if role == "work" and self.kind == "celery-gevent":
+            code = f"from gevent import monkey; monkey.patch_all(); {code}"
+        process = subprocess.Popen(
+            [sys.executable, "-c", code], cwd=self.folder, env=self._env | {"LEASE": str(lease_s)},
+            text=True, start_new_session=True, **pipes,
+        )  # fmt: skip
+        self._processes.append(process)
+        return process
+
+    def call(self, *command):
+        print(json.dumps(command), file=self._producer.stdin, flush=True)
+        return json.loads(self._producer.stdout.readline())
+
+    def send(self, *names):
+        for name in names:
+            self.call("send", name)
+
+    def runs(self, worker=None):
+        lines = map(str.split, (self.folder / "runs").read_text().splitlines())
+        return Counter(name for name, pid in lines if worker is None or int(pid) == worker.pid)
+
+    def wait_for_run(self, name):
+        wait_until(f"{name} starts", lambda: self.runs()[name], TIMEOUT_S)
+
+    def has(self, **counts):
+        return counts.items() <= self.queue.stats().items()
+
+    def wait_for(self, **counts):
+        wait_until(f"the queue has {counts}", lambda: self.has(**counts), TIMEOUT_S)
+
+    def open_gate(self):
+        (self.folder / "gate").touch()
+
+    def close(self):
+        for process in self._processes:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+            process.communicate()
+        self.client.close()
+
+
+@pytest.fixture(scope="module")
+def nodes(tmp_path_factory):
+    made = Cluster(tmp_path_factory.mktemp("contract") / "data", (1, 1, 1))
+    try:
+        made.start()
+        yield made
+    finally:
+        made.stop()
+
+
+@pytest.fixture(scope="module")
+def results_url(tmp_path_factory):
+    with redis_server(tmp_path_factory.mktemp("results")) as port:
+        yield f"redis://127.0.0.1:{port}/0"
+
+
+@pytest.fixture
+def site(kind, nodes, results_url, tmp_path):
+    wait_until("the nodes are ready", nodes.all_ready, TIMEOUT_S)
+    made = Site(kind, nodes, tmp_path, results_url)
+    yield made
+    made.close()
+
+
+@contextmanager
+def outage(nodes, role):
+    nodes.process.send_signal(signal.SIGSTOP)  # The supervisor would restart the node.
+    try:
+        nodes.kill(f"{role}-1")
+        yield
+    finally:
+        nodes.process.send_signal(signal.SIGCONT)
+    wait_until("the node is back", nodes.all_ready, TIMEOUT_S)
+
+
+@pytest.mark.parametrize("kind", MAIN_KINDS)
+def test_response_never_reaches_the_worker__the_task_keeps_its_only_attempt(site):
+    site.configure(attempts=1)
+    frozen = site.worker(lease_s=2)
+
+    def is_polling():
+        found = site.client.run(lambda aio: aio.queue(site.queue.name)._call("queue.consumers", {}))
+        return any(one["waiting"] for one in found["items"])
+
+    wait_until("the worker waits for a task", is_polling, TIMEOUT_S)
+    os.killpg(frozen.pid, signal.SIGSTOP)
+    site.send("a")
+    site.wait_for(expired=1)
+    assert site.has(ready=1, dead=0)
+    site.worker()
+    site.wait_for(acked=1)
+    assert site.runs() == {"a": 1}
+
+
+@pytest.mark.parametrize("attempts", [1, 2])
+@pytest.mark.parametrize("kind", [*KINDS, "async"])
+def test_task_keeps_killing_its_worker__only_it_is_dead_lettered_and_it_fails(site, attempts):
+    site.configure(attempts)
+    site.send("killer", *OTHERS)
+    workers = []
+
+    def is_drained():
+        if not workers or workers[-1].poll() is not None:
+            site.wait_for(leased=0)  # The next worker thus receives the same batch.
+            workers.append(site.worker(lease_s=3))
+        return site.has(ready=0, leased=0)
+
+    wait_until("the queue is empty", is_drained, 2 * TIMEOUT_S)
+    runs = site.runs()
+    is_exact = attempts == 1 or site.kind in ("worker", "async", "django")
+    assert attempts <= runs.pop("killer") <= attempts + (not is_exact)
+    assert runs == Counter(OTHERS)
+    assert site.has(dead=1, acked=len(OTHERS))
+    if site.kind != "consume":
+        assert not site.call("succeeded", "killer")
+        assert site.call("succeeded", "a")
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_worker_stalls_beyond_its_leases__it_starts_no_prefetched_task(site):
+    site.configure(attempts=20)
+    site.send("gated", *OTHERS)
+    stalled = site.worker(lease_s=3)
+    site.wait_for_run("gated")
+    os.killpg(stalled.pid, signal.SIGSTOP)
+    site.wait_for(leased=0)
+    taken = site.queue.receive(10, visibility=600)
+    assert [one.tries for one in taken[1:]] == [1] * len(OTHERS)
+    site.open_gate()
+    os.killpg(stalled.pid, signal.SIGCONT)
+    site.send("later")
+    site.wait_for_run("later")
+    assert site.runs() == {"gated": 1, "later": 1}
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_worker_is_busy__an_idle_one_gets_all_tasks_beyond_its_prefetch(site):
+    site.configure(attempts=20)
+    site.send("gated", *OTHERS)
+    site.worker()
+    site.wait_for_run("gated")
+    idle = site.worker()
+    site.send("later")
+    free = 1 + len(OTHERS) - PREFETCHED[site.kind]
+    site.wait_for(acked=free, ready=0)
+    assert site.runs(idle).total() == free
+    site.open_gate()
+    site.wait_for(leased=0, ready=0)
+    assert site.runs() == Counter(["gated", "later", *OTHERS])
+
+
+@pytest.mark.parametrize("role", ["queue", "cache"])
+@pytest.mark.parametrize("kind", MAIN_KINDS)
+def test_task_ends_during_an_outage__its_result_and_successor_are_only_delayed(site, nodes, role):
+    site.configure(attempts=1)
+    has_chains = site.kind in ("dramatiq", "celery-prefork")
+    names = ["gated", "next"] if has_chains else ["gated"]
+    site.call("send_chain" if has_chains else "send", *names)
+    site.worker()
+    site.wait_for_run("gated")
+    with outage(nodes, role):
+        site.open_gate()
+        if role == "cache" and site.kind in ("consume", "dramatiq"):  # They do not use the cache.
+            site.wait_for(acked=len(names))
+        else:
+            time.sleep(7)  # The SDK's own retries end after five seconds.
+            assert role == "queue" or site.has(acked=0, dead=0)
+    site.wait_for(acked=len(names), dead=0)
+    assert site.runs() == Counter(names)
+    assert site.kind == "consume" or site.call("succeeded", names[-1])
+
+
+@pytest.mark.parametrize("kind", MAIN_KINDS)
+def test_lock_nodes_are_down__a_new_worker_runs_tasks(site, nodes):
+    site.configure(attempts=1)
+    site.queue.create(max_deliveries=20)
+    site.send("a")
+    with outage(nodes, "lock"):
+        site.worker()
+        site.send("b")
+        site.wait_for(acked=2)
+
+
+@pytest.mark.parametrize("is_moved", [False, True])
+@pytest.mark.parametrize("kind", ["worker", "django"])
+def test_dead_lettered_without_a_stored_failure__the_result_is_a_failure(site, is_moved):
+    site.configure(attempts=1)
+    if is_moved:
+        site.client.queue("failed").create()
+        site.queue.create(dead_letter_queue="failed")
+    site.send("a")
+    site.queue.nack(*site.queue.receive(wait=TIMEOUT_S))
+    assert not site.call("succeeded", "a")
