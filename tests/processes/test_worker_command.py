@@ -150,6 +150,19 @@ def test_timeout__kills_and_retries_the_task_and_costs_others_no_attempt(cluster
 
 
 @pytest.mark.slow
+def test_tasks_keep_timing_out__a_bystander_runs_alone_after_two_restarts(cluster, tmp_path):
+    with worker_process(cluster, tmp_path, "blocking", "--concurrency=2") as (task, _):
+        bystander, hang = task("bystander"), task("hang")
+        waiting = bystander.send()
+        hanging = [hang.send() for _ in range(10)]
+        wait_until("two attempts hang", lambda: len(list(tmp_path.glob("sleep-*"))) >= 2, 60)
+        with pytest.raises(TimeoutError):  # This leaves time for several more timeouts.
+            hang.result(hanging[-1], wait=6)
+        (tmp_path / "gate").touch()
+        assert bystander.result(waiting) == [1, 3]
+
+
+@pytest.mark.slow
 def test_task_holds_the_gil__its_process_receives_nothing_from_other_queues(cluster, tmp_path):
     with worker_process(cluster, tmp_path, "blocking") as (task, _):
         tries = task("tries", "-other")

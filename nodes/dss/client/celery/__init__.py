@@ -5,6 +5,7 @@
 * `envelope.py`: a kombu message as a DSS message.
 * `outbox.py`, `bindings.py`: publishing, and exchanges on top of queues and the cache.
 * `inbox.py`: receiving within the prefetch limit, leases and acknowledgements.
+* `starts.py`: the checks before the pool starts a prefetched task.
 * `revocations.py`: revoked task ids in the cache.
 * `backend.py`, `chords.py`: results and chords in the cache.
 * `outages.py`, `worker.py`: which callers wait out an outage, and the hooks that identify them.

@@ -74,6 +74,8 @@ class Subscription:
         self._suspect: Message | None = None
         """A received message that runs alone as soon as the worker's other messages have ended."""
         self._acks = _Batcher(self, leases.acknowledge)
+        self.ack = self._acks.add
+        """Acknowledges messages, together with the others of this event-loop iteration."""
         self._starts = _Batcher(self, leases.record_start)
         self._unrecorded: deque[str] = deque()
         """The receipts of the messages that `try_start` has let start since the last record."""
@@ -230,10 +232,6 @@ class Subscription:
         return message.tries > self._attempts_of(message) > 0
 
     # --- settling ---------------------------------------------------------------------------
-
-    def ack(self, *messages: Message) -> Request:
-        """Acknowledge messages, together with the others of this event-loop iteration."""
-        return self._acks.add(*messages)
 
     def fail(self, outcome: Literal["nack", "reject"], message: Message, **more: Any) -> Request:
         """Nack or reject a message, with the options of that method of `Queue`."""
