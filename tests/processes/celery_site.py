@@ -5,7 +5,7 @@ import os
 import signal
 import time
 
-from celery import Celery
+from celery import Celery, signals
 from celery.exceptions import Reject
 
 import dss.celery  # noqa: F401 - registers dss://
@@ -78,9 +78,9 @@ def create_app(settings):
         return len(text)
 
     @app.task(name="requeue", acks_late=True, shared=False)
-    def requeue():
+    def requeue(again=True):
         record("requeue")
-        raise Reject(requeue=True)
+        raise Reject(requeue=again)
 
     return app
 
@@ -88,3 +88,5 @@ def create_app(settings):
 if "SETTINGS" in os.environ:
     app = create_app(json.loads(os.environ["SETTINGS"]))
     app.set_default()
+    if app.conf.get("ack_on_receipt"):
+        signals.task_received.connect(lambda request, **_: request.acknowledge(), weak=False)

@@ -7,7 +7,7 @@ import threading
 
 import pytest
 from celery import chord, group
-from celery.exceptions import TaskRevokedError
+from celery.exceptions import Reject, TaskRevokedError, WorkerLostError
 from celery_lab import TIMEOUT_S, Lab, url_of
 from cluster_process import Cluster, request
 from free_ports import free_port
@@ -225,3 +225,26 @@ def test_tls_and_a_scoped_token__work_and_the_token_is_never_printed(tmp_path):
     finally:
         lab.close()
         cluster.stop()
+
+
+@slow
+@pytest.mark.parametrize("protocol", [1, 2])
+def test_task_is_rejected_or_requeued_too_often__its_result_is_a_failure(lab, protocol):
+    lab.settings["task_protocol"] = protocol
+    lab.queue().create(max_deliveries=2)
+    lab.worker()
+    for again, error in ((True, WorkerLostError), (False, Reject)):
+        with pytest.raises(error):
+            lab.task("requeue", again).delay().get(TIMEOUT_S)
+    lab.wait_until_empty()
+    assert (lab.runs()["requeue"], lab.queue().stats()["dead"]) == (3, 2)
+
+
+@slow
+def test_application_acknowledges_on_receipt__prefetched_tasks_still_run(lab):
+    lab.settings["ack_on_receipt"] = True
+    results = [lab.task("gated", name).delay() for name in "abcd"]
+    lab.worker(pool="threads")
+    lab.wait_until_empty()
+    (lab.folder / "gate").touch()
+    assert [one.get(TIMEOUT_S) for one in results] == [1] * 4

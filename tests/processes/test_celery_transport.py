@@ -271,3 +271,13 @@ def test_chord__fails_its_body_if_a_part_failed(lab):
     finish_part(lab, 1)
     with pytest.raises(ChordError, match=r"part0 raised ValueError\('broken'\)"):
         lab.app.AsyncResult("body").get(timeout=30)
+
+
+def test_plain_consumer_after_crashes__still_gets_a_whole_batch(lab, connection):
+    for number in range(3):
+        connection.Producer().publish(number, routing_key="q")
+    for _ in range(2):
+        assert len(lab.queue("q").receive(3, wait=30, visibility=0.001)) == 3
+        wait_until("the leases expire", lambda: lab.queue("q").stats()["ready"] == 3)
+    next_message = consume(connection, Queue("q"))
+    assert [next_message().payload for _ in range(3)] == [0, 1, 2]

@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 from contextlib import contextmanager, suppress
+from unittest.mock import ANY
 from uuid import uuid4
 
 import pytest
@@ -53,6 +54,7 @@ def tries():
 
 @worker.task("bystander", retries=0, result_ttl=600)
 def bystander():
+    pathlib.Path(f"bystander-{os.getpid()}").touch()
     while not pathlib.Path("gate").exists():
         time.sleep(0.01)
     return worker.message.tries, worker.message.deliveries
@@ -159,7 +161,8 @@ def test_tasks_keep_timing_out__a_bystander_runs_alone_after_two_restarts(cluste
         with pytest.raises(TimeoutError):  # This leaves time for several more timeouts.
             hang.result(hanging[-1], wait=6)
         (tmp_path / "gate").touch()
-        assert bystander.result(waiting) == [1, 3]
+        assert bystander.result(waiting) == [1, ANY]
+        assert len(list(tmp_path.glob("bystander-*"))) == 3
 
 
 @pytest.mark.slow

@@ -54,6 +54,8 @@ RECORDED = {
     "oldest_is_the_victim": 4,
     "one_release_is_enough": 7,
     "one_attempt_too_few": 229,
+    "unstarted_lease_uses_an_attempt": 9,
+    "lease_kind_lost_in_a_snapshot": 9,
     "paused_queue_delivers": 9,
     "priority_without_ageing": 60,
     "quorum_raises_the_level": 6,

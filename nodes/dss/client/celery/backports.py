@@ -1,4 +1,4 @@
-"""Applies two fixes of Celery 5.7 to older versions, which have no hook for them.
+"""Applies three fixes of Celery 5.7 to older versions, which have no hook for them.
 
 Each fix is installed only if Celery lacks it, and affects only DSS's URLs and messages.
 """
@@ -9,11 +9,15 @@ from collections.abc import Mapping
 from functools import cache
 from typing import Any
 
+import celery
 import kombu
+from billiard.einfo import ExceptionWithTraceback
 from celery.app import utils
+from celery.exceptions import Reject
 from celery.worker.consumer import Consumer
+from celery.worker.request import Request
 
-from dss.client.celery.channel import Channel
+from dss.client.celery.channel import Channel, Message
 from dss.client.celery.settings import DRIVER, mask_tokens
 
 
@@ -24,6 +28,24 @@ def install() -> None:
         _mask_tokens_in_reports()
     if not hasattr(Consumer, "call_soon_ack"):
         _acknowledge_immediately()
+    if celery.VERSION < (5, 7):
+        _fail_rejected_tasks()
+
+
+def _fail_rejected_tasks() -> None:
+    """Fail a task that raises `Reject` without `requeue`. Celery leaves it PENDING."""
+    handle = Request.on_failure
+
+    def on_failure(request: Any, exc_info: Any, *args: Any, **options: Any) -> Any:
+        error = exc_info.exception
+        error = error.exc if isinstance(error, ExceptionWithTraceback) else error
+        if isinstance(request.message, Message) and isinstance(error, Reject) and not error.requeue:
+            request.task.backend.mark_as_failure(
+                request.id, error, request=request._context, store_result=request.store_errors
+            )
+        return handle(request, exc_info, *args, **options)
+
+    Request.on_failure = on_failure
 
 
 def _mask_tokens_in_reports() -> None:

@@ -45,9 +45,10 @@ class Message(kombu.Message):  # type: ignore[misc]
     is_guarded = False
     """True if the worker's pool calls `start` for this task (starts.py)."""
 
-    def start(self, *, final_delivery: bool = False) -> bool:
+    def start(self) -> bool:
         """Record that work on the message starts. If it must not, release it and return False."""
-        is_started = self.record_start(final_delivery=final_delivery)
+        # A task that the application has acknowledged early has no lease, and is not redelivered.
+        is_started = self.record_start(final_delivery=True) or self._state == "ACK"
         if not is_started:
             self.channel._settle(self.delivery_tag, "release")
         return is_started
@@ -55,7 +56,7 @@ class Message(kombu.Message):  # type: ignore[misc]
     def record_start(self, *, final_delivery: bool = False) -> bool:
         """Do as `Subscription.start`, but return False instead of waiting for an outage to end."""
         subscription, message = self.delivery.subscription, self.delivery.message
-        if self.delivery.consumer.no_ack or subscription.try_start(message):
+        if not self.delivery.consumer.runs_tasks or subscription.try_start(message):
             return True
         if subscription.leases.is_certainly_leased(message, clock_s()):
             start = partial(subscription.start, message, final_delivery=final_delivery)
@@ -253,16 +254,16 @@ class Channel(base.StdChannel):  # type: ignore[misc]
 
         def deliver(delivery: Delivery) -> None:
             message = self._message(delivery)
-            if delivery.envelope.task_id is not None:
-                callback(message)
-                if not message.is_guarded:  # The consumer is no worker, or has its own strategy.
-                    message.record_start()
-            elif message.start():
-                callback(message)
+            callback(message)
+            if not message.is_guarded:  # The task has its own strategy, which may bypass the pool.
+                message.record_start()
 
         consumer_tag = consumer_tag or uuid4().hex
         self.basic_cancel(consumer_tag)
-        consumer = Consumer(queue, self._window, bool(no_ack), deliver)
+        # A worker's other consumers, such as an application's bootsteps, open their own channels.
+        is_default = self is self._connection.client._default_channel
+        runs_tasks = in_main_loop.get() and is_default and not no_ack
+        consumer = Consumer(queue, self._window, bool(no_ack), deliver, runs_tasks)
         self._run(self._subscribe, consumer)
         self._consumers[consumer_tag] = consumer
         return consumer_tag
@@ -282,8 +283,7 @@ class Channel(base.StdChannel):  # type: ignore[misc]
         self._run(self._inbox.settled, SETTLE_S)
         consumer = Consumer(queue, self._window, bool(no_ack), lambda _: None)
         delivery = self._run(self._inbox.get, consumer)
-        message = None if delivery is None else self._message(delivery)
-        return message if message is not None and message.start() else None
+        return None if delivery is None else self._message(delivery)
 
     def _message(self, delivery: Delivery) -> Message:
         """Return the `kombu.Message` for a consumer, and start tracking its delivery tag."""

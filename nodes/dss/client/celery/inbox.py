@@ -70,6 +70,10 @@ class Consumer:
     no_ack: bool
     deliver: Callable[[Delivery], None]
     """Passes a message to the consumer, in Celery's thread."""
+    runs_tasks: bool = False
+    """True for a Celery worker's task consumer. Only there is it known when a message starts, and
+    that each message is acknowledged independently of the others.
+    """
 
 
 @dataclass(eq=False)
@@ -103,7 +107,7 @@ class Inbox:
         self.ready: deque[Delivery | Exception] = deque()
         self._isolation = Isolation()
         self._subscriptions: dict[tuple[str, bool], Subscription] = {}
-        """The subscriptions, by queue and by whether their messages can be tasks of a worker."""
+        """The subscriptions, by queue and by `Consumer.runs_tasks`."""
         self._receivers: dict[Consumer, asyncio.Task[None]] = {}
         self._capacity_changed = asyncio.Event()
         self._outcomes: deque[tuple[Delivery, Outcome]] = deque()
@@ -209,7 +213,7 @@ class Inbox:
         await asyncio.wait([receiver])
         with suppress(ValueError):
             consumer.window.passed_over.remove(consumer)
-        if subscription := self._subscriptions.get((consumer.queue, True)):
+        if subscription := self._subscriptions.get((consumer.queue, consumer.runs_tasks)):
             subscription.release_suspect()
         self._release_ready(lambda other: other is consumer)
 
@@ -277,12 +281,10 @@ class Inbox:
         return batch
 
     def _subscription_of(self, consumer: Consumer) -> Subscription:
-        """Return the queue's subscription. Control commands and `get` do not wait for suspects."""
-        has_tasks = consumer in self._receivers and not consumer.no_ack
-        key = consumer.queue, has_tasks
+        key = name, runs_tasks = consumer.queue, consumer.runs_tasks
         if key not in self._subscriptions:
-            leases = Leases(self._queues[consumer.queue], self._lease_s)
-            if has_tasks:
+            leases = Leases(self._queues[name], self._lease_s, provisional=runs_tasks)
+            if runs_tasks:
                 self._subscriptions[key] = Subscription(leases, self._isolation)
             else:
                 self._subscriptions[key] = Subscription(leases, attempts_of=lambda _: 0)
@@ -316,12 +318,12 @@ class Inbox:
         self._watchdog, current = None, self._delivering
         if current is not None and current is earlier:
             self._slow = current
-            self._release_ready(lambda consumer: not consumer.no_ack)
+            self._release_ready(lambda consumer: consumer.runs_tasks)
         elif self.ready:
             self._watchdog = self._loop.call_later(EXCESS_S, self._watch_delivery, current)
 
     def _capacity(self, consumer: Consumer) -> int:
-        if self._slow is not None and self._slow is self._delivering and not consumer.no_ack:
+        if self._slow is not None and self._slow is self._delivering and consumer.runs_tasks:
             return 0
         capacity, window = READY_MAX - len(self.ready), consumer.window
         if window.limit and not consumer.no_ack:

@@ -86,7 +86,7 @@ class _GuardedCall:
 
 def _may_start(request: Any) -> bool:
     """Return True if the task may run. Otherwise, release it."""
-    if request.message.start(final_delivery=True):
+    if request.message.start():
         return True
     _log.warning(
         "task %s[%s] is requeued instead of started, because its lease may have expired",

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -97,9 +98,12 @@ class Leases:
     Args:
         queue: the queue that the messages come from.
         seconds: the length of a lease; default: LEASE_S.
+        provisional: False if the consumer does not call `record_start`.
     """
 
-    def __init__(self, queue: Queue, seconds: float | None = None) -> None:
+    def __init__(
+        self, queue: Queue, seconds: float | None = None, *, provisional: bool = True
+    ) -> None:
         self.seconds = seconds or LEASE_S
         self.queue = queue
         self._held: dict[str, Message] = {}
@@ -121,7 +125,7 @@ class Leases:
         """
         self._extending: asyncio.Task[Any] | None = None
         self._ended = False
-        self._provisional_from_s = 0.0
+        self._provisional_from_s = 0.0 if provisional else math.inf
 
     def start(self) -> None:
         """Start extending the leases of received messages."""

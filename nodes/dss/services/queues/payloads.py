@@ -33,8 +33,8 @@ class PayloadLoader:
     async def complete(self, queue: str, leased: Sequence[Leased]) -> list[Leased]:
         """Return `leased` with all payloads, omitting any message whose payload is unreadable.
 
-        Such a message stays leased. Its expired leases eventually use up its attempts, so it becomes
-        a dead letter instead of blocking its queue.
+        Such a message stays leased. Its expired leases eventually use up its attempts, so it
+        becomes a dead letter instead of blocking its queue.
         """
         wanted: dict[int, list[int]] = {}
         for one in leased:
