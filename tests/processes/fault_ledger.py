@@ -41,6 +41,7 @@ class Delivery:
     delivery_count: int
     """The message's delivery count at this delivery."""
     tries: int
+    lost_leases: int
     at: dict[str, float] = field(default_factory=dict)
     """The time of each event, by name: receive, begin, done, ack, nack and so on."""
     confirmed: bool = False
@@ -81,7 +82,7 @@ class Ledger:
     def _add_event(self, worker: str, event: dict[str, object]) -> None:
         kind, receipt, at = str(event["kind"]), str(event["receipt"]), float(str(event["at"]))
         if kind == "receive":
-            numbers = (int(str(event[name])) for name in ("token", "nth", "tries"))
+            numbers = (int(str(event[name])) for name in ("token", "nth", "tries", "lost"))
             self.deliveries[receipt] = Delivery(worker, str(event["id"]), *numbers)
         found = self.deliveries.get(receipt)
         if found is None:  # the receive was cancelled, so no worker saw the message
@@ -160,13 +161,13 @@ class Ledger:
     def _check_tries(self, id: str, deliveries: list[Delivery]) -> None:
         """Assert that each delivery of a message reports the right attempt number (`tries`).
 
-        Every earlier delivery counts as an attempt, unless its consumer returned it unprocessed.
+        Every earlier delivery counts as an attempt or a lost lease, unless it was released.
         """
         certain = doubtful = 0
         for seen, delivery in enumerate(deliveries):
             unseen = delivery.delivery_count - 1 - seen
             low, high = certain, certain + doubtful + unseen
-            assert low <= delivery.tries - 1 <= high, (
+            assert low <= delivery.tries - 1 + delivery.lost_leases <= high, (
                 f"try {low + 1} to {high + 1}: {self._timeline(id)}"
             )
             if "release" in delivery.at and delivery.confirmed:

@@ -48,18 +48,18 @@ class Journal:
 
     def instrument(self) -> None:
         """Patch `Queue` to record each received message, ack, nack, reject, release and extend."""
-        receive = Queue.receive
+        receive = Queue._receive
 
         async def recording_receive(queue: Queue, *args: Any, **kwargs: Any) -> list[Message]:
             requested_s = time.monotonic()
             messages = await receive(queue, *args, **kwargs)
             for one in messages:
                 self._leased_s[one.receipt] = requested_s + LEASE_S
-                fields = {"id": one.id, "token": one.token}
+                fields = {"id": one.id, "token": one.token, "lost": one.lost_leases or 0}
                 self.record("receive", one.receipt, **fields, tries=one.tries, nth=one.deliveries)
             return messages
 
-        Queue.receive = recording_receive  # type: ignore[method-assign]
+        Queue._receive = recording_receive  # type: ignore[method-assign]
         for op in (*SETTLED, "extend"):
             setattr(Queue, op, self._wrap(op, getattr(Queue, op)))
 

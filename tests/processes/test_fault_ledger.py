@@ -25,7 +25,7 @@ def delivery(receipt: str, token: int, *, nth: int = 1, tries: int = 1, then: st
 
     `then` lists the events after the receive. `ack?` is an ack confirmed after the lease expired.
     """
-    fields = {"id": receipt[0], "token": token, "nth": nth, "tries": tries}
+    fields = {"id": receipt[0], "token": token, "nth": nth, "tries": tries, "lost": 0}
     events: list[Event] = [("receive", receipt, fields)]
     for kind in then.split():
         events.append((kind.removesuffix("?"), receipt, {"confirmed": not kind.endswith("?")}))
