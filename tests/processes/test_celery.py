@@ -7,7 +7,7 @@ import threading
 
 import pytest
 from celery import chord, group
-from celery.exceptions import Reject, TaskRevokedError, WorkerLostError
+from celery.exceptions import ChordError, NotRegistered, Reject, TaskRevokedError, WorkerLostError
 from celery_lab import TIMEOUT_S, Lab, url_of
 from cluster_process import Cluster, request
 from free_ports import free_port
@@ -238,6 +238,17 @@ def test_task_is_rejected_or_requeued_too_often__its_result_is_a_failure(lab, pr
             lab.task("requeue", again).delay().get(TIMEOUT_S)
     lab.wait_until_empty()
     assert (lab.runs()["requeue"], lab.queue().stats()["dead"]) == (3, 2)
+
+
+@slow
+def test_unregistered_task__fails_its_chain_and_its_chord(lab):
+    lab.worker()
+    chained = (lab.task("missing") | lab.task("add", 1)).delay()
+    header = [lab.task("add", 1, 1), lab.task("missing")]
+    body = chord(header, lab.task("total"), app=lab.app).delay()
+    for result, error in ((chained, NotRegistered), (body, ChordError)):
+        with pytest.raises(error):
+            lab.app.AsyncResult(result.id).get(TIMEOUT_S)
 
 
 @slow

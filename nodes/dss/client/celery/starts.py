@@ -1,4 +1,4 @@
-"""Checks each task's lease at the moment when Celery's pool starts the task.
+"""Checks each task's lease when Celery's pool starts it, and fails the tasks that cannot start.
 
 A transport sees a task only when the worker prefetches it. Celery has no hook before a task starts
 that runs in the worker's main process, so this module wraps the pool's `on_apply`. Tasks from other
@@ -12,8 +12,9 @@ from collections.abc import Callable
 from typing import Any
 
 from celery import signals
+from celery.app.task import Context
 from celery.concurrency.thread import TaskPool as ThreadPool
-from celery.exceptions import WorkerLostError
+from celery.exceptions import NotRegistered, WorkerLostError
 from celery.worker import state
 
 from dss.client.celery.backlog import Backlog
@@ -26,6 +27,16 @@ _log = logging.getLogger("dss.client")
 def install() -> None:
     """Guard the pool of every worker in this process that receives a task from DSS."""
     signals.task_received.connect(_on_task_received)
+    signals.task_unknown.connect(_on_task_unknown)
+
+
+def _on_task_unknown(sender: Any, message: Any, name: str, **_: Any) -> None:
+    """Fail the chain or chord of an unregistered task. Celery fails only the task itself."""
+    if isinstance(message, Message) and message.delivery.envelope.task_id:
+        match message.payload:
+            case [_, _, dict(workflow)]:
+                request = Context({**message.properties, **message.headers, **workflow})
+                sender.app.backend.mark_as_failure(request.id, NotRegistered(name), request=request)
 
 
 def _on_task_received(sender: Any, request: Any, **_: Any) -> None:

@@ -337,9 +337,9 @@ class Leases:
         if lost:
             _log.warning(
                 "%d messages of queue %r, such as %s, may be redelivered: this process did not "
-                "extend their leases for %g s. Move code that blocks the event loop to a thread "
-                "with asyncio.to_thread. For a task that holds the GIL, use the worker's "
-                "`processes` option or a longer `lease`",
+                "extend their leases for %g s, because of an outage or a stall. Move code that "
+                "blocks the event loop to a thread with asyncio.to_thread. For a task that holds "
+                "the GIL, use the worker's `processes` option or a longer `lease`",
                 len(lost), self.queue.name, lost[0].id, self.seconds,
             )  # fmt: skip
 

@@ -279,7 +279,7 @@ class Subscription:
 def exhausted_reason(message: Message) -> str:
     """Return the failure reason of a message for which `Subscription.is_exhausted` holds."""
     cause = "crashed, was stopped or lost the lease" if message.interruptions else "requeued it"
-    return f"its worker {cause} in the last of {message.tries - 1} attempts"
+    return f"its worker {cause} in the last of {message.tries - 1} attempts; see that worker's log"
 
 
 class _Batcher:
