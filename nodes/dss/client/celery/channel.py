@@ -209,7 +209,7 @@ class Channel(base.StdChannel):  # type: ignore[misc]
         exchange, routing_key = exchange or "", routing_key or ""
         route = {"exchange": exchange, "routing_key": routing_key}
         if (scope := dedup_scope.get()) and message.task_id:
-            dedup_id = uuid5(NAMESPACE_OID, f"{scope} {message.task_id}").hex
+            dedup_id = uuid5(NAMESPACE_OID, f"{next(scope)} {message.task_id}").hex
             message.properties.setdefault("dedup_id", dedup_id)
         outgoing = encode(message._replace(delivery_info=route))
         # A reply to a caller that has gone must not create a queue that nobody deletes.

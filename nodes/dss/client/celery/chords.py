@@ -14,6 +14,7 @@ sends the body too, and the queue drops that duplicate.
 
 from __future__ import annotations
 
+import itertools
 import logging
 import math
 from collections.abc import Iterable
@@ -146,8 +147,10 @@ class Chord:
 
     def _finish(self, body: Any, parts: list[_Part], run: str | None) -> None:
         """Send the body with the header's results, or fail it if a task of the header failed."""
+        # A body that is a group can contain the same task id several times.
+        sends = None if run is None else (f"{run} {number}" for number in itertools.count())
         try:
-            with bound(dedup_scope, run):
+            with bound(dedup_scope, sends):
                 body.delay(self._results(parts))
         except Exception as error:
             _log.exception("chord %s failed: %r", self._group_id, error)

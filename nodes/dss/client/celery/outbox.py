@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import defaultdict, deque
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
@@ -27,8 +27,10 @@ EVENTS_LINGER_S: Final = 0.02
 
 T = TypeVar("T")
 
-dedup_scope: Final[ContextVar[str | None]] = ContextVar("dss_celery_dedup_scope", default=None)
-"""While this is set, a task is sent only once by all publishers that have set the same value."""
+dedup_scope: Final[ContextVar[Iterator[str] | None]] = ContextVar(
+    "dss_celery_dedup_scope", default=None
+)
+"""If set, each send takes a value. Sends of one task with the same value are deduplicated."""
 
 _log = logging.getLogger("dss.client")
 
