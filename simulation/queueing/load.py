@@ -33,6 +33,7 @@ from dss.core.queueing.commands import (
 from dss.core.queueing.machine import QueueMachine
 from dss.core.queueing.receives import with_payload
 from dss.core.queueing.records import CAUSES
+from simulation.plan import DRIFT_TOLERATED
 from simulation.queueing import users
 from simulation.queueing.model import PartitionModel
 from simulation.queueing.queue_model import ModelMessage, QueueModel, event_ms
@@ -173,6 +174,8 @@ class QueueWorkload:
             self._not_before[body] = self.now + delay_ms
 
     def _check_delay(self, message: ModelMessage) -> None:
+        if not self.model.has_wall_clock and self.sim.plan.drift > DRIFT_TOLERATED:
+            return  # The leader has only its monotonic clock, which may run fast.
         early_ms = self._not_before.get(message.body, 0.0) - self.now
         assert early_ms <= 2 * WALL_ERROR_MS, f"a delay ends {early_ms:.0f} ms early: {message}"
 

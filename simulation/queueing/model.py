@@ -89,7 +89,7 @@ class PartitionModel:
         self.now_ms = 0
         self._wall_offset_ms = 0
         """Unix time minus log time, or 0 until a leader has recorded the wall clock."""
-        self._has_wall_clock = False
+        self.has_wall_clock = False
         self.delay_ended: Callable[[ModelMessage], None] = lambda message: None
         """Called when a message's delay on the wall clock ends."""
 
@@ -99,7 +99,7 @@ class PartitionModel:
         They are measured by the timestamps of Raft log entries, which do not advance while there is
         no leader.
         """
-        self._has_wall_clock = False
+        self.has_wall_clock = False
 
     def level_raised(self, index: int, log_ms: int, level: int) -> None:
         if self._level < QUEUES_LEVEL <= level:
@@ -139,7 +139,7 @@ class PartitionModel:
                 continue
             if isinstance(command, SetClock):
                 assert self._level >= SetClock.since_level, f"{command} at level {self._level}"
-                self._has_wall_clock = command.wall_ms is not None
+                self.has_wall_clock = command.wall_ms is not None
                 if command.wall_ms is not None:
                     self._wall_offset_ms = command.wall_ms - log_ms
             elif isinstance(command, Configure):
@@ -237,7 +237,7 @@ class PartitionModel:
             self._delay(message, delay_ms)
 
     def _delay(self, message: ModelMessage, delay_ms: int) -> None:
-        if delay_ms and self._has_wall_clock:
+        if delay_ms and self.has_wall_clock:
             message.visible_at_ms = self.now_ms + self._wall_offset_ms + delay_ms
         elif delay_ms:
             message.until_ms = self.now_ms + delay_ms
@@ -296,7 +296,7 @@ class PartitionModel:
             priority=item.priority,
             headers=sent.headers,
         )
-        if delay_ms and self._has_wall_clock:
+        if delay_ms and self.has_wall_clock:
             message.visible_at_ms = now_ms + self._wall_offset_ms + delay_ms
         elif delay_ms:
             message.not_before_ms = now_ms + delay_ms
