@@ -59,7 +59,7 @@ class Journal:
                 self.record("receive", one.receipt, **fields, tries=one.tries, nth=one.deliveries)
             return messages
 
-        Queue._receive = recording_receive  # type: ignore[method-assign]
+        Queue._receive = recording_receive
         for op in (*SETTLED, "extend"):
             setattr(Queue, op, self._wrap(op, getattr(Queue, op)))
 

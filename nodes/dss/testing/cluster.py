@@ -152,7 +152,7 @@ class Cluster:
         self._log = directory / "nodes.log"
         command = [sys.executable, "-P", "-m", "dss.testing.nodes", str(directory)]
         with self._log.open("wb") as log:
-            self._process = subprocess.Popen(  # noqa: S603
+            self._process = subprocess.Popen(  # noqa: S603 - runs our own module
                 [*command, str(os.getpid())],
                 bufsize=0,
                 stdin=subprocess.PIPE,

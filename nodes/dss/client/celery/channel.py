@@ -38,7 +38,7 @@ START_S: Final = 5.0
 T = TypeVar("T")
 
 
-class Message(kombu.Message):  # type: ignore[misc]
+class Message(kombu.Message):  # type: ignore[misc] # kombu has no types
     """A kombu message with the delivery that carried it."""
 
     delivery: Delivery

@@ -93,7 +93,7 @@ class _Shared:
 
     @staticmethod
     def create() -> _Shared:
-        file = tempfile.NamedTemporaryFile(prefix="dss-celery-")  # noqa: SIM115
+        file = tempfile.NamedTemporaryFile(prefix="dss-celery-")  # noqa: SIM115 - closed at exit
         atexit.register(file.close)
         file.truncate(_SHARED_BYTES)
         return _open_shared(file.name)

@@ -294,14 +294,20 @@ class Partitions:
         )
 
     async def release(
-        self, partition: int, queue: str, deliveries: tuple[tuple[int, int], ...]
+        self,
+        partition: int,
+        queue: str,
+        deliveries: tuple[tuple[int, int], ...],
+        delay_ms: int = 0,
+        interrupted: bool = False,
     ) -> Result:
         """Make leased, unprocessed messages visible again, without counting a delivery attempt.
 
         If a replica runs a DSS version without this command (below feature level 3), nack the
-        messages instead. A nack does count as an attempt.
+        messages instead. A nack does count as an attempt. A delay has no such fallback.
         """
-        newer, older = Release(queue, deliveries), Nack(queue, deliveries)
+        newer = Release(queue, deliveries, delay_ms, interrupted)
+        older = None if delay_ms else Nack(queue, deliveries)
         return await self.submit_with_fallback(partition, newer, older)
 
     async def submit_with_fallback(

@@ -19,7 +19,6 @@ from dss.core.queueing.commands import (
     Fail,
     Nack,
     Reject,
-    Release,
     Settled,
 )
 from dss.core.queueing.receipts import parse_receipt, parse_receipts, receipt_ranges
@@ -119,13 +118,12 @@ class Settlements(QueueBase):
         self, queue: str, receipts: Sequence[str], delay_ms: int = 0, interrupted: bool = False
     ) -> list[Outcome]:
         """Make unprocessed messages visible after `delay_ms`, without counting an attempt."""
-
-        def release(partition: int, deliveries: Deliveries) -> Awaitable[Result]:
-            newer = Release(queue, deliveries, delay_ms, interrupted)
-            older = None if delay_ms else Nack(queue, deliveries)
-            return self.partitions.submit_with_fallback(partition, newer, older)
-
-        outcomes = await self._settle(queue, receipts, release)
+        release = self.partitions.release
+        outcomes = await self._settle(
+            queue,
+            receipts,
+            lambda p, deliveries: release(p, queue, deliveries, delay_ms, interrupted),
+        )
         self._counts_of(queue).released += count_succeeded(outcomes)
         return outcomes
 
