@@ -21,6 +21,7 @@ from typing import Protocol
 import msgspec
 
 from dss.base.errors import Unavailable
+from dss.base.store_status import PairStatus
 
 
 class MemoryUnavailable(Unavailable):
@@ -80,6 +81,34 @@ class KeyPage(msgspec.Struct, frozen=True, gc=False):
     after: str
 
 
+class Usage(msgspec.Struct, frozen=True, gc=False):
+    """How full the backing store is. Both sizes are 0 if the store does not reveal them."""
+
+    used_bytes: int
+    limit_bytes: int
+    """0 if the store has no limit."""
+    evicts: bool
+    """True if the store can make room by evicting values, so that reaching the limit is normal."""
+
+
+class Pair(Protocol):
+    """The administration of a Redis pair."""
+
+    def status(self) -> PairStatus: ...
+
+    async def promote(self, name: str, *, force: bool) -> None:
+        """Make the server `name` the primary, and return once this node sees it in that role.
+
+        Args:
+            force: if no server is known to hold every write, promote this one anyway.
+
+        Raises:
+            Invalid: there is no such server.
+            Conflict: the promotion is unsafe. The message says why.
+            Unavailable: the server or the lock nodes do not respond.
+        """
+
+
 class Memory(Protocol):
     """The backing store of one cluster's cache."""
 
@@ -89,6 +118,10 @@ class Memory(Protocol):
     """The number of data losses detected in the store. One loss is counted each time a hash slot's
     ownership record is found missing or rolled back, and is restored.
     """
+    writes_refused: int
+    """The number of writes that the store has refused because it was full."""
+    pair: Pair | None
+    """None unless the store is a Redis pair."""
 
     async def start(self) -> None:
         """Start processing operations, without waiting for the store to be reachable."""
@@ -154,6 +187,10 @@ class Memory(Protocol):
 
     def slot_owner(self, slot: int) -> Future[Owner]:
         """Return the owner of any hash slot, even another node's. Raises MemoryUnavailable."""
+        ...
+
+    def usage(self) -> Future[Usage]:
+        """Return how full the store is. Raises MemoryUnavailable."""
         ...
 
     def keys(self, prefix: str, after: str, limit: int) -> Future[KeyPage]:

@@ -1,0 +1,53 @@
+"""What a cache node reports about a Redis pair, and the marks by which probes recognize a role."""
+
+from __future__ import annotations
+
+from typing import Final, Literal
+
+import msgspec
+
+USER_PREFIX: Final = "dss-"
+"""Both servers of a pair have the setting `masteruser` = this prefix + the primary's `run_id`. A
+restart clears the setting, so a restarted server has no role.
+"""
+ADMITTED_PRIORITY: Final = 1
+"""The `replica-priority` of a standby that holds every acknowledged write."""
+
+PairState = Literal["replicated", "alone", "single", "no_primary"]
+ServerRole = Literal["primary", "standby", "syncing", "idle", "unconfigured", "unreachable"]
+
+
+class PairServer(msgspec.Struct, frozen=True):
+    """One server of a Redis pair, as the responding cache node sees it."""
+
+    name: str
+    """The server's host in MEMORY_URL. It includes the port if both servers have the same host."""
+    role: ServerRole
+    """`primary` serves requests, and `standby` can replace it. `syncing` is copying the primary's
+    data, and `idle` has no role yet. `unconfigured` lacks a setting that a pair needs.
+    """
+    keys: int | None
+    """The number of keys in the server, or null if it is unreachable."""
+    problem: str
+    """Why the server is unreachable or unconfigured. Otherwise empty."""
+
+
+class PairStatus(msgspec.Struct, frozen=True):
+    """The roles in a Redis pair, as the responding cache node sees them."""
+
+    state: PairState
+    """`replicated`: both servers hold every write. `alone`: only the primary does. `single`: the
+    first server still runs without the pair's settings. `no_primary`: requests fail.
+    """
+    primary: str
+    """The server that the lock nodes have recorded as the primary, even if it is down. Empty if
+    there is none yet, or if the record is unknown.
+    """
+    standby_recorded: bool
+    """True if the lock nodes have recorded a standby that may be promoted."""
+    term: int
+    """A number that rises with every change of roles."""
+    servers: list[PairServer]
+    """Both servers, in the order of MEMORY_URL."""
+    advice: str
+    """Unless the state is `replicated`, its cause and the next step. It contains no measurement."""
