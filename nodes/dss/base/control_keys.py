@@ -1,0 +1,40 @@
+"""Recognizes the cache keys that hold control state, which decides whether and where tasks run.
+
+Released clients write these keys without any mark, so only their names identify them. NS is a
+Celery namespace, optionally followed by a `global_keyprefix`:
+
+    NS/revoked, NS/revoked/TASK_ID    revocations
+    NS/chord/GROUP_ID/PART            chords
+    NS/exchange/NAME                  bindings
+    NS/beat/APP/ENTRY                 last runs of beat
+    dss/schedules/QUEUE/NAME          last runs of Worker schedules
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+SCHEDULES_PREFIX: Final = "dss/schedules/"
+
+_OTHER_PREFIXES: Final = ("django:", "dss/results/", "dss/django-tasks/")
+_CELERY: Final = re.compile(
+    # Outside the default namespace, a `global_keyprefix` must end with punctuation. Otherwise a key
+    # such as `hosts/heartbeat/eu/1` would match.
+    r"(?:celery/[^/]*|[^/]+/(?:.*[\W_])?)"
+    r"(?:revoked(?:/.+)?"
+    r"|chord/.+(?:/(?:\d+|counter|size|added|nested|finished)|#[0-9a-f]{64})"
+    r"|exchange/[^/]+"
+    r"|beat/[^/]+/.+)",
+    re.DOTALL,
+)
+
+
+def is_control_key(key: str) -> bool:
+    """Return True if the key has the form of a revocation, chord, binding or last run."""
+    if key.startswith(SCHEDULES_PREFIX):
+        return True
+    # The store calls this on every write, so ordinary keys skip the regular expression.
+    if "revoked" in key or "chord/" in key or "exchange/" in key or "beat/" in key:
+        return not key.startswith(_OTHER_PREFIXES) and _CELERY.fullmatch(key) is not None
+    return False
