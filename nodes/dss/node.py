@@ -494,6 +494,7 @@ class Node:
 
     def _build_cache_role(self, host: Host | None, links: Links, data_dir: DataDir) -> _ReadStatus:
         from dss.api import cache as cache_api
+        from dss.api import store as store_api
         from dss.memory import StoreChanged, open_memory, update_credentials
         from dss.services.cache import metrics
         from dss.services.cache.service import CacheService
@@ -525,11 +526,12 @@ class Node:
             peers = [peer.id for peer in listed if peer.id != config.node_id]
             return bool(peers) and all(map(self._heartbeats.is_silent, peers))
 
-        self._store = StoreMonitor(memory, has_lost_peers)
-        self._service_problems = self._store.problems
+        store = self._store = StoreMonitor(memory, config.memory_url.split(":")[0], has_lost_peers)
+        metrics.register_store(self.registry, store)
+        self._service_problems = lambda: list(store.problems())
         self._services += [cache, self._store]
-        self._routes += cache_api.routes(cache)
-        return lambda: node_status.cache_status(cache)
+        self._routes += cache_api.routes(cache) + store_api.routes(store, memory)
+        return lambda: node_status.cache_status(cache, store)
 
 
 def main() -> int:

@@ -47,11 +47,13 @@ ABSENT_SERIES = {
     "dss_stream_errors_total": "A node has this series only after a 429 or 5xx response.",
     'status=~"50[04]"': "A node has this series only after a 500 or 504 response.",
     'result=~"api-error|defect"': "The operator has this series only after a failed reconcile.",
+    "dss_cache_store_pair_state": "A node has these series only with a Redis pair.",
     "dss_tls_": "A node has these series only with TLS.",
     "dss_auth_tokens": "A node has these series only with a file of tokens.",
 }
 """The parts of selectors that may select nothing, with the reason."""
 EMPTY = {
+    "Redis pair": "The backing store is SQLite.",
     "Errors": "The cluster is healthy, so it sends no 429 or 5xx responses.",
     "DssServerErrors": "The cluster is healthy, so it sends no 500 or 504 responses.",
     **dict.fromkeys(("DssCertificateExpiring", "DssCertificateNotLoaded"), "TLS is off."),

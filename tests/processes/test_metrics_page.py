@@ -16,7 +16,7 @@ pytestmark = pytest.mark.processes
     [
         ("lock-1", ("Every node", "Raft", "Lock nodes")),
         ("queue-1", ("Every node", "Raft", "Queue nodes")),
-        ("cache-1", ("Every node", "Cache nodes")),
+        ("cache-1", ("Every node", "Cache nodes", "Backing store")),
     ],
 )
 def test_metrics_page__has_the_names_types_and_labels_that_a_node_exposes(

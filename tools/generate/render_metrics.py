@@ -43,6 +43,8 @@ _NOTES: Final = {
     "`disk`.",
     "Cache nodes": "A *copy* is a value in a node's memory. A key's *home* is the node that "
     "coordinates its reads and writes.",
+    "Backing store": "Each cache node reports its own view of the shared store, so do not add up "
+    "the sizes. Only a Redis pair has a `state`: `replicated`, `alone`, `single` or `no_primary`.",
 }
 _ALERTS: Final = """
 ## Alerts
@@ -71,6 +73,7 @@ def node_metrics() -> dict[str, list[Metric]]:
         "Lock nodes": _registered(register_lock_metrics),
         "Queue nodes": _registered(queue_metrics.register),
         "Cache nodes": _registered(cache_metrics.register),
+        "Backing store": _registered(cache_metrics.register_store),
     }
 
 

@@ -75,7 +75,7 @@ groups:
       description: Within the last five minutes, a sync did not finish in time. If the other nodes can take over, the node refuses requests, and exits when the stall has lasted 30 seconds.
       runbook: docs/operations/runbook.md#dssdiskstalled
   - alert: DssNodeImpaired
-    expr: dss_node_problem{cause!~"disk_stalled|memory_full|no_tokens"} == 1
+    expr: dss_node_problem{cause!~"disk_stalled|memory_full|no_tokens|store_.*"} == 1
     for: 2m
     labels:
       severity: warning
@@ -191,6 +191,60 @@ groups:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: queue partitions are under-replicated'
       description: A queue node is down, lost its disk, or is still receiving data. The partitions stay available while a majority of their replicas is up, but tolerate fewer failures.
       runbook: docs/operations/runbook.md#dsspartitionsshort
+  - alert: DssCacheDown
+    expr: (sum by (namespace, cluster) (up{job="dss-cache"}) or sum by (namespace, cluster) (up{job="dss-lock"}) * 0) == 0
+    for: 2m
+    labels:
+      severity: critical
+    annotations:
+      summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: no cache node is up'
+      description: All cache requests fail, and no node reports on the backing store.
+      runbook: docs/operations/runbook.md#dsscachedown
+  - alert: DssStoreUnreachable
+    expr: dss_cache_store_reachable == 0
+    for: 1m
+    labels:
+      severity: critical
+    annotations:
+      summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: {{ $labels.node }} cannot use the backing store'
+      description: The store is down, cut off or rejects the node's credentials, or a Redis pair has no primary. Cache writes fail, and so do reads of values that no cache node holds.
+      runbook: docs/operations/runbook.md#dssstoreunreachable
+  - alert: DssStoreAlone
+    expr: max by (namespace, cluster, job) (dss_node_problem{cause="store_alone"}) == 1
+    for: 10m
+    labels:
+      severity: warning
+    annotations:
+      summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: the primary of the Redis pair runs without a standby'
+      description: The cache works, but new writes are on one server only. If that server fails, the store waits for it to return.
+      runbook: docs/operations/runbook.md#dssstorealone
+  - alert: DssStoreFilling
+    expr: max by (namespace, cluster, job) (dss_node_problem{cause="store_full"}) == 1
+    for: 5m
+    labels:
+      severity: warning
+    annotations:
+      summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: the backing store is full or nearly full'
+      description: The store has reached 90% of its limit and cannot evict values, or it keeps refusing writes. A store that makes room by evicting does not count as full.
+      runbook: docs/operations/runbook.md#dssstorefilling
+  - alert: DssStoreWritesRefused
+    expr: sum by (namespace, cluster, job) (increase(dss_cache_store_writes_refused_total[5m])) > 0
+    for: 0s
+    labels:
+      severity: critical
+    annotations:
+      summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: the backing store is full and refuses writes'
+      description: Cache writes get 503 `memory_full`, so sessions and task results cannot be stored. Reads and deletes still work.
+      runbook: docs/operations/runbook.md#dssstorewritesrefused
+  - alert: DssStoreDataLost
+    expr: sum by (namespace, cluster, job) (increase(dss_cache_memory_regressed_total[1h])) > 0
+    for: 0s
+    labels:
+      severity: critical
+    annotations:
+      summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: the backing store has lost data'
+      description: Within the last hour, a cache node found that acknowledged writes are missing. Users may be logged out, task results and chords may be lost, and revoked tasks may run.
+      runbook: docs/operations/runbook.md#dssstoredatalost
   - alert: DssDiskReplaced
     expr: increase(dss_raft_mismatched_incarnations_total[5m]) > 0
     for: 0s

@@ -48,4 +48,5 @@ Cache:
 * `cache_operations.py`: the table of operations that HTTP and the stream share
 * `cache_stream.py`: `/v1/cache:stream`
 * `cache_near.py`: the stream's operations for client-side caching
+* `store.py`: `/v1/store`, the backing store's state and a Redis pair's roles
 """

@@ -77,6 +77,7 @@ ROLE_OF_PREFIX: Final = {
     "ring": "queue",
     "partitions": "queue",
     "cache": "cache",
+    "store": "cache",
 }
 """The node role (lock, queue or cache) that serves each first path segment after /v1/."""
 

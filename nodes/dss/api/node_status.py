@@ -24,6 +24,7 @@ from dss.api.tls_status import NodeTls
 from dss.base import node_problems
 from dss.base.ids import LOCK_GROUP
 from dss.base.limits import LEADERLESS_SHOWN_MAX, TRAFFIC_STEP_MS
+from dss.base.store_status import StoreStatus
 from dss.consensus.host import Host
 from dss.engine.group import Group
 from dss.observe.metrics import Registry
@@ -34,6 +35,7 @@ from dss.transport.ports import Transport
 
 if TYPE_CHECKING:  # A node imports only the service of its own role.
     from dss.services.cache.service import CacheService
+    from dss.services.cache.store_monitor import StoreMonitor
     from dss.services.locks.service import LockService
     from dss.services.queues.service import QueueService
 
@@ -165,6 +167,8 @@ class NodeStatus(msgspec.Struct, kw_only=True, omit_defaults=True):
     """The recent client requests. Absent unless the request has `since_ms`."""
     tls: NodeTls | None = None
     """The node's certificate, and who still uses plaintext. Absent if TLS is off."""
+    store: StoreStatus | None = None
+    """The cache's backing store. Absent on lock and queue nodes."""
 
 
 class ServiceStatus(msgspec.Struct):
@@ -172,6 +176,9 @@ class ServiceStatus(msgspec.Struct):
 
     counts: dict[str, int]
     capacity: NodeCapacity | None = None
+    store: StoreStatus | None = None
+    problems: dict[str, str] = {}
+    """Detailed messages, which replace the standard ones for their causes."""
 
 
 def lock_status(service: LockService) -> ServiceStatus:
@@ -200,14 +207,13 @@ def queue_problems(service: QueueService, host: Host) -> list[str]:
     return [cause for cause, applies in found.items() if applies]
 
 
-def cache_status(service: CacheService) -> ServiceStatus:
-    """Return the counts of a cache node, and how close it is to evicting values."""
+def cache_status(service: CacheService, store: StoreMonitor) -> ServiceStatus:
+    """Return the counts of a cache node, how close it is to evicting values, and its store."""
     agent = service.core.agent
     counts = {"keys": agent.line_count, "bytes": agent.held_bytes}
     counts |= {name: getattr(agent.counters, name) for name in ("hits", "misses", "evictions")}
-    return ServiceStatus(
-        counts, NodeCapacity(_used_share(agent.held_bytes, service.capacity_bytes))
-    )
+    capacity = NodeCapacity(_used_share(agent.held_bytes, service.capacity_bytes))
+    return ServiceStatus(counts, capacity, store.status(), store.problems())
 
 
 def _used_share(used: int, capacity: int) -> float:
@@ -278,7 +284,7 @@ class NodeReporter:
             memory=NodeMemory(resident_bytes(), self._memory_limit),
             disk=NodeDisk(*disk) if disk is not None else None,
             capacity=service.capacity,
-            problems=self._describe_problems(),
+            problems=self._describe_problems() | service.problems,
             links_down=[peer.id for peer in config.peers if _is_down(links.get(peer.id))],
             groups=NodeGroups(
                 total=len(groups),
@@ -294,6 +300,7 @@ class NodeReporter:
             if since_ms is None
             else NodeTraffic(TRAFFIC_STEP_MS, self._traffic.since(since_ms)),
             tls=self._tls(),
+            store=service.store,
         )
 
     def _describe_problems(self) -> dict[str, str]:

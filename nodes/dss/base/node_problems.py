@@ -1,4 +1,7 @@
-"""The problems that a node detects in itself, and reports to its peers and to administrators."""
+"""The problems that a node detects in itself, and reports to its peers and to administrators.
+
+Cache nodes share one backing store, so a `store_` cause is no reason to avoid or restart a node.
+"""
 
 from __future__ import annotations
 
@@ -14,6 +17,9 @@ PROCESS_SLOW: Final = "process_slow"
 CLOCK_SKEW: Final = "clock_skew"
 NO_TOKENS: Final = "no_tokens"
 STORE_UNREACHABLE: Final = "store_unreachable"
+STORE_FULL: Final = "store_full"
+STORE_DATA_LOST: Final = "store_data_lost"
+STORE_ALONE: Final = "store_alone"
 
 MESSAGES: Final = {
     DISK_STALLED: "its disk is stalled: a sync does not finish. Check the volume of DATA_DIR",
@@ -24,7 +30,11 @@ MESSAGES: Final = {
     PROCESS_SLOW: "its process keeps stalling. Check its CPU limit, the load and swapping",
     CLOCK_SKEW: "its clock differs from most other nodes' clocks. Synchronize it with NTP",
     NO_TOKENS: "it has no valid tokens. Restore its token file, or add a token",
-    STORE_UNREACHABLE: "its backing store does not respond. Check the store that MEMORY_URL names",
+    STORE_UNREACHABLE: "its backing store does not respond. Run `dss store status` for the cause",
+    STORE_FULL: "its backing store is full or nearly full. Raise the store's limit, or delete keys",
+    STORE_DATA_LOST: "its backing store has recently lost data. Sessions, task results and "
+    "revocations may be missing: check why the store restarted, failed over or was flushed",
+    STORE_ALONE: "its backing store runs without a standby. Run `dss store status` for the cause",
 }
 """The text for each cause. None contains a measurement, because the operator writes a DSSCluster's
 status whenever the text changes.

@@ -1,4 +1,4 @@
-"""What a cache node reports about a Redis pair, and the marks by which probes recognize a role."""
+"""What a cache node reports about its backing store, and how probes recognize a pair's roles."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class PairServer(msgspec.Struct, frozen=True):
     """One server of a Redis pair, as the responding cache node sees it."""
 
     name: str
-    """The server's host in MEMORY_URL. It includes the port if both servers have the same host."""
+    """The server's host in the store's URL. It includes the port if both have the same host."""
     role: ServerRole
     """`primary` serves requests, and `standby` can replace it. `syncing` is copying the primary's
     data, and `idle` has no role yet. `unconfigured` lacks a setting that a pair needs.
@@ -48,6 +48,29 @@ class PairStatus(msgspec.Struct, frozen=True):
     term: int
     """A number that rises with every change of roles."""
     servers: list[PairServer]
-    """Both servers, in the order of MEMORY_URL."""
+    """Both servers, in the order of the store's URL."""
     advice: str
     """Unless the state is `replicated`, its cause and the next step. It contains no measurement."""
+
+
+class StoreStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """The cache's backing store, as the responding cache node sees it."""
+
+    kind: str
+    """The scheme of the store's URL, such as `sqlite`, `redis` or `redis+pair`."""
+    reachable: bool
+    """True if the store has served a request of this node within the last two seconds."""
+    error: str
+    """Why the store is unreachable. Otherwise empty."""
+    used_bytes: int
+    """The store's size when it last responded, or 0 if that is unknown."""
+    limit_bytes: int
+    """The store's size limit, or 0 if it has none or does not reveal it."""
+    evicts: bool
+    """True if the store can make room by evicting values, so that reaching the limit is normal."""
+    writes_refused: int
+    """The number of writes that the full store has refused since this node started."""
+    losses: int
+    """How often this node has found that a hash slot lost data, since the node started."""
+    pair: PairStatus | None
+    """The roles of the two servers. Null unless the store is a Redis pair."""

@@ -42,6 +42,7 @@ Commands:
 * `queue_nodes.py`: the HTTP client that the queue commands share
 * `cache_options.py`: the argument parsers of `dss cache`
 * `cache.py`: `dss cache`
+* `store.py`: `dss store`
 * `tokens.py`: `dss tokens`
 * `completion.py`: `dss completion`
 * `demo/`: `dss demo`

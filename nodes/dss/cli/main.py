@@ -237,6 +237,7 @@ def build_parser() -> argparse.ArgumentParser:
     add_tokens(commands)
     _add_doctor(commands)
     _add_members(commands)
+    _add_store(commands)
     _add_partitions(commands)
     _add_backup(commands)
     _add_restore(commands)
@@ -366,8 +367,9 @@ def _add_doctor(commands: Commands) -> None:
     doctor = add_command(
         commands, "doctor", "dss.cli.doctor:doctor",
         "diagnose and repair stuck elections among the lock nodes",
-        "Exits with 0 if the lock nodes are healthy, 1 if an election is stuck or a node is down, "
-        "69 if no lock node responds, and 75 if there is no leader yet.",
+        "Exits with 0 if the lock nodes are healthy, 1 if an election is stuck, a lock node is "
+        "down, or any node reports a problem with itself or the backing store, 69 if no lock node "
+        "responds, and 75 if there is no leader yet.",
     )  # fmt: skip
     doctor.add_argument(
         "--fix", action="store_true",
@@ -412,6 +414,25 @@ def _add_members(commands: Commands) -> None:
                 help="show which replicas would move, without changing anything (queue nodes only)",
             )
     add_aliases(members)
+
+
+def _add_store(commands: Commands) -> None:
+    store = add_group(commands, "store", "inspect the cache's backing store, or switch its primary")
+    add_command(
+        store, "status", "dss.cli.store:status",
+        "show the backing store's usage, and the roles in a Redis pair",
+        "Exits with 1 if no cache node reaches the store, or if a pair has no primary.",
+    )  # fmt: skip
+    promote = add_command(
+        store, "promote", "dss.cli.store:promote", "make one server of a Redis pair the primary",
+        "Without --force, this is a planned switchover that loses no write. It needs a quorum of "
+        "the lock nodes, and an admin token if authentication is enabled. The action is audited.",
+    )  # fmt: skip
+    promote.add_argument("name", metavar="NAME", help="server name, from dss store status")
+    promote.add_argument(
+        "--force", action="store_true",
+        help="promote the server even if it may lack acknowledged writes, which are then lost",
+    )  # fmt: skip
 
 
 def _add_partitions(commands: Commands) -> None:

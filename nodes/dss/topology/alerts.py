@@ -43,6 +43,10 @@ _GAVE_UP_BEFORE: Final = f"sum by (namespace, cluster) ({_DECISIONS} offset 10m)
 _LOCKS: Final = "max by (namespace, cluster) (dss_operator_lock_nodes)"
 _LOCKS_UP: Final = 'sum by (namespace, cluster) (up{job="dss-lock"})'
 _PAYLOADS: Final = "[damaged payloads](troubleshooting.md#damaged-payloads)"
+_FREE_STORE: Final = (
+    "Raise the store's limit (`maxmemory` in Redis), or delete keys. To let Redis evict cached "
+    "values, give them a TTL and set `maxmemory-policy volatile-lru`."
+)
 _PAUSED: Final = "max by (queue) (max_over_time(dss_queue_paused[5m])) == 1"
 """The queues that are paused, or whose consumers have had little time since a resume."""
 
@@ -174,7 +178,7 @@ ALERTS: Final = (
     ),
     Alert(
         name="DssNodeImpaired",
-        expr='dss_node_problem{cause!~"disk_stalled|memory_full|no_tokens"} == 1',
+        expr='dss_node_problem{cause!~"disk_stalled|memory_full|no_tokens|store_.*"} == 1',
         pending_for="2m",
         severity="warning",
         summary="{{ $labels.node }} reports {{ $labels.cause }}",
@@ -354,6 +358,84 @@ ALERTS: Final = (
         action="Start that node with its data. If its disk is lost, start the node with an empty "
         "disk and run `dss members replace NODE`. If partitions are still being copied to a node, "
         "wait: the alert clears when the copying ends.",
+    ),
+    Alert(
+        name="DssCacheDown",
+        # An unscheduled pod is not a scrape target, so DssNodeDown does not cover it.
+        expr='(sum(up{job="dss-cache"}) or vector(0)) == 0',
+        shared=f'(sum by (namespace, cluster) (up{{job="dss-cache"}}) or {_LOCKS_UP} * 0) == 0',
+        pending_for="2m",
+        severity="critical",
+        summary="no cache node is up",
+        meaning="All cache requests fail, and no node reports on the backing store.",
+        check="Run `dss status`, and read the cache nodes' logs. On Kubernetes, look for pods that "
+        "are Pending.",
+        action="Start the cache nodes. The values are in the backing store, so none is lost.",
+    ),
+    Alert(
+        name="DssStoreUnreachable",
+        expr="dss_cache_store_reachable == 0",
+        # Long enough not to fire during a failover or a restart.
+        pending_for="1m",
+        severity="critical",
+        summary="{{ $labels.node }} cannot use the backing store",
+        meaning="The store is down, cut off or rejects the node's credentials, or a Redis pair has "
+        "no primary. Cache writes fail, and so do reads of values that no cache node holds.",
+        check="`dss status` shows each cache node's error. `dss store status` shows the servers of "
+        "a pair, and what the pair is waiting for.",
+        action="Start the store with its data, or repair the network. A pair also needs a quorum "
+        "of the lock nodes to fail over. If its only complete server is lost, [force a "
+        "promotion](backing-store.md#forced-promotion).",
+    ),
+    Alert(
+        name="DssStoreAlone",
+        expr='max by (job) (dss_node_problem{cause="store_alone"}) == 1',
+        # Long enough not to fire while both servers restart and resynchronize in turn.
+        pending_for="10m",
+        severity="warning",
+        summary="the primary of the Redis pair runs without a standby",
+        meaning="The cache works, but new writes are on one server only. If that server fails, the "
+        "store waits for it to return.",
+        check="`dss store status` shows whether the other server is unreachable, lacks a setting, "
+        "or is still copying the data.",
+        action="Start the other server with the [pair's settings](backing-store.md#redis-pair), "
+        "on an empty disk if necessary. Do not restart the primary until it has a standby.",
+    ),
+    Alert(
+        name="DssStoreFilling",
+        expr='max by (job) (dss_node_problem{cause="store_full"}) == 1',
+        pending_for="5m",
+        severity="warning",
+        summary="the backing store is full or nearly full",
+        meaning="The store has reached 90% of its limit and cannot evict values, or it keeps "
+        "refusing writes. A store that makes room by evicting does not count as full.",
+        check="`dss store status` and the Cache dashboard show the usage and the limit.",
+        action=_FREE_STORE,
+    ),
+    Alert(
+        name="DssStoreWritesRefused",
+        expr="sum by (job) (increase(dss_cache_store_writes_refused_total[5m])) > 0",
+        pending_for="0s",
+        severity="critical",
+        summary="the backing store is full and refuses writes",
+        meaning="Cache writes get 503 `memory_full`, so sessions and task results cannot be "
+        "stored. Reads and deletes still work.",
+        check="`dss store status` shows the usage and the limit. With SQLite, also check the free "
+        "disk space.",
+        action=_FREE_STORE,
+    ),
+    Alert(
+        name="DssStoreDataLost",
+        expr="sum by (job) (increase(dss_cache_memory_regressed_total[1h])) > 0",
+        pending_for="0s",
+        severity="critical",
+        summary="the backing store has lost data",
+        meaning="Within the last hour, a cache node found that acknowledged writes are missing. "
+        "Users may be logged out, task results and chords may be lost, and revoked tasks may run.",
+        check="Look in the store's log for a restart without data or a failover, and in the audit "
+        "log for a forced promotion. A flush or an `allkeys` eviction policy has the same effect.",
+        action="Revoke tasks again, and resend the work whose results are missing. To prevent a "
+        "recurrence, use a [Redis pair](backing-store.md#redis-pair) with `volatile-lru`.",
     ),
     Alert(
         name="DssDiskReplaced",

@@ -350,7 +350,7 @@ QUEUES: Final = Dashboard(
 
 CACHE: Final = Dashboard(
     name="cache", title="Cache",
-    description="The hit ratio, memory and coherence traffic of the cache nodes.",
+    description="The cache nodes' hit ratio, memory and coherence traffic, and the backing store.",
     variables={"node": 'up{job="dss-cache"}'},
     sections={
         "Health": ((
@@ -366,6 +366,23 @@ CACHE: Final = Dashboard(
             _stat("Slots lost, last hour", "Slots, of 1,024, in which the backing store lost data.",
                   "round(sum(increase(dss_cache_memory_regressed_total[1h])))", thresholds=_BAD),
         ),),
+        "Backing store": ((
+            _stat("Store", "Down if any cache node cannot use the store. `dss status` says why.",
+                  "min(dss_cache_store_reachable)", states=_UP),
+            _stat("Redis pair", "A primary that runs alone has the only copy of new writes.",
+                  'min(dss_cache_store_pair_state{state="replicated"})', empty="No pair",
+                  states={0: ("not replicated", "orange"), 1: ("replicated", "green")}),
+            _stat("Writes refused, last hour", "Writes that failed because the store was full.",
+                  "round(sum(increase(dss_cache_store_writes_refused_total[1h])))",
+                  thresholds=_BAD),
+        ), (
+            _graph("Store size", "A limit of 0 means none. A store that evicts is normally at its "
+                   "limit.", Query("max(dss_cache_store_used_bytes)", "used"),
+                   Query("max(dss_cache_store_limit_bytes)", "limit"), unit="bytes"),
+            _timeline("Store problems", "The problems that any cache node reports.",
+                      Query('max by (cause) (dss_node_problem{cause=~"store_.*"})', "{{cause}}"),
+                      states={0: ("no", "green"), 1: ("yes", "red")}),
+        )),
         "Traffic": ((
             _graph("Hit ratio by node", "A miss is a read that the node sent to the key's home.",
                    _per_node(_hit_ratio(_NODE, "node")), unit="percentunit", empty="No reads"),

@@ -69,6 +69,8 @@ RESPONSES = 'dss_http_request_duration_seconds_count{node="lock-1",status="%d"}'
 USED, CAPACITY = (f'dss_queue_{each}_bytes{{resource="disk"}}' for each in ("used", "capacity"))
 DAMAGED, REPAIRED = (f"dss_raft_payload_{each}_total" for each in ("damaged", "repaired"))
 EXPIRY = 'dss_tls_expiry_timestamp_seconds{certificate="node",node="lock-1"}'
+PROBLEM = 'dss_node_problem{cause="%s"}'
+CACHE_UP = 'up{job="dss-cache",node="cache-%d"}'
 GAVE_UP = 'dss_operator_remediation_decisions_total{action="%s"}'
 
 # fmt: off
@@ -178,8 +180,26 @@ CASES = {
         one_series("dss_raft_mismatched_incarnations_total", "0+1x60", since(2), "7x60"),
     "DssDiskStalled":
         one_series('dss_node_problem{cause="disk_stalled"}', "0x9 1x50", since(11), "0x60"),
-    "DssNodeImpaired":
-        one_series('dss_node_problem{cause="disk_slow"}', "0x9 1x50", since(12), "0x9 1 0x50"),
+    "DssNodeImpaired": [
+        *one_series(PROBLEM % "disk_slow", "0x9 1x50", since(12), "0x9 1 0x50"),
+        Case("the store has its own alerts", {PROBLEM % "store_alone": "1x60"}),
+    ],
+    "DssCacheDown": [
+        Case("down", {CACHE_UP % 1: "0x60"}, since(2)),
+        Case("unscheduled", locks_up("1x60") | {CACHE_UP % 1: "1x9 stale"}, since(12)),
+        Case("one is up", locks_up("1x60") | {CACHE_UP % 1: "0x60", CACHE_UP % 2: "1x60"}),
+    ],
+    "DssStoreUnreachable":
+        one_series("dss_cache_store_reachable", "1x9 0x50", since(11), "1x9 0 1x50"),
+    "DssStoreAlone": [
+        Case("standby lost", {PROBLEM % "store_alone": "0x9 1x50"}, since(20)),
+        Case("both servers restart in turn", {PROBLEM % "store_alone": "0x9 1x7 0x50"}),
+    ],
+    "DssStoreFilling": one_series(PROBLEM % "store_full", "1x60", since(5), "1 1 0x58"),
+    "DssStoreWritesRefused":
+        one_series("dss_cache_store_writes_refused_total", "0+1x60", since(2), "7x60"),
+    "DssStoreDataLost":
+        one_series("dss_cache_memory_regressed_total", "0x9 3x50", since(10), "3x9 0x50"),
     "DssNoValidTokens": one_series("dss_auth_tokens", "2x9 0x50", since(10), "2x9 1x50"),
     "DssTokensNotReloaded":
         one_series("dss_auth_tokens_reload_failed", "0x9 1x50", since(11), "0x9 1 0x50"),

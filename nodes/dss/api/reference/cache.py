@@ -20,6 +20,28 @@ _NOT_FOUND: Final = {
     404: "`not_found`: the key has no value. The code `unknown_route` means that the path is wrong."
 }
 _NOT_MODIFIED: Final = Reply("The value's version matches `If-None-Match`, so the body is omitted.")
+_PAIR: Final = {
+    "state": "replicated",
+    "primary": "redis-a",
+    "standby_recorded": True,
+    "term": 4,
+    "servers": [
+        {"name": "redis-a", "role": "primary", "keys": 52_000, "problem": ""},
+        {"name": "redis-b", "role": "standby", "keys": 52_000, "problem": ""},
+    ],
+    "advice": "",
+}
+_STORE: Final = {
+    "kind": "redis+pair",
+    "reachable": True,
+    "error": "",
+    "used_bytes": 61_000_000,
+    "limit_bytes": 268_435_456,
+    "evicts": True,
+    "writes_refused": 0,
+    "losses": 0,
+    "pair": _PAIR,
+}
 
 _GET: Final = OperationDoc(
     "Reads are coherent: once a write is acknowledged, no cache node returns the older value.",
@@ -216,5 +238,20 @@ OPERATIONS: Final = {
         "ends the load leases of all keys with the prefix.",
         {200: Reply("One page of keys was deleted.", {"deleted": 2, "next": None})},
         request={"prefix": "user:"},
+    ),
+    "GET /v1/store": OperationDoc(
+        "The node responds from its latest checks, so this also works while the store is down, the "
+        "node is not ready, or the lock nodes have no quorum.",
+        {200: Reply("The store as this node sees it.", _STORE)},
+    ),
+    "POST /v1/store/promote": OperationDoc(
+        "Without `force`, this is a planned switchover to the standby, which loses no write. Any "
+        "change of roles needs a quorum of the lock nodes.",
+        {200: Reply("The server is the primary.", _PAIR)},
+        request={"server": "redis-a"},
+        errors={
+            409: "The promotion could lose writes, or the store is not a pair (`not_a_pair`).",
+            503: "The server or the lock nodes do not respond. Check the roles before you retry.",
+        },
     ),
 }

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import Any
 
-from dss.api import backup, cache, cluster, locks, node_status, queue_nodes, queues
+from dss.api import backup, cache, cluster, locks, node_status, queue_nodes, queues, store
 from dss.api.routes import Route
 
 
@@ -30,5 +30,5 @@ def routes_by_role(node_routes: Sequence[Route]) -> dict[str, list[Route]]:
     return {
         "lock": [*locks.routes(unused), *shared, *raft, *membership],
         "queue": [*queues.routes(unused), *shared, *raft],
-        "cache": [*cache.routes(unused), *shared],
+        "cache": [*cache.routes(unused), *store.routes(unused, unused), *shared],
     }

@@ -11,6 +11,7 @@ const LONG_WAIT_MS = 30000;
 const CERTIFICATE_WARNING_MS = 14 * 86400000;
 const ERROR_SHARE = 0.01;
 const LAST_MINUTE_SAMPLES = 12;
+const CRITICAL_CAUSES = ["store_unreachable", "store_data_lost"];
 const TONES = ["bad", "warn", "info"];
 
 const problem = (tone, title, next, href) => ({ tone, title, next, href });
@@ -38,9 +39,11 @@ function* ofNode({ id, role, data, error, isDown, isOlderRelease }, down) {
   const reported = Object.entries(data.problems ?? {});
   for (const [cause, message] of reported) {
     // The checks of the capacity below report a full node with its figures.
-    if (cause.endsWith("_full")) continue;
+    if (cause === "disk_full" || cause === "memory_full") continue;
     const [what, ...advice] = message.split(". ");
-    yield problem(data.ready ? "warn" : "bad", `${id}: ${what}`, advice.join(". "));
+    const tone = data.ready && !CRITICAL_CAUSES.includes(cause) ? "warn" : "bad";
+    const href = cause.startsWith("store_") ? link("cache") : undefined;
+    yield problem(tone, `${id}: ${what}`, advice.join(". "), href);
   }
   if (!data.ready && !reported.some(([, message]) => message === data.not_ready_reason)) {
     const next = `It reports: ${data.not_ready_reason}. If this lasts, read its log.`;

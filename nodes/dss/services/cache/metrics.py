@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from functools import partial
+from typing import get_args
 
+from dss.base.store_status import PairState
 from dss.observe.metrics import Registry
 from dss.services.cache.service import CacheService
+from dss.services.cache.store_monitor import StoreMonitor
 
 
 def register(registry: Registry, service: CacheService) -> None:
@@ -52,4 +55,31 @@ def register(registry: Registry, service: CacheService) -> None:
         "dss_cache_stands_in",
         "Unavailable nodes whose keys this node serves as their failover home.",
         lambda: len(service.core.handover.replaced_homes),
+    )
+
+
+def register_store(registry: Registry, monitor: StoreMonitor) -> None:
+    """Register the backing store's metrics in `registry`."""
+
+    def read(field: str) -> int:
+        return int(getattr(monitor.status(), field))
+
+    def pair_states() -> dict[tuple[str, ...], float]:
+        pair = monitor.status().pair
+        return {(state,): int(state == pair.state) for state in get_args(PairState) if pair}
+
+    for field, help_text in (
+        ("reachable", "1 if the backing store serves this node's requests."),
+        ("used_bytes", "Size of the backing store; 0 if unknown."),
+        ("limit_bytes", "Size limit of the backing store; 0 if none or unknown."),
+        ("evicts", "1 if the backing store can evict values at its limit."),
+    ):
+        registry.gauge(f"dss_cache_store_{field}", help_text, partial(read, field))
+    registry.counter_callback(
+        "dss_cache_store_writes_refused_total",
+        "Writes that the backing store refused because it was full.",
+        partial(read, "writes_refused"),
+    )
+    registry.gauge(
+        "dss_cache_store_pair_state", "1 for the state of the Redis pair.", pair_states, ("state",)
     )

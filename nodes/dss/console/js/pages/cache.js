@@ -1,4 +1,4 @@
-// The cache: its counters, its keys, and one key's state on each node.
+// The cache: its counters, its backing store, its keys, and one key's state on each node.
 
 import { Action } from "../actions.js";
 import { cache, firstFilledPage, fromEach, parseJson, usePoll } from "../api.js";
@@ -11,6 +11,7 @@ import {
   Facts,
   Header,
   Loaded,
+  meter,
   muted,
   nameLink,
   Pager,
@@ -59,6 +60,42 @@ async function deletePrefix(prefix, showProgress) {
   return `Deleted ${plural(count, "key")}`;
 }
 
+const PAIR_STATES = {
+  replicated: ["Replicated", "good"],
+  alone: ["No standby", "warn"],
+  single: ["Not paired yet", "warn"],
+  no_primary: ["No primary", "bad"],
+};
+const SERVERS = [
+  ["Server", ({ name }) => name],
+  ["Role", ({ role }) => role],
+  ["Keys", ({ keys }) => (keys === null ? muted("–") : number(keys)), "number"],
+  ["Problem", ({ problem }) => muted(problem || "–"), "wide"],
+];
+
+function BackingStore({ nodes }) {
+  const views = nodes.flatMap((node) => node.data?.store ?? []);
+  // A node that is cut off from the store knows the least about it.
+  const store = views.find((view) => view.reachable) ?? views[0];
+  if (!store) return null;
+  const { used_bytes: used, limit_bytes: limit, evicts, pair } = store;
+  const size = limit && meter(used / limit, `${bytes(used)} of ${bytes(limit)}`, !evicts);
+  const atLimit = evicts ? "Evicts values" : "Refuses writes";
+  const facts = [
+    ["Kind", store.kind],
+    ["Status", store.reachable ? badge("Reachable", "good") : badge("Unreachable", "bad")],
+    ["Error", store.error || null],
+    ["Size", size || (used ? bytes(used) : null)],
+    ["At the limit", limit ? atLimit : null],
+    ["Pair", pair && badge(...(PAIR_STATES[pair.state] ?? [pair.state]))],
+    ["Advice", pair?.advice || null],
+  ];
+  return html`<${Card} title="Backing store">
+    <${Facts} items=${facts} />
+    ${pair && html`<${Table} columns=${SERVERS} rows=${pair.servers} />`}
+  <//>`;
+}
+
 export function CachePage({ parameters: { prefix, cursor } }) {
   const nodes = withRole(useContext(ClusterContext).nodes, "cache");
   const total = (name) => sum(nodes, (node) => node.data?.counts[name]);
@@ -100,6 +137,7 @@ export function CachePage({ parameters: { prefix, cursor } }) {
     <${Header} title="Cache" />
     <${Stats} items=${stats} />
     <${Card} title="Cache nodes"><${Table} columns=${nodeColumns} rows=${nodes} /><//>
+    <${BackingStore} nodes=${nodes} />
     <${Card} title="Keys" actions=${actions}><${Loaded} poll=${poll}>${page}<//><//>`;
 }
 
