@@ -499,9 +499,13 @@ class Node:
         from dss.services.cache import metrics
         from dss.services.cache.service import CacheService
         from dss.services.cache.store_monitor import StoreMonitor
+        from dss.services.metadata.store_roles import StoreRolesClient
 
         config = self.config
-        memory = open_memory(config.memory_url, config.cluster_id)
+        roles = StoreRolesClient(
+            links, lambda: self._peer_lists.applied_to(config, links).raft_peers
+        )
+        memory = open_memory(config.memory_url, config.cluster_id, roles)
         if config.memory_url_file:
             url = config.memory_url
 

@@ -40,6 +40,6 @@ LEVELS: Final[dict[int, str]] = {
     "cannot be guessed, and a message whose TTL expires after a failed attempt becomes a dead "
     "letter; cache: waiting for a key without polling, deduplication of retried writes",
     5: "queues: delays count downtime, and a task that never started uses no attempt; locks: a "
-    "leader change does not restart session TTLs",
+    "leader change does not restart session TTLs; cache: the Redis pair",
 }
 """The features that each level adds. Every level up to FEATURE_LEVEL must have an entry."""

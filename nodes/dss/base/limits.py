@@ -661,6 +661,14 @@ MEMORY_EVICTED_MAX: Final = 16_384
 """How many values SQLite evicts in one transaction. All other nodes wait for the database lock
 meanwhile.
 """
+MEMORY_JOURNAL_SLOT_BYTES: Final = 16 * KIB
+"""The memory in which a cache node remembers the latest written keys of one hash slot: about 100
+keys, and 16 MiB for all slots. If the store loses more writes, the whole slot is discarded.
+"""
+MEMORY_CONTROL_RESERVE_BYTES: Final = 8 * MIB
+"""How far control state may take Redis beyond its `maxmemory`. It fits thousands of revocations
+and bindings, and stays well within the headroom that Redis needs anyway.
+"""
 MEMORY_TIMEOUT_MS: Final = 2_000
 """The timeout for a batch of backing store operations. After it, the outcome of the batch's writes
 is unknown.

@@ -5,7 +5,9 @@
 * `batching.py`: the operation queue that both implementations share
 * `listing.py`: filters scanned keys down to those that have a live value
 * `redis.py`: the Redis implementation
-* `redis_server.py`: connecting to Redis: DNS, Sentinel and TLS
+* `redis_server.py`: connecting to Redis: DNS and TLS
+* `redis_sentinel.py`: finding the primary through Sentinels
+* `pair/`: two Redis servers with automatic failover
 * `redis_scripts.py`: the Lua scripts
 * `redis_settings.py`: warnings about Redis settings that can lose data
 * `embedded.py`: the SQLite implementation
@@ -17,7 +19,8 @@ from __future__ import annotations
 
 from dss.base.errors import ConfigProblem
 from dss.memory.embedded import EmbeddedMemory
-from dss.memory.ports import Memory
+from dss.memory.pair.store import PairMemory
+from dss.memory.ports import Memory, RoleRecord
 from dss.memory.redis import RedisMemory
 from dss.topology.memory_url import SqliteLocation, parse_memory_url
 
@@ -28,8 +31,8 @@ class StoreChanged(Exception):
     """The new MEMORY_URL names a different backing store, which requires a restart of the node."""
 
 
-def open_memory(url: str, cluster_id: str) -> Memory:
-    """Create the backing store client for `url`, without connecting yet.
+def open_memory(url: str, cluster_id: str, roles: RoleRecord | None = None) -> Memory:
+    """Create the backing store client for `url`, without connecting yet. A pair needs `roles`.
 
     Raises:
         ConfigProblem: the URL is invalid. The message never includes its password.
@@ -43,6 +46,9 @@ def open_memory(url: str, cluster_id: str) -> Memory:
         ) from None
     if isinstance(place, SqliteLocation):
         return EmbeddedMemory(place.path, cluster_id, max_mib=place.max_mib)
+    if place.is_pair:
+        assert roles is not None
+        return PairMemory(place, credentials, cluster_id, roles)
     return RedisMemory(place, credentials, cluster_id)
 
 

@@ -22,7 +22,9 @@ from dss.memory.ports import (
     MemoryUnknown,
     Owner,
     OwnershipLost,
+    Pair,
     Stored,
+    Usage,
 )
 
 log = logging.getLogger("dss.cache")
@@ -34,7 +36,9 @@ DELETE: Final = "delete"
 FENCE: Final = "fence"
 KEYS: Final = "keys"
 OWNER: Final = "owner"
-UNSTAMPED: Final = (ACQUIRE, KEYS, OWNER)
+USAGE: Final = "usage"
+SWEEP: Final = "sweep"
+UNSTAMPED: Final = (ACQUIRE, KEYS, OWNER, USAGE, SWEEP)
 """The kinds of operation that any process may run, whether or not it owns the hash slot. They carry
 no data for an ownership check (no `ledger.Stamp`).
 """
@@ -59,8 +63,8 @@ write with the same version number or a higher one.
 """
 NOT_OWNER: Final = 2
 DATA_LOST: Final = 3
-"""The status of a read that found its hash slot's ownership record missing or rolled back. A read
-cannot write, so it is retried as a FENCE operation, which restores the record and reads the key.
+"""The status of an operation that found its hash slot's ownership record missing or rolled back,
+and must be retried with the slot's journal. A read cannot write, so it is retried as a FENCE.
 """
 
 
@@ -96,6 +100,7 @@ class Operation:
         "slots",
         "stamp",
         "stored",
+        "uses_reserve",
         "version",
     )
 
@@ -116,6 +121,8 @@ class Operation:
         self.key = key
         self.version = version
         self.stored = stored
+        self.uses_reserve = False
+        """True for the retry of a write of control state that a full store has refused."""
         self.owner = owner
         """For ACQUIRE, the name of the process that acquires the hash slots, and its hash ring
         epoch.
@@ -129,8 +136,7 @@ class Operation:
 
         The store checks them to detect that the slot has a new owner or has lost data.
 
-        This field is set when the operation is sent. It stays None for ACQUIRE, KEYS and OWNER,
-        which need no such check.
+        This field is set when the operation is sent. It stays None for the UNSTAMPED kinds.
         """
         self.future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
 
@@ -163,6 +169,10 @@ class OperationQueue:
 
     def __init__(self, wake: Callable[[], None]) -> None:
         self.losses_detected = 0
+        self.writes_refused = 0
+        self.pair: Pair | None = None
+        self._retries = 0
+        """The number of operations of the last batch that are back in the queue."""
         self._wake = wake
         self._waiting: deque[Operation] = deque()
         self._ledger = Ledger()
@@ -178,16 +188,22 @@ class OperationQueue:
         may be in flight at a time.
         """
         batch: list[Operation] = []
+        self._retries, ledger = 0, self._ledger
         while self._waiting and len(batch) < limits.MEMORY_BATCH_OPS_MAX:
             operation = self._waiting.popleft()
             batch.append(operation)
-            if operation.kind not in UNSTAMPED:
-                operation.stamp = self._ledger.stamp(operation.slot, operation.version)
+            if operation.stamp is not None:
+                operation.stamp = ledger.stamp_retry(operation.stamp)
+            elif operation.kind not in UNSTAMPED:
+                operation.stamp = ledger.stamp(operation.slot, operation.version)
+                if operation.kind in (WRITE, DELETE):
+                    ledger.record_write(operation.slot, operation.key, operation.version)
         return batch
 
-    def requeue(self, operations: Sequence[Operation]) -> None:
-        """Put operations that were not applied back at the front of the queue."""
-        self._waiting.extendleft(reversed(operations))
+    def requeue(self, operation: Operation) -> None:
+        """Put an operation that was not applied back into the queue, ahead of all later ones."""
+        self._waiting.insert(self._retries, operation)
+        self._retries += 1
 
     def finish(self, operation: Operation, status: int, renewed: bool, result: Any) -> None:
         """Complete an operation with the backing store's reply.
@@ -203,8 +219,9 @@ class OperationQueue:
                 self._ledger.acknowledge(operation.slot, operation.version)
             operation.succeed(result)
         elif status == DATA_LOST:
-            operation.kind = FENCE
-            self.requeue([operation])
+            if operation.kind == READ:
+                operation.kind = FENCE
+            self.requeue(operation)
         elif status == STALE:
             reason = f"a newer write overtook this one ({operation.key!r})"
             operation.fail(MemoryUnavailable(reason))
@@ -232,7 +249,7 @@ class OperationQueue:
         if now - self._last_loss_at >= LOSS_LOG_QUIET_S:
             log.warning(
                 "the backing store has lost data (flushed, evicted, or rolled back): the lost keys "
-                "are cache misses now. No action is needed"
+                "are cache misses now. Sessions, task results and revocations may be among them"
             )
         self._last_loss_at = now
         self.losses_detected += 1
@@ -274,6 +291,9 @@ class OperationQueue:
 
     def slot_owner(self, slot: int) -> asyncio.Future[Owner]:
         return self._put(Operation(OWNER, slot))
+
+    def usage(self) -> asyncio.Future[Usage]:
+        return self._put(Operation(USAGE))
 
     def keys(self, prefix: str, after: str, limit: int) -> asyncio.Future[KeyPage]:
         return self._put(Operation(KEYS, query=KeyQuery(prefix, after, limit)))

@@ -22,10 +22,11 @@ from dss.base import limits
 from dss.base.errors import ConfigProblem
 from dss.memory import batching, sqlite_library, tables
 from dss.memory.batching import Operation, OperationQueue
+from dss.memory.ports import Usage
 
 SWEEP_EVERY_S: Final = 1.0
 STOP_TIMEOUT_S: Final = 5.0
-_READS: Final = (batching.READ, batching.KEYS, batching.OWNER)
+_READS: Final = (batching.READ, batching.KEYS, batching.OWNER, batching.USAGE)
 
 
 class EmbeddedMemory(OperationQueue):
@@ -134,6 +135,8 @@ class EmbeddedMemory(OperationQueue):
                     self.finish_acquire(operation, outcome)
                 elif operation.kind in (batching.KEYS, batching.OWNER):
                     operation.succeed(outcome)
+                elif operation.kind == batching.USAGE:
+                    operation.succeed(Usage(outcome, self._bytes_max, evicts=bool(self._bytes_max)))
                 else:
                     self.finish(operation, *outcome)
         if len(self):
@@ -181,6 +184,8 @@ class EmbeddedMemory(OperationQueue):
             committing = True
             database.execute("COMMIT")
         except (sqlite3.Error, OSError, ConfigProblem) as error:
+            if getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_FULL:
+                self.writes_refused += 1
             begun = not self._roll_back() or committing
             return [], f"backing store (sqlite, {self.path}): {error}", begun
         return outcomes, "", False

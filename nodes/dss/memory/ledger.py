@@ -17,7 +17,7 @@ slot's record, in the same atomic step as the operation:
 |---|---|---|
 | same owner, sequence >= `acknowledged` | nothing was lost | execute |
 | missing | flushed or evicted | renew, then execute |
-| same owner, sequence < `acknowledged` | rolled back | renew, then execute |
+| same owner, sequence < `acknowledged` | rolled back | repair or renew, then execute |
 | other owner, sequence < `acquired` | rolled back to an earlier process | renew, then execute |
 | other owner, sequence >= `acquired` or newer epoch | a later process took over | refuse |
 
@@ -25,6 +25,10 @@ To *renew* a slot is to make the sender its owner again, and to set both the seq
 to `sent`. All of the slot's stored values then count as missing, because any of them could be older
 than an acknowledged write. Requests continue without a pause, and a value that some node still has
 cached is served from that node's copy.
+
+To *repair* a slot is to delete only the keys that the sender has written since the record's
+sequence, and to set the sequence to `sent`. The sender's `Journal` names those keys. If the journal
+does not reach back that far, the slot is renewed.
 
 **The last two rows cannot be confused.** Acquiring a slot raises its sequence. If another process
 acquired the slot after the sender, the sequence is therefore at least `acquired`. If the store was
@@ -59,11 +63,37 @@ detected.
 
 from __future__ import annotations
 
+import sys
 from typing import Final
 
 import msgspec
 
+from dss.base import limits
+
 NO_RENEWAL: Final = -1
+_ENTRY_BYTES: Final = 80
+"""The memory of a journal entry, without its key."""
+
+
+class Journal(msgspec.Struct, gc=False):
+    """The keys of one hash slot that this process has written or deleted most recently."""
+
+    horizon: int
+    """The journal has every key that was written with a higher version."""
+    versions: dict[str, int] = {}
+    """The newest version of each key, oldest first."""
+    size: int = 0
+
+    def add(self, key: str, version: int) -> None:
+        versions = self.versions
+        previous = versions.pop(key, 0)
+        versions[key] = max(previous, version)
+        if not previous:
+            self.size += _ENTRY_BYTES + sys.getsizeof(key)
+        while self.size > limits.MEMORY_JOURNAL_SLOT_BYTES:
+            oldest = next(iter(versions))
+            self.horizon = max(self.horizon, versions.pop(oldest))
+            self.size -= _ENTRY_BYTES + sys.getsizeof(oldest)
 
 
 class Stamp(msgspec.Struct, frozen=True, gc=False):
@@ -88,6 +118,8 @@ class Stamp(msgspec.Struct, frozen=True, gc=False):
     """
     sent: int
     """The newest version in the hash slot that this process sent before this operation."""
+    journal: Journal | None = None
+    """Set only when the operation is retried because the store has reported a data loss."""
 
 
 class Ledger:
@@ -104,6 +136,7 @@ class Ledger:
         self._acquired: dict[int, int] = {}
         self._acknowledged: dict[int, int] = {}
         self._sent: dict[int, int] = {}
+        self._journals: dict[int, Journal] = {}
 
     def on_acquired(
         self, owner: str, epoch: int, numbers: dict[int, int], *, is_failover: bool = False
@@ -117,6 +150,7 @@ class Ledger:
         self._acquired.update(dict.fromkeys(numbers, NO_RENEWAL) if is_failover else numbers)
         self._acknowledged.update(numbers)
         self._sent.update(numbers)
+        self._journals.update({slot: Journal(number) for slot, number in numbers.items()})
 
     def renounce(self) -> None:
         """Prepare for another node to take over this process's hash slots.
@@ -143,6 +177,21 @@ class Ledger:
             self._acquired[slot],
             self._acknowledged[slot],
             sent,
+        )
+
+    def record_write(self, slot: int, key: str, version: int) -> None:
+        """Remember a write or delete that the store has applied, or may apply."""
+        self._journals[slot].add(key, version)
+
+    def stamp_retry(self, first: Stamp) -> Stamp:
+        """Return the stamp for a retry of an operation that the store has not applied.
+
+        `sent` must not count the first attempt, or a repair would make the retry look overtaken.
+        """
+        stamp, journal = self.stamp(first.slot), self._journals[first.slot]
+        copy = Journal(journal.horizon, dict(journal.versions))
+        return msgspec.structs.replace(
+            stamp, sent=max(first.sent, stamp.acknowledged), journal=copy
         )
 
     def acknowledge(self, slot: int, version: int) -> None:

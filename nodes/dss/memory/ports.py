@@ -22,6 +22,7 @@ import msgspec
 
 from dss.base.errors import Unavailable
 from dss.base.store_status import PairStatus
+from dss.core.meta.commands import StoreRoles
 
 
 class MemoryUnavailable(Unavailable):
@@ -89,6 +90,26 @@ class Usage(msgspec.Struct, frozen=True, gc=False):
     """0 if the store has no limit."""
     evicts: bool
     """True if the store can make room by evicting values, so that reaching the limit is normal."""
+
+
+class RoleRecord(Protocol):
+    """The replicated record of a Redis pair's roles. Its coroutines may raise Unavailable."""
+
+    known: StoreRoles | None
+    """The newest record that this process has seen. It may be outdated."""
+
+    @property
+    def problem(self) -> str:
+        """Why no record is known, or ""."""
+
+    def refresh(self) -> None:
+        """Start updating `known`."""
+
+    async def read(self) -> StoreRoles:
+        """Return the current record."""
+
+    async def swap(self, roles: StoreRoles) -> bool:
+        """Store `roles` and return True, if their term follows the current one."""
 
 
 class Pair(Protocol):

@@ -22,6 +22,7 @@ from functools import partial
 from typing import Any, Final
 
 from redis.exceptions import (
+    AskError,
     NoScriptError,
     OutOfMemoryError,
     ReadOnlyError,
@@ -31,16 +32,18 @@ from redis.exceptions import (
 
 from dss.base import limits
 from dss.base.clock import boottime_ms
+from dss.base.control_keys import is_control_key
 from dss.base.errors import DssError, Invalid
 from dss.base.slots import SLOTS
 from dss.memory import batching, listing
 from dss.memory.batching import Operation, OperationQueue, retention_ms, unix_ms
 from dss.memory.listing import SCANNED_KEYS_MAX, ScannedLine
 from dss.memory.ports import KeyPage, MemoryFull, MemoryUnavailable, Owner, Stored
-from dss.memory.redis_pipeline import TIMED_OUT, Command, Pipeline
-from dss.memory.redis_scripts import SCRIPTS, without_flags
+from dss.memory.redis_pipeline import FAILURES, TIMED_OUT, Command, OnReplies, Pipeline
+from dss.memory.redis_scripts import CONTROL, RESERVE, SCRIPTS, without_flags
+from dss.memory.redis_sentinel import SentinelServer
 from dss.memory.redis_server import RedisServer
-from dss.memory.redis_settings import CHECKED_SETTINGS, warnings_of
+from dss.memory.redis_settings import CHECKED_SETTINGS, parse_info, usage_of, warnings_of
 from dss.topology.memory_url import Credentials, RedisLocation
 
 RECONNECT_BACKOFF_MS: Final = 200
@@ -55,7 +58,11 @@ restarted, and a write sent on a dead connection has an unknown outcome.
 """
 CLOCK_RESYNC_S: Final = 60.0
 """How often the offset to the server's clock is refreshed, in case either clock was adjusted."""
+SWEEP_EVERY_S: Final = 5.0
+SWEEP_KEYS_MAX: Final = 2 * limits.MEMORY_BATCH_OPS_MAX
+"""The most expired control keys that one sweep deletes. It exceeds the writes of one batch."""
 
+_MOVED: Final = re.compile(r"(?:MOVED )?\d+ (\S*):(\d+)")
 _CLOSED: Final = "the connection has been closed"
 _GLOB: Final = re.compile(r"[*?\[\]\\]")
 """Matches the characters that must be escaped in a SCAN pattern."""
@@ -78,9 +85,16 @@ class RedisMemory(OperationQueue):
         timeout_ms: int = limits.MEMORY_TIMEOUT_MS,
     ) -> None:
         super().__init__(self._signal)
-        self._server = RedisServer(place, credentials, timeout_ms / 1000)
+        self._server = (
+            SentinelServer(place, credentials, timeout_ms / 1000, self._on_moved)
+            if place.service
+            else RedisServer(place, credentials, timeout_ms / 1000)
+        )
         self.address = self._server.name
         self._prefix = f"dss:{{{cluster_id}}}:"
+        self._expiries = f"{self._prefix}expiries"
+        self._can_sweep = False
+        self._sweep_at = time.monotonic() + SWEEP_EVERY_S
         self._timeout_s = timeout_ms / 1000
         self._pipeline: Pipeline | None = None
         self._shas: dict[str, str] = {}
@@ -155,14 +169,25 @@ class RedisMemory(OperationQueue):
 
     def _send(self, pipeline: Pipeline) -> None:
         batch = self.take()
+        if self._used_at >= self._sweep_at and self._can_sweep:
+            self._sweep_at = self._used_at + SWEEP_EVERY_S
+            batch.append(Operation(batching.SWEEP))
+            batch[-1].future.cancel()  # No caller waits for the result.
         commands: list[Command] = []
         for operation in batch:
             commands += self._commands(operation)
-        pipeline.send(commands, partial(self._on_replies, batch))
+        self._transmit(pipeline, commands, partial(self._on_replies, batch))
+
+    def _transmit(self, pipeline: Pipeline, commands: list[Command], on_replies: OnReplies) -> None:
+        pipeline.send(commands, on_replies)
+
+    def _on_moved(self) -> None:
+        """Leave a server that is no longer the primary. Its replies must not count any more."""
+        if self._pipeline is not None:
+            self._pipeline.fail("the primary has changed")
 
     def _on_replies(self, batch: list[Operation], replies: list[Any], problem: str) -> None:
         """Complete a batch's operations, and continue with the next batch."""
-        unknown_scripts: list[Operation] = []
         is_demoted, end = False, 0
         for operation in batch:
             start, end = end, end + (len(operation.slots) or 1)
@@ -174,13 +199,8 @@ class RedisMemory(OperationQueue):
             except (ValueError, TypeError) as error:  # another program has written DSS's keys
                 operation.abandon(self._describe(f"malformed data: {error}"), begun=True)
             else:
-                is_demoted |= isinstance(refusal, ReadOnlyError)
-                if isinstance(refusal, NoScriptError):
-                    unknown_scripts.append(operation)
+                is_demoted |= refusal is not None and _is_demotion(refusal)
         self._used_at = time.monotonic()
-        if unknown_scripts:  # after SCRIPT FLUSH
-            self._shas.clear()
-            self.requeue(unknown_scripts)
         if self._loop is None:
             self.abandon_all(_CLOSED)
         elif problem or is_demoted:  # a replica cannot write, so look up the primary again
@@ -192,7 +212,7 @@ class RedisMemory(OperationQueue):
         try:
             async with asyncio.timeout(self._timeout_s):
                 pipeline = await self._connected()
-        except (RedisError, OSError, TimeoutError) as error:
+        except FAILURES as error:
             await self._reset(str(error) or TIMED_OUT)
             return
         if pipeline.is_open:
@@ -226,8 +246,11 @@ class RedisMemory(OperationQueue):
                 pipeline = None
         return pipeline or await self._connect()
 
+    async def _open(self) -> Pipeline:
+        return Pipeline(await self._server.connect(), self._timeout_s)
+
     async def _connect(self) -> Pipeline:
-        pipeline = self._pipeline = Pipeline(await self._server.connect(), self._timeout_s)
+        pipeline = self._pipeline = await self._open()
         await self._load_scripts(pipeline)
         await self._check_settings(pipeline)
         if not await self._read_clock(pipeline):
@@ -255,6 +278,16 @@ class RedisMemory(OperationQueue):
             if len(reply) == 2:
                 settings[name] = reply[1].decode()
         self._warnings = warnings_of(settings)
+        self._can_sweep = True
+        try:
+            await pipeline.call("ZRANGEBYSCORE", self._expiries, 0, 0)
+        except ResponseError:
+            self._can_sweep = False
+            if settings.get("maxmemory-policy", "").startswith("volatile"):
+                self._warnings.append(
+                    "redis: sorted sets are not allowed, so revocations and chords can be evicted. "
+                    "Grant +zadd +zrem +zrangebyscore"
+                )
 
     async def _read_clock(self, pipeline: Pipeline) -> bool:
         """Measure the offset between this machine's clock and the Redis server's, and return True.
@@ -297,40 +330,51 @@ class RedisMemory(OperationQueue):
             ]  # fmt: skip
         if kind == batching.OWNER:
             return [("HMGET", f"{self._prefix}slot:{operation.slot}", "owner", "sequence")]
-        stamp, stored = operation.stamp, operation.stored
+        if kind == batching.USAGE:
+            return [("INFO",)]
+        if kind == batching.SWEEP:
+            return [("EVALSHA", sha, 1, self._expiries, self.unix_ms(), SWEEP_KEYS_MAX)]
+        return [self._key_command(operation)]
+
+    def _key_command(self, operation: Operation) -> Command:
+        script, stamp, stored = operation.kind, operation.stamp, operation.stored
         assert stamp is not None
         now_ms = self.unix_ms()
-        command: Command = (
-            "EVALSHA",
-            sha,
-            2,
-            f"{self._prefix}slot:{stamp.slot}",
-            f"{self._prefix}line:{operation.key}",
-            stamp.owner,
-            stamp.epoch,
-            stamp.acquired,
-            stamp.acknowledged,
-            stamp.sent,
-            operation.version,
-            now_ms,
-        )
+        keys = [f"{self._prefix}slot:{stamp.slot}", f"{self._prefix}line:{operation.key}"]
+        arguments: Command = (
+            stamp.owner, stamp.epoch, stamp.acquired, stamp.acknowledged, stamp.sent,
+            operation.version, now_ms,
+        )  # fmt: skip
         if stored is not None:
             expiry = stored.expires_unix_ms
             kept = retention_ms(expiry - now_ms) if expiry else 0
-            command += (stored.value, stored.content_type, expiry, kept)
-        return [command]
+            arguments += (stored.value, stored.content_type, expiry, kept)
+        if (journal := stamp.journal) is not None:
+            keys += (f"{self._prefix}line:{key}" for key in journal.versions)
+            no_value = ("",) * (4 if stored is None else 0)
+            arguments += (*no_value, journal.horizon, *journal.versions.values())
+        is_change = stored is not None or script == batching.DELETE
+        if is_change and self._can_sweep and is_control_key(operation.key):
+            script = RESERVE if operation.uses_reserve else CONTROL + script
+            keys.append(self._expiries)
+        return ("EVALSHA", self._shas[script], len(keys), *keys, *arguments)
 
     def _complete(self, operation: Operation, replies: list[Any]) -> ResponseError | None:
         """Complete an operation with its replies. Return the error from Redis, if any.
 
-        After a NoScriptError the operation stays incomplete, so that the caller can retry it.
+        An operation that should be retried goes back into the queue instead.
         """
         refusal: ResponseError | None = None
         for each in replies:
             if isinstance(each, ResponseError):
                 refusal = refusal or each
-        if refusal is not None:
+        if operation.kind == batching.USAGE:  # The user may lack the command INFO.
+            operation.succeed(usage_of({} if refusal else parse_info(replies[0])))
+        elif refusal is not None:
             self._refuse(operation, refusal)
+        elif operation.kind == batching.SWEEP:
+            if replies[0] == SWEEP_KEYS_MAX:
+                self._sweep_at = 0.0
         elif operation.kind == batching.ACQUIRE:
             numbers = dict(zip(operation.slots, replies, strict=True))
             acquired = {slot: number for slot, number in numbers.items() if number != WRONG_OWNER}
@@ -362,16 +406,24 @@ class RedisMemory(OperationQueue):
 
     def _refuse(self, operation: Operation, error: ResponseError) -> None:
         reason = self._describe(error)
-        if isinstance(error, NoScriptError):
-            return
         # Redis 6 reports OOM from inside the script, but only before the script's first write.
         is_full = isinstance(error, OutOfMemoryError) or "-OOM " in str(error)
-        if operation.kind == batching.KEYS:
+        if isinstance(error, NoScriptError):  # after SCRIPT FLUSH
+            self._shas.clear()
+            self.requeue(operation)
+        elif moved := _moved_to(error):
+            self._server.redirect(moved[1], int(moved[2]))
+            operation.fail(MemoryUnavailable(self._describe(f"moved to {moved[1]}:{moved[2]}")))
+        elif is_full and operation.stored and _may_use_reserve(operation):
+            operation.uses_reserve = True
+            self.requeue(operation)
+        elif operation.kind == batching.KEYS:
             operation.fail(_listing_error(error, reason))
-        elif "user_script" in str(error) and not is_full:
+        elif "user_script" in str(error) and not (is_full or _is_demotion(error)):
             # The script failed partway, and Redis does not roll back its earlier writes.
             operation.abandon(reason, begun=True)
         elif is_full:
+            self.writes_refused += 1
             operation.fail(
                 MemoryFull(
                     f"backing store (redis at {self.address}) is full: raise its maxmemory, give "
@@ -380,6 +432,20 @@ class RedisMemory(OperationQueue):
             )
         else:
             operation.fail(MemoryUnavailable(reason))
+
+
+def _moved_to(error: ResponseError) -> re.Match[str] | None:
+    """Return the host and port in a Redis Cluster's MOVED error, as a match."""
+    return None if type(error) is AskError else _MOVED.fullmatch(str(error))
+
+
+def _is_demotion(error: ResponseError) -> bool:
+    """Return True if the server is not the primary. Redis 6 wraps READONLY in a script error."""
+    return isinstance(error, ReadOnlyError) or "-READONLY " in str(error) or bool(_moved_to(error))
+
+
+def _may_use_reserve(operation: Operation) -> bool:
+    return not operation.uses_reserve and is_control_key(operation.key)
 
 
 def _listing_error(error: ResponseError, reason: str) -> DssError:

@@ -23,6 +23,7 @@ OnReplies = Callable[[list[Any], str], None]
 command. If the connection has failed, `problem` says why, and some replies are missing.
 """
 TIMED_OUT: Final = "timed out"
+FAILURES: Final = (RedisError, OSError, TimeoutError)
 
 
 class Pipeline(asyncio.Protocol):
@@ -38,6 +39,7 @@ class Pipeline(asyncio.Protocol):
     def __init__(self, connection: Connection, timeout_s: float) -> None:
         assert connection._writer is not None
         self.problem = ""
+        self.peer = str(connection.host), int(connection.port)
         self._connection = connection
         self._transport = connection._writer.transport
         self._original_protocol = self._transport.get_protocol()
@@ -64,27 +66,32 @@ class Pipeline(asyncio.Protocol):
             self._timer = self._loop.call_later(self._timeout_s, self._check_deadline)
 
     async def call(self, *command: Any) -> Any:
-        """Send one command and return its reply, or raise RedisError.
+        """Send one command and return its reply, as `call_all` does."""
+        return (await self.call_all(command))[0]
 
-        If this call is cancelled, the reply is still outstanding, so close the pipeline.
+    async def call_all(self, *commands: Command) -> list[Any]:
+        """Send commands and return their replies, or raise the first RedisError.
+
+        If this call is cancelled, the replies are still outstanding, so close the pipeline.
         """
         if not self.is_open:
             raise RedisConnectionError(self.problem or "the connection is closed")
-        done: asyncio.Future[Any] = self._loop.create_future()
+        done: asyncio.Future[list[Any]] = self._loop.create_future()
 
         def on_replies(replies: list[Any], problem: str) -> None:
             if not done.done():
-                done.set_result(RedisConnectionError(problem) if problem else replies[0])
+                done.set_result([RedisConnectionError(problem)] if problem else replies)
 
-        self.send([command], on_replies)
-        reply = await done
-        if isinstance(reply, RedisError):
-            raise reply
-        return reply
+        self.send(commands, on_replies)
+        replies = await done
+        for reply in replies:
+            if isinstance(reply, RedisError):
+                raise reply
+        return replies
 
     async def close(self, reason: str, *, nowait: bool) -> None:
         """Fail the batch in flight with `reason`, and disconnect."""
-        self._fail(reason)
+        self.fail(reason)
         await self._connection.disconnect(nowait=nowait)
 
     def data_received(self, data: bytes) -> None:
@@ -101,13 +108,13 @@ class Pipeline(asyncio.Protocol):
                     raise InvalidResponse("Redis sent a reply without a command")
                 replies.append(reply)
         except RedisError as error:
-            self._fail(str(error))
+            self.fail(str(error))
         if len(replies) == self._expected:
             self._finish()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._original_protocol.connection_lost(exc)  # redis-py's `disconnect` waits for this
-        self._fail(str(exc or "") or "Connection closed by server.")
+        self.fail(str(exc or "") or "Connection closed by server.")
 
     def _check_deadline(self) -> None:
         self._timer = None
@@ -117,9 +124,10 @@ class Pipeline(asyncio.Protocol):
         if left_s > 0:
             self._timer = self._loop.call_later(left_s, self._check_deadline)
         else:
-            self._fail(TIMED_OUT)
+            self.fail(TIMED_OUT)
 
-    def _fail(self, problem: str) -> None:
+    def fail(self, problem: str) -> None:
+        """Fail the batch in flight, and accept no further batch."""
         self.problem = self.problem or problem
         if self._timer is not None:
             self._timer.cancel()

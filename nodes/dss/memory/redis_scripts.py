@@ -12,7 +12,11 @@ fields `v` (value), `n` (version), `t` (content type) and `x` (expiry in Unix ms
 * The read, write, delete and fence scripts take the sender's data for the ownership check (the
   fields owner, epoch, acquired, acknowledged and sent of `ledger.Stamp`), the value's version and
   the current Unix time in ms. They return {status, whether the slot's record was lost and restored,
-  result}.
+  result}. ARGV[8] to ARGV[11] describe a written value. A retry adds the slot's journal: ARGV[12]
+  is its horizon, and each further argument is the version of one key from KEYS[3] on.
+* Control state gets no Redis TTL, because the `volatile` policies evict keys that have one. Its
+  scripts take one more key, a sorted set of expiry times. The sweep script takes that set, the time
+  and a limit. It deletes the values that are due, and returns their number.
 * The listing script takes the prefix of the slot keys, SCAN's cursor and pattern, the page size,
   the scan limit and the number of slots. It returns the next cursor, {Redis key, n, x, t} for each
   value found, and {sequence, floor} for each slot. The slots are omitted if no value was found. The
@@ -28,7 +32,12 @@ from __future__ import annotations
 
 from typing import Final
 
+from dss.base import limits
 from dss.memory import batching
+
+CONTROL: Final = "control "
+"""The prefix of the names of the scripts that write and delete control state."""
+RESERVE: Final = "reserve"
 
 _ALLOW_OOM: Final = "#!lua flags=allow-oom\n"
 _DENY_OOM: Final = "#!lua\n"
@@ -47,9 +56,17 @@ redis.call('HSET', KEYS[1], 'owner', ARGV[1], 'epoch', ARGV[2], 'sequence', numb
 return tonumber(number)
 """
 _RENEW: Final = """
-  redis.call('HSET', KEYS[1], 'owner', ARGV[1], 'epoch', ARGV[2],
-    'sequence', ARGV[5], 'floor', ARGV[5])
-  renewed, sequence, floor = 1, tonumber(ARGV[5]), tonumber(ARGV[5])
+  if owner == ARGV[1] and not ARGV[12] then return {3} end
+  if owner == ARGV[1] and sequence >= tonumber(ARGV[12]) then
+    for i = 13, #ARGV do
+      if tonumber(ARGV[i]) > sequence then redis.call('DEL', KEYS[i - 10]) end
+    end
+  else
+    redis.call('HSET', KEYS[1], 'floor', ARGV[5])
+    floor = tonumber(ARGV[5])
+  end
+  redis.call('HSET', KEYS[1], 'owner', ARGV[1], 'epoch', ARGV[2], 'sequence', ARGV[5])
+  renewed, sequence = 1, tonumber(ARGV[5])
 """
 _CHECK: Final = """
 local owner, epoch, sequence, floor =
@@ -67,12 +84,12 @@ _REFUSE_STALE: Final = """
 local version = tonumber(ARGV[6])
 if version <= sequence then return {1, renewed} end
 local n, x = unpack(redis.call('HMGET', KEYS[2], 'n', 'x'))
-local existed = 0
+local existed, is_indexed = 0, false
 if n and tonumber(n) > floor and (x == '0' or tonumber(x) > tonumber(ARGV[7])) then existed = 1 end
 """
 _WRITE: Final = """
 redis.call('HSET', KEYS[2], 'v', ARGV[8], 'n', ARGV[6], 't', ARGV[9], 'x', ARGV[10])
-if ARGV[10] == '0' then redis.call('PERSIST', KEYS[2])
+if ARGV[10] == '0' or is_indexed then redis.call('PERSIST', KEYS[2])
 else redis.call('PEXPIRE', KEYS[2], ARGV[11]) end
 redis.call('HSET', KEYS[1], 'sequence', ARGV[6])
 return {0, renewed, existed}
@@ -81,6 +98,30 @@ _DELETE: Final = """
 redis.call('DEL', KEYS[2])
 redis.call('HSET', KEYS[1], 'sequence', ARGV[6])
 return {0, renewed, existed}
+"""
+# A Redis user that may not use sorted sets falls back to a Redis TTL.
+_INDEX: Final = """
+if ARGV[10] ~= '0' then
+  local due = string.format('%.0f', ARGV[7] + ARGV[11])
+  is_indexed = type(redis.pcall('ZADD', KEYS[#KEYS], due, KEYS[2])) == 'number'
+end
+"""
+_UNINDEX: Final = "redis.pcall('ZREM', KEYS[#KEYS], KEYS[2])\n"
+_CHECK_RESERVE: Final = f"""
+local info = redis.pcall('INFO', 'memory')
+local function field(name) return tonumber(string.match(info, '%c' .. name .. ':(%d+)') or 0) end
+if type(info) ~= 'string' or field('used_memory') - field('mem_not_counted_for_evict') + #ARGV[8]
+  > field('maxmemory') + {limits.MEMORY_CONTROL_RESERVE_BYTES}
+then return redis.error_reply('OOM the reserve for control state is used up') end
+"""
+_SWEEP: Final = """
+local due = redis.call('ZRANGEBYSCORE', KEYS[1], '-inf', ARGV[1], 'LIMIT', 0, ARGV[2])
+for _, name in ipairs(due) do
+  local expiry = tonumber(redis.call('HMGET', name, 'x')[1] or 0)
+  if expiry > 0 and expiry < tonumber(ARGV[1]) then redis.call('DEL', name) end
+  redis.call('ZREM', KEYS[1], name)
+end
+return #due
 """
 _FENCE: Final = """
 if tonumber(ARGV[6]) > sequence then redis.call('HSET', KEYS[1], 'sequence', ARGV[6]) end
@@ -115,6 +156,10 @@ SCRIPTS: Final = {
     batching.DELETE: _ALLOW_OOM + _CHECK_AND_RENEW + _REFUSE_STALE + _DELETE,
     batching.FENCE: _ALLOW_OOM + _CHECK_AND_RENEW + _FENCE + _LINE,
     batching.KEYS: _NO_WRITES + _KEYS,
+    batching.SWEEP: _ALLOW_OOM + _SWEEP,
+    CONTROL + batching.WRITE: _DENY_OOM + _CHECK_AND_RENEW + _REFUSE_STALE + _INDEX + _WRITE,
+    CONTROL + batching.DELETE: _ALLOW_OOM + _CHECK_AND_RENEW + _REFUSE_STALE + _UNINDEX + _DELETE,
+    RESERVE: _ALLOW_OOM + _CHECK_RESERVE + _CHECK_AND_RENEW + _REFUSE_STALE + _INDEX + _WRITE,
 }
 
 

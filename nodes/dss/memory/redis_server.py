@@ -1,4 +1,4 @@
-"""Opens connections to the Redis in MEMORY_URL, with DNS lookup, Sentinel discovery and TLS.
+"""Opens connections to the Redis in MEMORY_URL, with DNS lookup and TLS.
 
 The address is resolved for every new connection, because it can change after a restart or a
 failover.
@@ -18,11 +18,15 @@ from redis.exceptions import AuthenticationError, RedisError
 from dss.memory.redis_tls import TlsConnection, load_context
 from dss.topology.memory_url import Credentials, RedisLocation
 
-_PLAIN: Final = Credentials()
+Address = tuple[str, int]
+LOOKUP_WAIT_S: Final = 0.2
+"""How long a connection waits for DNS before it uses the previous result. The name server may have
+been on the machine whose loss made the connection necessary.
+"""
 
 
 class RedisServer:
-    """Locates one Redis server, directly or through Sentinels, and opens connections to it.
+    """Opens connections to one Redis server.
 
     Args:
         timeout_s: the timeout for connecting to one address. A `connect` call may try several
@@ -35,7 +39,8 @@ class RedisServer:
         self.name = ",".join(f"{host}:{port}" for host, port in place.hosts)
         self._place = place
         self._timeout_s = timeout_s
-        self._sentinels = list(place.hosts) if place.service else []
+        self._redirect: Address | None = None
+        self._resolved: dict[str, list[str]] = {}
         self._lookups: dict[str, asyncio.Future[list[tuple[Any, ...]]]] = {}
         self._failed: dict[tuple[str, int], str] = {}
         """For each host and port, the address that most recently failed to connect."""
@@ -45,51 +50,17 @@ class RedisServer:
             lookup.cancel()
 
     async def connect(self) -> Connection:
-        """Open a connection to the server or, with Sentinels, to the current master.
+        """Open a connection to the server.
 
         Raises:
             RedisError, OSError, TimeoutError: the connection failed.
         """
-        host, port = await self._master() if self._sentinels else self._place.hosts[0]
-        return await self._open(host, port, self._place.database, self.credentials)
+        address, self._redirect = self._redirect or self._place.hosts[0], None
+        return await self._open(*address, self._place.database, self.credentials)
 
-    async def _master(self) -> tuple[str, int]:
-        """Return the master's address from the first Sentinel that knows it.
-
-        That Sentinel is tried first the next time.
-        """
-        reason = ""
-        for sentinel in list(self._sentinels):
-            try:
-                async with asyncio.timeout(self._timeout_s / (len(self._sentinels) + 1)):
-                    found = await self._query_sentinel(*sentinel)
-            except (RedisError, OSError, TimeoutError) as error:
-                reason = f"{sentinel[0]}:{sentinel[1]}: {str(error) or 'timed out'}"
-                continue
-            if found is not None:
-                self._sentinels.remove(sentinel)
-                self._sentinels.insert(0, sentinel)
-                return found[0].decode(), int(found[1])
-            reason = f"{sentinel[0]}:{sentinel[1]} does not monitor {self._place.service!r}"
-        raise RedisError(f"no Sentinel returned the master's address; last attempt: {reason}")
-
-    async def _query_sentinel(self, host: str, port: int) -> list[bytes] | None:
-        """Query one Sentinel for the master's address.
-
-        If the Sentinel rejects the Redis password, connect again without a password.
-        """
-        try:
-            connection = await self._open(host, port, 0, self.credentials)
-        except AuthenticationError:
-            connection = await self._open(host, port, 0, _PLAIN)
-        try:
-            await connection.send_command(
-                "SENTINEL", "GET-MASTER-ADDR-BY-NAME", self._place.service
-            )
-            found: list[bytes] | None = await connection.read_response()
-        finally:
-            await connection.disconnect(nowait=True)
-        return found
+    def redirect(self, host: str, port: int) -> None:
+        """Send the next connection to the address in a MOVED error, whose host may be empty."""
+        self._redirect = host or self._place.hosts[0][0], port
 
     async def _open(
         self, host: str, port: int, database: int, credentials: Credentials
@@ -151,9 +122,16 @@ class RedisServer:
             lookup = asyncio.ensure_future(loop.getaddrinfo(host, port, type=socket.SOCK_STREAM))
             lookup.add_done_callback(_retrieve)
             self._lookups[host] = lookup
-        await asyncio.wait([lookup])  # a timeout here leaves the lookup for the next batch
-        self._lookups.pop(host, None)
-        return list(dict.fromkeys(str(each[4][0]) for each in lookup.result()))
+        # A timeout here leaves the lookup for the next batch.
+        await asyncio.wait([lookup], timeout=LOOKUP_WAIT_S if host in self._resolved else None)
+        if lookup.done():
+            self._lookups.pop(host, None)
+            error = lookup.exception()
+            is_dns_down = isinstance(error, socket.gaierror) and error.errno == socket.EAI_AGAIN
+            if not (is_dns_down and host in self._resolved):
+                found = (str(each[4][0]) for each in lookup.result())
+                self._resolved[host] = list(dict.fromkeys(found))
+        return self._resolved[host]
 
 
 def _retrieve(future: asyncio.Future[Any]) -> None:

@@ -1,9 +1,12 @@
-"""Warnings about Redis settings that can lose acknowledged writes."""
+"""Interprets what Redis reports about itself: its settings and its INFO fields."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import Final
+
+from dss.memory.ports import Usage
 
 CHECKED_SETTINGS: Final = (
     "appendonly",
@@ -12,6 +15,24 @@ CHECKED_SETTINGS: Final = (
     "maxmemory",
     "maxmemory-policy",
 )
+
+
+def parse_info(reply: bytes) -> dict[str, str]:
+    lines = reply.decode(errors="replace").splitlines()
+    return dict(line.split(":", 1) for line in lines if ":" in line)
+
+
+def key_count(info: Mapping[str, str], kind: str) -> int:
+    """Return the number of `keys`, or of keys with a TTL (`expires`), in all databases."""
+    counts = ",".join(value for name, value in info.items() if name.startswith("db"))
+    return sum(map(int, re.findall(rf"\b{kind}=(\d+)", counts)))
+
+
+def usage_of(info: Mapping[str, str]) -> Usage:
+    used = int(info.get("used_memory", 0)) - int(info.get("mem_not_counted_for_evict", 0))
+    policy = info.get("maxmemory_policy", "")
+    has_victims = policy.startswith("volatile") and key_count(info, "expires") > 0
+    return Usage(used, int(info.get("maxmemory", 0)), has_victims or policy.startswith("allkeys"))
 
 
 def warnings_of(settings: Mapping[str, str]) -> list[str]:

@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
+import os
 import ssl
+import time
 from collections.abc import Mapping
-from typing import Any
+from contextlib import suppress
+from functools import lru_cache
+from pathlib import Path
+from typing import Any, Final
 
 from redis.asyncio import Connection
 from redis.exceptions import RedisError
+
+_FILE_OPTIONS: Final = ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile")
 
 
 class TlsConnection(Connection):
@@ -28,10 +35,22 @@ def load_context(options: Mapping[str, str]) -> ssl.SSLContext:
     """Return a context that trusts the system's CAs and those in `ssl_ca_certs`.
 
     Call this function in a thread, because loading the system's CAs takes tens of milliseconds.
+    Probes reconnect often, so the result is reused for up to a minute if no file has changed.
 
     Raises:
         RedisError: a file is unusable. The message names the file and the problem.
     """
+    contents = []
+    files = [options.get(name) for name in _FILE_OPTIONS]
+    for path in filter(None, (*files, os.environ.get("SSL_CERT_FILE"))):
+        with suppress(OSError, ValueError):
+            contents.append(Path(path).read_bytes())
+    return _load(tuple(options.items()), hash((*contents, time.monotonic() // 60)))
+
+
+@lru_cache(maxsize=1)
+def _load(items: tuple[tuple[str, str], ...], revision: int) -> ssl.SSLContext:
+    options = dict(items)
     context = ssl.create_default_context()
     # The default flags depend on Python's version. Strict checking, the default since 3.13, rejects
     # the certificates of some hosted services, which have no Authority Key Identifier.
@@ -39,7 +58,7 @@ def load_context(options: Mapping[str, str]) -> ssl.SSLContext:
     verify = options.get("ssl_cert_reqs") != "none"
     context.check_hostname = verify and options.get("ssl_check_hostname") != "false"
     context.verify_mode = ssl.CERT_REQUIRED if verify else ssl.CERT_NONE
-    for name in ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile"):
+    for name in _FILE_OPTIONS:
         if name in options:
             _check_readable(name, options[name])
     if bundle := options.get("ssl_ca_certs"):

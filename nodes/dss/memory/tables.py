@@ -21,6 +21,7 @@ from collections.abc import Iterable
 from typing import Any, Final
 
 from dss.base import limits
+from dss.base.control_keys import is_control_key
 from dss.base.errors import ConfigProblem
 from dss.memory import batching, listing
 from dss.memory.batching import Operation
@@ -79,7 +80,7 @@ def prepare(database: sqlite3.Connection, cluster_id: str) -> None:
 
 def apply(
     database: sqlite3.Connection, operation: Operation
-) -> Outcome | dict[int, int] | KeyPage | Owner | None:
+) -> Outcome | dict[int, int] | KeyPage | Owner | int | None:
     """Execute one backing store operation, and return its result.
 
     An ACQUIRE operation, which takes ownership of hash slots, has the result of `acquire_slots`.
@@ -94,6 +95,8 @@ def apply(
         return keys(database, operation.query, batching.unix_ms())
     if operation.kind == batching.OWNER:
         return slot_owner(database, operation.slot)
+    if operation.kind == batching.USAGE:
+        return excess_bytes(database, 0)
     assert operation.stamp is not None
     if operation.kind == batching.READ:
         return read(database, operation.stamp, operation.key)
@@ -227,30 +230,40 @@ def evict_oldest(database: sqlite3.Connection, written: Iterable[str], bytes_max
 
     One call evicts a limited number, so check `excess_bytes` to see whether more must go. The hash
     slots' ownership and version records are never evicted, because failover and the rejection of
-    delayed writes depend on them.
+    delayed writes depend on them. Control state moves to the end of the order instead.
 
     Args:
         written: the keys written in this transaction. Rows are evicted in rowid order, and an
             overwrite keeps its old rowid, so these rows first get new, highest rowids.
     """
-    database.executemany(
-        "UPDATE lines SET rowid = (SELECT max(rowid) FROM lines) + 1 WHERE key=?",
-        [(key,) for key in written],
-    )
+    _move_to_end(database, written)
     left = limits.MEMORY_EVICTED_MAX
     while left and (excess := excess_bytes(database, bytes_max)):
         oldest = database.execute(
-            "SELECT rowid, length(value) + 2 * length(key) + length(content_type) FROM lines"
+            "SELECT key, length(value) + 2 * length(key) + length(content_type) FROM lines"
             " ORDER BY rowid LIMIT ?",
             (left,),
         )
-        last = None
+        evicted, spared = [], []
         while excess > 0 and (row := oldest.fetchone()):
-            last, excess = row[0], excess - row[1] - _ROW_BYTES
+            if is_control_key(row[0]):
+                spared.append(row[0])
+            else:
+                evicted.append(row[:1])
+                excess -= row[1] + _ROW_BYTES
         oldest.close()
-        if last is None:
+        left -= len(evicted) + len(spared)
+        if not evicted and left:  # Only control state remains.
             return
-        left -= database.execute("DELETE FROM lines WHERE rowid <= ?", (last,)).rowcount
+        _move_to_end(database, spared)
+        database.executemany("DELETE FROM lines WHERE key=?", evicted)
+
+
+def _move_to_end(database: sqlite3.Connection, keys: Iterable[str]) -> None:
+    database.executemany(
+        "UPDATE lines SET rowid = (SELECT max(rowid) FROM lines) + 1 WHERE key=?",
+        [(key,) for key in keys],
+    )
 
 
 def excess_bytes(database: sqlite3.Connection, bytes_max: int) -> int:
@@ -291,7 +304,7 @@ def _check_and_renew(database: sqlite3.Connection, stamp: Stamp) -> tuple[int, b
     """Check that the calling process still owns its hash slot, and recover from any data loss.
 
     `stamp` names the process and the slot. After a data loss, the process is registered as the
-    owner again, and all of the slot's stored values are treated as missing.
+    owner again, and the values that may be stale are deleted or treated as missing.
 
     Return (OK or NOT_OWNER, whether data was lost, the version of the slot's newest write, the
     version up to which values are treated as missing).
@@ -299,7 +312,12 @@ def _check_and_renew(database: sqlite3.Connection, stamp: Stamp) -> tuple[int, b
     status, sequence, floor = _check(database, stamp)
     if status != batching.DATA_LOST:
         return status, False, sequence, floor
+    journal, was_owner = stamp.journal, slot_owner(database, stamp.slot).name == stamp.owner
     _set_slot(database, stamp.slot, stamp.epoch, stamp.owner, stamp.sent)
+    if journal is not None and was_owner and sequence >= journal.horizon:
+        lost = [(key,) for key, version in journal.versions.items() if version > sequence]
+        database.executemany("DELETE FROM lines WHERE key=?", lost)
+        return batching.OK, True, stamp.sent, floor
     _set_floor(database, stamp.slot, stamp.sent)
     return batching.OK, True, stamp.sent, stamp.sent
 

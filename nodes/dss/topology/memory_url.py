@@ -2,6 +2,7 @@
 
     sqlite:///path[?max_mib=N]
     redis://[[user]:password@]host[:port][/db]
+    redis+pair://[[user]:password@]host[:port],host[:port][/db]
     redis+sentinel://[[user]:password@]host[:port],host[:port],…/NAME[/db]
 
 The scheme `rediss` instead of `redis` enables TLS. A TLS URL may have a query string with the
@@ -27,7 +28,14 @@ TLS_OPTIONS: Final = (
     "ssl_cert_reqs",
     "ssl_check_hostname",
 )
-_SCHEMES: Final = ("redis", "rediss", "redis+sentinel", "rediss+sentinel")
+_SCHEMES: Final = (
+    "redis",
+    "rediss",
+    "redis+sentinel",
+    "rediss+sentinel",
+    "redis+pair",
+    "rediss+pair",
+)
 _TLS_WORDS: Final = {
     "ssl_cert_reqs": ("required", "none"),
     "ssl_check_hostname": ("true", "false"),
@@ -46,12 +54,16 @@ class RedisLocation(msgspec.Struct, frozen=True):
     """The location of a Redis backing store."""
 
     hosts: tuple[tuple[str, int], ...]
-    """The (host, port) of the Redis server, or of each Sentinel."""
+    """The (host, port) of the Redis server, of both servers of a pair, or of each Sentinel."""
     service: str
     """The master name to look up in Sentinel; empty if Sentinel is not used."""
     database: int
     tls: dict[str, str] | None
     """The TLS options, or None for a plain connection."""
+
+    @property
+    def is_pair(self) -> bool:
+        return len(self.hosts) == 2 and not self.service
 
 
 class Credentials(msgspec.Struct, frozen=True):
@@ -91,8 +103,11 @@ def parse_memory_url(text: str) -> tuple[SqliteLocation | RedisLocation, Credent
         path = f"/{rest}"
         if not service:
             raise ValueError("a Sentinel URL without the NAME of the master")
+    elif scheme.endswith("+pair"):
+        if len(servers) != 2 or servers[0] == servers[1]:
+            raise ValueError("a pair URL without exactly two different servers")
     elif len(servers) > 1:
-        raise ValueError("a redis URL with several hosts: that is for redis+sentinel://")
+        raise ValueError("a redis URL with several hosts: use redis+pair:// or redis+sentinel://")
     if path not in ("", "/") and not re.fullmatch(r"/[0-9]{1,5}", path):
         raise ValueError("a redis URL whose database is not a number")
     if "max_mib=" in url.query:

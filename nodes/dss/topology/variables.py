@@ -208,8 +208,8 @@ VARIABLES: Final[tuple[Variable, ...]] = (
         example="sqlite:////data/memory.db",
         description="The cache's backing store. Required on cache nodes, unused on others. With "
         "MEMORY_URL_FILE, a changed password applies to new connections, and a changed location "
-        "makes the node exit so that it restarts with the new URL. For TLS, Sentinel and SQLite "
-        "size limits, see docs/operations/production.md.",
+        "makes the node exit so that it restarts with the new URL. For a Redis pair, TLS, "
+        "Sentinel and SQLite size limits, see docs/operations/backing-store.md.",
     ),
     Variable(
         name="ALLOW_TEST_MODE", field="allow_test_mode", scope="node", default="0", example="1",

@@ -17,6 +17,7 @@ Names = Sequence[tuple[str, str]]
 _FOR_ALL: Final = frozenset({"link.echo", "link.renew", "node.health", "node.leaving"})
 _BETWEEN_ROLES: Final = {
     ("queue", "lock"): _FOR_ALL | {"meta.watch", "meta.propose", "meta.register"},
+    ("cache", "lock"): _FOR_ALL | {"meta.store_roles"},
     ("lock", "queue"): _FOR_ALL | {"found.status", "queue.led"},
 }
 

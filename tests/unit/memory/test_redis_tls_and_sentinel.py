@@ -19,7 +19,7 @@ from waiting import run, until
 
 from dss.memory import StoreChanged, open_memory, update_credentials
 from dss.memory.ports import Memory, MemoryUnavailable, Stored
-from dss.memory.redis_server import RedisServer
+from dss.memory.redis_sentinel import SentinelServer
 from dss.topology.memory_url import Credentials, RedisLocation, parse_memory_url
 
 NAME = "redis.example"
@@ -204,7 +204,8 @@ def test_sentinel__the_master_is_found_before_and_after_a_failover(tmp_path: Pat
 def test_sentinel_does_not_reply__the_error_reports_a_timeout() -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         port = silent.getsockname()[1]
-        server = RedisServer(*parse_memory_url(f"redis+sentinel://127.0.0.1:{port}/main"), 0.2)
+        url = f"redis+sentinel://127.0.0.1:{port}/main"
+        server = SentinelServer(*parse_memory_url(url), 0.2, lambda: None)
         with pytest.raises(redis.RedisError, match=f"127.0.0.1:{port}: timed out"):
             run(server.connect())
 

@@ -196,6 +196,26 @@ class Sync(msgspec.Struct, frozen=True, omit_defaults=True):
     """A no-op that returns the current metadata version. It is a linearizable read barrier."""
 
 
+class StoreRoles(msgspec.Struct, frozen=True, array_like=True):
+    """The roles in the cache's Redis pair (memory/pair/decide.py)."""
+
+    term: Annotated[int, msgspec.Meta(ge=0)] = 0
+    primary: Annotated[str, msgspec.Meta(max_length=300)] = ""
+    """The primary's name in MEMORY_URL."""
+    standby: Annotated[str, msgspec.Meta(max_length=128)] = ""
+    """The `run_id` of the process that also holds every acknowledged write, or ""."""
+    author: Annotated[str, msgspec.Meta(max_length=128)] = ""
+    """A random id, by which a cache node recognizes that its own swap has succeeded."""
+
+
+class SwapStoreRoles(msgspec.Struct, frozen=True):
+    """Store `roles` if their term follows the current one. Return the stored roles either way."""
+
+    since_level: ClassVar[int] = 5
+
+    roles: StoreRoles
+
+
 class Origin(msgspec.Struct, frozen=True, array_like=True):
     """The backup from which a cluster was restored.
 
@@ -227,6 +247,8 @@ class State(msgspec.Struct, frozen=True, omit_defaults=True):
     """
     origin: Origin | None = None
     """The backup from which the cluster was restored, or None. Never set below feature level 3."""
+    store_roles: StoreRoles | None = None
+    """None unless the cache has used a Redis pair. Never set below feature level 5."""
 
 
 META_OPS: dict[str, type[msgspec.Struct]] = {
@@ -241,6 +263,7 @@ META_OPS: dict[str, type[msgspec.Struct]] = {
     "delete_queue": DeleteQueue,
     "expire_queue": ExpireQueue,
     "sync": Sync,
+    "swap_store_roles": SwapStoreRoles,
 }
 
 MEMBERS_MAX = 3 * NODES_PER_ROLE_MAX

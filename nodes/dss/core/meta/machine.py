@@ -38,6 +38,8 @@ from dss.core.meta.commands import (
     Replica,
     SetTable,
     State,
+    StoreRoles,
+    SwapStoreRoles,
     Sync,
     merge_settings,
     meta_codec,
@@ -74,6 +76,7 @@ class MetaMachine:
         self.table: tuple[Partition, ...] = ()
         self.bootstrapped = False
         self.origin: Origin | None = None
+        self.store_roles = StoreRoles()
         self.members: dict[str, Member] = {}
         self.queues: dict[str, QueueEntry] = {}
         self._state: State | None = None
@@ -89,6 +92,7 @@ class MetaMachine:
             DeleteQueue: self._delete_queue,
             ExpireQueue: self._expire_queue,
             Sync: self._sync,
+            SwapStoreRoles: self._swap_store_roles,
         }
 
     # --- Machine ---
@@ -131,6 +135,7 @@ class MetaMachine:
         self.table = state.table
         self.bootstrapped = state.founded
         self.origin = state.origin
+        self.store_roles = state.store_roles or StoreRoles()
         self.members = {member.node_id: member for member in state.members}
         self.queues = {queue.name: queue for queue in state.queues}
         self._state = None
@@ -138,9 +143,10 @@ class MetaMachine:
     def reset_for_restore(self, origin: Origin) -> None:
         """Prepare metadata from a backup for a new cluster.
 
-        Queue definitions are kept. The old nodes and their partition assignments are dropped.
+        Queue definitions are kept. The old nodes, their partitions and the Redis roles are dropped.
         """
         self.origin = origin
+        self.store_roles = StoreRoles()
         self.members = {}
         self.table, self.table_version, self.bootstrapped = (), 0, False
         self._bump_version()
@@ -174,6 +180,7 @@ class MetaMachine:
                 level=self.level,
                 founded=self.bootstrapped,
                 origin=self.origin,
+                store_roles=self.store_roles if self.store_roles.term else None,
             )
         return self._state
 
@@ -355,6 +362,12 @@ class MetaMachine:
         if queue is None or queue.version != command.version:
             return _error(409, "queue_changed", f"queue {command.name!r} has been changed")
         return self._delete_queue(DeleteQueue(command.name))
+
+    def _swap_store_roles(self, command: SwapStoreRoles) -> Result:
+        if command.roles.term == self.store_roles.term + 1:
+            self.store_roles = command.roles
+            self._bump_version()
+        return 200, {"version": self.version, "roles": self.store_roles}
 
     def _sync(self, command: Sync) -> Result:
         return 200, {"version": self.version}

@@ -17,6 +17,10 @@ REGISTER: Final = "meta.register"
 """The RPC by which a node registers with the lock nodes. Its body is the node's `Address`. Releases
 that predate feature level 3 send an empty body.
 """
+STORE_ROLES: Final = "meta.store_roles"
+"""The RPC by which a cache node swaps the `StoreRoles` in its body. With an empty body, it reads
+the lock node's own copy, which may be outdated.
+"""
 LED: Final = "queue.led"
 """The RPC by which a lock node asks a queue node which partitions it leads, and the feature level
 of each.
@@ -26,7 +30,7 @@ WATCH_MS: Final = 10_000
 
 
 class Response(msgspec.Struct, frozen=True, array_like=True):
-    """The response to the `meta.propose` and `meta.register` RPCs: the Raft command's result."""
+    """The response to an RPC that changes the metadata: the Raft command's result."""
 
     status: int
     body: Any

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import msgspec
 
-from dss.base.errors import Invalid
+from dss.base.errors import Invalid, Unavailable
 from dss.base.ids import META_GROUP
 from dss.core.machine import join_items
 from dss.core.meta.commands import (
@@ -30,6 +30,8 @@ from dss.core.meta.commands import (
     RegisterNode,
     Replica,
     SetTable,
+    StoreRoles,
+    SwapStoreRoles,
     Sync,
     meta_codec,
 )
@@ -39,6 +41,7 @@ from dss.engine.ports import Consensus
 from dss.services.metadata.calls import (
     PROPOSE,
     REGISTER,
+    STORE_ROLES,
     WATCH,
     WATCH_MS,
     Response,
@@ -117,6 +120,7 @@ class MetadataService:
         self._transport.on_call(WATCH, self._on_watch)
         self._transport.on_call(PROPOSE, self._on_propose)
         self._transport.on_call(REGISTER, self._on_register)
+        self._transport.on_call(STORE_ROLES, self._on_store_roles)
         self._consensus.on_applied(META_GROUP, self._applied)
         self._consensus.on_role(self._role_changed)
         self._applied()  # Process any state that was restored from a snapshot.
@@ -217,6 +221,17 @@ class MetadataService:
             raise Invalid(f"{items[0][1]!r} cannot be proposed by a peer")
         sink = _ReplySink(reply, "")
         self._consensus.submit(META_GROUP, (items[0][0],), body, (command,), sink)
+
+    def _on_store_roles(self, peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
+        machine, sink = self._machine(), _ReplySink(reply, "")
+        if machine is None or machine.level < SwapStoreRoles.since_level:
+            raise Unavailable("the metadata group has not reached feature level 5")
+        if body:
+            command = SwapStoreRoles(msgspec.msgpack.decode(body, type=StoreRoles))
+            item = self._codec.encode_item(1, command)
+            self._consensus.submit(META_GROUP, (1,), item, (command,), sink)
+        else:
+            sink.respond(1, 200, {"roles": machine.store_roles})
 
     def _on_register(self, peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
         role = self._config.role_of(peer.node_id) or peer.role

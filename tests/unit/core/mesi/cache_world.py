@@ -464,6 +464,9 @@ class SimNode:
 
         def sent() -> None:
             stamp = ledger.stamp(effect.slot, getattr(effect, "version", 0))
+            if isinstance(effect, fx.WriteMemory | fx.DeleteMemory):
+                ledger.record_write(effect.slot, effect.key, effect.version)
+            stamp = ledger.stamp_retry(stamp)  # so that a rollback is repaired key by key
             if self.is_severed():
                 deliver(fx.MemoryFailed(effect.key, effect.txn, False, "cut off"))
                 return
