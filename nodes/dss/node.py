@@ -54,9 +54,11 @@ from dss.observe import logs, resources
 from dss.observe.metrics import ProcessMonitor, Registry
 from dss.observe.traffic import Traffic
 from dss.services.cache.agreement import make_peer_list
+from dss.services.cache_restore import CacheRestore
 from dss.services.peer_lists import PeerLists
 from dss.services.queues.capacity import log_budget
 from dss.services.watched_file import WatchedFile
+from dss.storage.cache_files import CacheSeed
 from dss.storage.disk_meter import DiskMeter
 from dss.storage.identity import DataDir
 from dss.storage.seed import Seed
@@ -468,6 +470,10 @@ class Node:
         self._locks = locks
         self._members = RaftMembers(self.config, host, links)
         self._services += [bootstrap, metadata, locks, self._members, LevelUpgrader(host)]
+        if (seed := CacheSeed.open(Path(data_dir.path))) is not None:
+            restore = CacheRestore(seed, host, links, self.config)
+            metadata.is_restoring = lambda: restore.is_pending
+            self._services.append(restore)
         self._routes += locks_api.routes(locks)
         self._routes += queue_nodes.routes(QueueNodes(host, links, self.config))
         return lambda: node_status.lock_status(locks)
@@ -497,6 +503,7 @@ class Node:
         from dss.api import store as store_api
         from dss.memory import StoreChanged, open_memory, update_credentials
         from dss.services.cache import metrics
+        from dss.services.cache.backups import Importer
         from dss.services.cache.service import CacheService
         from dss.services.cache.store_monitor import StoreMonitor
         from dss.services.metadata.store_roles import StoreRolesClient
@@ -533,7 +540,7 @@ class Node:
         store = self._store = StoreMonitor(memory, config.memory_url.split(":")[0], has_lost_peers)
         metrics.register_store(self.registry, store)
         self._service_problems = lambda: list(store.problems())
-        self._services += [cache, self._store]
+        self._services += [cache, self._store, Importer(cache, links)]
         self._routes += cache_api.routes(cache) + store_api.routes(store, memory)
         return lambda: node_status.cache_status(cache, store)
 

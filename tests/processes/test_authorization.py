@@ -133,6 +133,7 @@ ROUTES = {
     "POST /v1/cache:claim": ("cache.write", {"key": NAME, "wait_ms": 0}),
     "POST /v1/cache:forget": ("cache.write", {"tags": BATCH}),
     "POST /v1/cache:delete": ("cache.write", {"keys": BATCH}),
+    "POST /v1/cache:export": (ADMIN, {"keys": BATCH}),
     "POST /v1/cache:delete-prefix": ("cache.write", {"prefix": NAME}),
 }
 """The action that each request needs, and its body."""

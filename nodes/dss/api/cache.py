@@ -20,7 +20,7 @@ from dss.api import cache_schemas as schemas
 from dss.api import permissions
 from dss.api.cache_keys import KEY_QUERY, VALUE_PATH, read_key
 from dss.api.cache_listing import list_keys
-from dss.api.cache_operations import OPERATIONS, Response, is_not_modified
+from dss.api.cache_operations import OPERATIONS, Response, checked_keys, is_not_modified
 from dss.api.cache_schemas import DEFAULT_CONTENT_TYPE
 from dss.api.cache_stream import stream_route
 from dss.api.callers import caller_of
@@ -36,7 +36,7 @@ from dss.api.problem import (
 from dss.api.routes import Handler, Route
 from dss.base import limits
 from dss.base.errors import Invalid
-from dss.services.cache import load_leases, operations
+from dss.services.cache import backups, load_leases, operations
 from dss.services.cache.errors import require_success
 from dss.services.cache.peek import peek
 from dss.services.cache.service import CacheService
@@ -145,6 +145,11 @@ def routes(service: CacheService) -> list[Route]:
             request=schemas.DeletePrefix, response=DeletedPage, errors=_TRANSIENT,
             action=CACHE_WRITE,
             summary="Delete one page of the keys that start with a prefix; continue with `next`",
+        ),
+        Route(
+            method="POST", path="/v1/cache:export", handler=handlers.export,
+            request=schemas.GetMany, response=bytes, errors=_TRANSIENT, admin=True,
+            summary="Export values with their TTLs and tags, for a backup",
         ),
         *_value_routes(handlers, "/v1/cache/{key}", {}),
         *_value_routes(handlers, VALUE_PATH, KEY_QUERY),
@@ -299,6 +304,12 @@ class _Handlers:
         caller = caller_of(request)
         caller.authorize(permissions.CACHE["keys"], args)
         return result_response(200, await list_keys(self._service, args, caller))
+
+    async def export(self, request: web.Request) -> web.Response:
+        keys = checked_keys(await read_json(request, schemas.GetMany))
+        body = msgspec.msgpack.encode(await backups.export(self._service, keys))
+        headers = {"Content-Type": DEFAULT_CONTENT_TYPE, "Server": "dss"}
+        return web.Response(body=body, headers=headers)
 
     async def line(self, request: web.Request) -> web.Response:
         return result_response(200, await self._service.line(_readable_key(request)))

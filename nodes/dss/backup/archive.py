@@ -1,4 +1,4 @@
-"""Writes and verifies one backup: a state file per Raft group, payload files, and a manifest.
+"""Writes and verifies a backup: a state file per Raft group, payload and cache files, a manifest.
 
 The manifest is written last and deleted first, so a backup that has a manifest is complete. Only
 one group's state and one payload file are in memory at a time, and no temporary files are created
@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import re
 import secrets
-from collections.abc import Callable, Set
+from collections.abc import Callable, Iterable, Set
 from datetime import UTC, datetime
 from typing import Final, Protocol
 
@@ -21,14 +21,18 @@ from dss.backup.locations import Location
 from dss.base.errors import ConfigProblem, CorruptData, DssError, NotFound, Unavailable
 from dss.base.ids import FIRST_PARTITION_GROUP, META_GROUP
 from dss.base.levels import BASE_LEVEL, FEATURE_LEVEL
+from dss.base.limits import BACKUP_CACHE_FILE_BYTES, BATCH_ITEMS_MAX
 from dss.core.locks.machine import LockMachine
 from dss.core.meta.machine import MetaMachine
 from dss.core.payloads import LivePayloads, Payloads
 from dss.core.queueing.machine import QueueMachine
 from dss.core.queueing.snapshots import LiveBlocks
 from dss.core.restoring import loaded
+from dss.storage.cache_files import SavedValue, decode_values
 from dss.storage.manifest import (
     MANIFEST_NAME,
+    AnyPart,
+    CachePart,
     Manifest,
     Part,
     PayloadPart,
@@ -67,7 +71,7 @@ def no_progress(size: int) -> None:
 
 
 _STAMP = r"-\d{8}T\d{6}Z-[0-9a-f]{6}"
-_PART_NAME: Final = re.compile(r"group-[0-9]+\.state|[0-9-]+\.pay")
+_PART_NAME: Final = re.compile(r"group-[0-9]+\.state|[0-9-]+\.pay|cache-[0-9]+\.values")
 
 
 class Backup(Manifest, frozen=True, kw_only=True):
@@ -138,6 +142,7 @@ def create_backup(
     *,
     has_queues: bool = True,
     lock_disks: Callable[[], Set[str]] = frozenset,
+    cache: Iterable[SavedValue] = (),
     progress: Progress = no_progress,
 ) -> Backup:
     """Create a backup in a new folder under `location`. On failure, try to remove its files.
@@ -145,6 +150,7 @@ def create_backup(
     Args:
         has_queues: True if the cluster has queue nodes.
         lock_disks: returns the ids of the lock nodes' data directories.
+        cache: the cache values to save. If it raises Unavailable, the manifest records that.
     """
     created = datetime.now(UTC)
     name = f"{_safe_name(cluster_id)}-{created:%Y%m%dT%H%M%SZ}-{secrets.token_hex(3)}"
@@ -163,12 +169,17 @@ def create_backup(
             part = _copy_group(source, group, folder, progress)
             parts.append(part)
             contents.add(group, read_part(folder, part))
+        # The cache comes last, so that it has the chord part of every task that the saved queues
+        # no longer hold.
+        cache_parts, cache_error = _copy_cache(cache, folder, progress)
         manifest = Backup(
             name=name,
             created=created,
             release=dss.__version__,
             cluster_id=cluster_id,
             parts=tuple(parts),
+            cache=cache_parts,
+            cache_error=cache_error,
             # If the cluster was recreated during the backup, this intersection is empty.
             lock_disks=tuple(sorted(disks_before & lock_disks())),
             **msgspec.structs.asdict(contents),
@@ -232,6 +243,33 @@ def _copy_payloads(
     return tuple(parts)
 
 
+def _copy_cache(
+    values: Iterable[SavedValue], folder: Location, progress: Progress
+) -> tuple[tuple[CachePart, ...], str]:
+    """Copy cache values into `folder`. Return their files, and why the rest is missing or ""."""
+    parts: list[CachePart] = []
+    remaining, error = iter(values), ""
+    while not error:
+        batch, size = [], 0
+        try:
+            for saved in remaining:
+                batch.append(saved)
+                size += len(saved.value)
+                if size >= BACKUP_CACHE_FILE_BYTES or len(batch) == BATCH_ITEMS_MAX:
+                    break
+        except Unavailable as outage:
+            error = outage.message
+        if not batch:
+            break
+        data = msgspec.msgpack.encode(batch)
+        part = CachePart(f"cache-{len(parts):06d}.values", len(data), digest(data), len(batch))
+        folder.write(part.file, data)
+        read_part(folder, part)
+        parts.append(part)
+        progress(part.size)
+    return tuple(parts), error
+
+
 def read_manifest(folder: Location) -> Backup:
     """Read and validate a backup's manifest.
 
@@ -255,7 +293,7 @@ def read_manifest(folder: Location) -> Backup:
     return msgspec.json.decode(data, type=_ManifestFile).backup
 
 
-def read_part(folder: Location, part: Part | PayloadPart) -> bytes:
+def read_part(folder: Location, part: AnyPart) -> bytes:
     """Read one file of a backup. Raise CorruptData if it is missing or damaged."""
     return verified(part, folder.read(part.file), folder.address)
 
@@ -267,6 +305,8 @@ def verify(folder: Location, progress: Progress = no_progress) -> Manifest:
         data = read_part(folder, part)
         if isinstance(part, Part):
             _Contents().add(part.group, data)
+        elif isinstance(part, CachePart):
+            decode_values(data)
         progress(part.size)
     return manifest
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import shutil
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from dss.backup.archive import Progress, no_progress, read_manifest, read_part
@@ -16,9 +16,10 @@ from dss.backup.locations import Folder, Location, file_errors
 from dss.base.errors import ConfigProblem
 from dss.base.ids import FIRST_PARTITION_GROUP
 from dss.consensus.seeding import check_restorable
+from dss.storage.cache_files import CACHE_SEED_NAME
 from dss.storage.files import OsFiles
 from dss.storage.identity import DataDir
-from dss.storage.manifest import MANIFEST_NAME, Manifest, digest, encode_manifest
+from dss.storage.manifest import MANIFEST_NAME, AnyPart, Manifest, digest, encode_manifest
 from dss.storage.seed import SEED_NAME, STAGING_NAME, has_data
 from dss.topology.nodes import NodeConfig
 
@@ -28,6 +29,7 @@ def write_seed(source: Location, config: NodeConfig, progress: Progress = no_pro
 
     Only the Raft groups that this kind of node (lock or queue) runs are copied. A queue node gets
     every partition, because partitions are assigned to nodes only after the cluster has started.
+    A lock node also gets the cache values (services/cache_restore.py).
     """
     manifest = read_manifest(source)
     check_restorable(manifest, config)
@@ -35,23 +37,31 @@ def write_seed(source: Location, config: NodeConfig, progress: Progress = no_pro
     parts = [part for part in manifest.parts if (part.group >= FIRST_PARTITION_GROUP) == is_queue]
     files = [file for part in parts for file in part.files]
     with _empty_data_dir(config) as path:
-        staging = Folder(path / STAGING_NAME)
-        staging.remove(sorted(staging.file_sizes().keys() - {file.file for file in files}))
-        staging.write(MANIFEST_NAME, encode_manifest(manifest))
-        for file in files:
-            copied = staging.read(file.file)
-            if copied is None or digest(copied) != file.sha256:
-                staging.write(file.file, read_part(source, file))
-            progress(file.size)
+        _copy(source, manifest, files, Folder(path / STAGING_NAME), progress)
+        if manifest.cache and not is_queue:
+            _copy(source, manifest, manifest.cache, Folder(path / CACHE_SEED_NAME), progress)
         (path / STAGING_NAME).rename(path / SEED_NAME)
     return manifest
+
+
+def _copy(
+    source: Location, manifest: Manifest, files: Sequence[AnyPart], to: Folder, progress: Progress
+) -> None:
+    to.remove(sorted(to.file_sizes().keys() - {file.file for file in files}))
+    to.write(MANIFEST_NAME, encode_manifest(manifest))
+    for file in files:
+        copied = to.read(file.file)
+        if copied is None or digest(copied) != file.sha256:
+            to.write(file.file, read_part(source, file))
+        progress(file.size)
 
 
 def discard_partial_seed(config: NodeConfig) -> None:
     """Delete an unfinished restore, so that the node starts with an empty data directory."""
     with _empty_data_dir(config) as path:
-        if (path / STAGING_NAME).exists():
-            shutil.rmtree(path / STAGING_NAME)
+        for name in (CACHE_SEED_NAME, STAGING_NAME):
+            if (path / name).exists():
+                shutil.rmtree(path / name)
 
 
 @contextlib.contextmanager

@@ -39,7 +39,8 @@ def prune(location: Location, newest: Backup, keep: int) -> Pruned:
     """Delete all but the latest `keep` backups of the cluster that `newest` was taken from.
 
     Incomplete backups, and backups created after `newest`, are never deleted. Neither are the
-    backups of an earlier cluster that had the same cluster id.
+    backups of an earlier cluster that had the same cluster id, nor the latest backup whose cache
+    values are complete.
     """
     assert keep >= 1
     found = (
@@ -52,7 +53,8 @@ def prune(location: Location, newest: Backup, keep: int) -> Pruned:
     ]
     older.sort(key=lambda each: each.created, reverse=True)
     own, *others = _incarnations([newest, *older])
-    expired = own[keep:][::-1]
+    with_cache = next((each for each in own if not each.cache_error), None)
+    expired = [each for each in reversed(own[keep:]) if each is not with_cache]
     for each in expired:
         location.child(each.name).remove([MANIFEST_NAME, *(part.file for part in each.files)])
     previous = [backups[0] for backups in others]

@@ -236,6 +236,10 @@ BACKUP_HOLDS_MAX: Final = 16
 """The number of backups for which a node keeps the payload files of one partition. This bounds the
 memory for abandoned backups. Beyond it, the backup that has been idle longest loses its hold.
 """
+BACKUP_CACHE_FILE_BYTES: Final = 4 * MIB
+"""A backup's cache file ends at this size, because a restore sends each file in one frame."""
+BACKUP_CACHE_READS_MAX: Final = 16
+"""How many values a cache node reads at once for a backup. Each can have VALUE_BYTES_MAX."""
 BACKUPS_KEPT_MAX: Final = 10_000
 """The number of retained backups is limited because the manifest of each one is read whenever old
 backups are deleted.

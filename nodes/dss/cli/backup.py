@@ -20,6 +20,7 @@ from dss.backup.retention import Pruned, prune
 from dss.base.errors import DssError, StorageFailed
 from dss.base.limits import MIB
 from dss.cli import connect
+from dss.cli.cache_export import CacheFetcher
 from dss.cli.group_states import StateFetcher
 from dss.cli.http import CliError, HttpClient
 from dss.cli.suggestions import program
@@ -44,8 +45,12 @@ def backup(args: argparse.Namespace) -> int:
             states,
             has_queues=states.has_queues,
             lock_disks=partial(_lock_disks, client),
+            cache=CacheFetcher(client, args.cache_prefix or (), args.wait)
+            if states.has_cache
+            else (),
             progress=_progress("copied"),
         )
+    _warn_of_missing_cache(manifest)
     address = location.child(manifest.name).address
     try:
         pruned = prune(location, manifest, args.keep) if args.keep else Pruned()
@@ -72,6 +77,15 @@ def backup(args: argparse.Namespace) -> int:
             file=sys.stderr,
         )
     return 0
+
+
+def _warn_of_missing_cache(manifest: Manifest) -> None:
+    if manifest.cache_error:
+        print(
+            f"warning: backup {manifest.name} has the locks and queues, but lacks cache values, so "
+            f"revoked tasks may run after a restore. The cause: {manifest.cache_error}",
+            file=sys.stderr,
+        )
 
 
 def _progress(verb: str) -> archive.Progress:
@@ -105,7 +119,9 @@ def restore(args: argparse.Namespace) -> int:
         return 0
     source = open_location(args.source, os.environ)
     if args.check:
-        print(f"verified: {_summary(archive.verify(source, _progress('verified')))}")
+        manifest = archive.verify(source, _progress("verified"))
+        _warn_of_missing_cache(manifest)
+        print(f"verified: {_summary(manifest)}")
         return 0
     # Imported here because it needs POSIX, and `dss backup` must work on Windows.
     from dss.local.restore import restore_all
@@ -118,6 +134,7 @@ def restore(args: argparse.Namespace) -> int:
         program=program(),
     )
     manifest = restore_all(source, options, _progress("copied"))
+    _warn_of_missing_cache(manifest)
     print(f"restored: {_summary(manifest)}\nStart it: {options.command_line()}")
     return 0
 
@@ -128,7 +145,7 @@ def restore_node(open_source: Callable[[], Location], config: NodeConfig) -> str
 
     node_id, path = config.node_id, Path(config.data_dir)
     if config.role == "cache":
-        return f"{node_id}: nothing to restore: backups do not include the cache"
+        return f"{node_id}: nothing to restore: the lock nodes restore the cache values"
     with file_errors(path):
         if has_data(path):
             return f"{node_id}: nothing to restore: {path} already has data"
@@ -141,6 +158,7 @@ def restore_node(open_source: Callable[[], Location], config: NodeConfig) -> str
             raise
         discard_partial_seed(config)
         return f"{node_id}: starting empty, to rejoin the running cluster ({error.message})"
+    _warn_of_missing_cache(manifest)
     return f"{node_id}: ready to bootstrap from {manifest.name}: {_summary(manifest)}"
 
 
@@ -175,11 +193,11 @@ def _summary(manifest: Manifest) -> str:
     return (
         f"queues {manifest.queues:,}, messages {manifest.messages:,}, bytes {manifest.size:,}, "
         f"as of {manifest.created:%Y-%m-%d %H:%M:%S} UTC"
-    )
+    ) + (f", cache keys {manifest.cache_keys:,}" if manifest.cache else "")
 
 
 def _as_json(manifest: Manifest, address: str, pruned: Pruned) -> str:
-    fields = ("cluster_id", "partitions", "feature_level", "queues", "messages")
+    fields = ("cluster_id", "partitions", "feature_level", "queues", "messages", "cache_keys")
     return json.dumps(
         {
             "name": manifest.name,
@@ -187,6 +205,7 @@ def _as_json(manifest: Manifest, address: str, pruned: Pruned) -> str:
             "bytes": manifest.size,
             "created": f"{manifest.created:%Y-%m-%dT%H:%M:%SZ}",
             **{field: getattr(manifest, field) for field in fields},
+            "cache_error": manifest.cache_error or None,
             "deleted": pruned.deleted,
             "previous_clusters": [
                 {"name": last.name, "messages": last.messages} for last in pruned.previous

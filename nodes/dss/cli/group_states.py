@@ -31,6 +31,7 @@ class StateFetcher:
         cluster = client.request("any", "GET", "/v1/cluster").json()
         listed = [node["url"] for node in parse_node_list(cluster) if node["role"] != "cache"]
         self.has_queues = any(node["role"] == "queue" for node in parse_node_list(cluster))
+        self.has_cache = any(node["role"] == "cache" for node in parse_node_list(cluster))
         self.cluster_id = str(cluster["cluster_id"])
         # Try both: outside the cluster only the endpoints may be reachable, and inside it the
         # endpoint may be a single load balancer.

@@ -445,7 +445,8 @@ def _add_partitions(commands: Commands) -> None:
 def _add_backup(commands: Commands) -> None:
     backup = add_command(
         commands, "backup", "dss.cli.backup:backup", "back up a running cluster",
-        "The backup contains the queues, their messages and the lock history, but not the cache. "
+        "The backup contains the queues, their messages, the lock history, and the cache's "
+        "control state: revocations, chords, bindings and last runs. "
         "The backup is read back and verified before the command succeeds.",
     )  # fmt: skip
     backup.add_argument("--to", required=True, metavar="LOCATION",
@@ -453,6 +454,10 @@ def _add_backup(commands: Commands) -> None:
     backup.add_argument(
         "--keep", type=lambda text: bounded_int(text, 1, BACKUPS_KEPT_MAX), metavar="N",
         help="afterwards, delete all but the newest N backups of this cluster (default: keep all)",
+    )  # fmt: skip
+    backup.add_argument(
+        "--cache-prefix", action="append", metavar="PREFIX",
+        help="also save the cache keys that start with PREFIX (repeatable)",
     )  # fmt: skip
     _add_wait(backup, 60.0, "how long to wait for each Raft group to have a leader")
 

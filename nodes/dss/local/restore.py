@@ -49,4 +49,4 @@ def restore_all(source: Location, options: UpOptions, progress: Progress = no_pr
 def _is_seeded(path: Path, manifest: Manifest) -> bool:
     """Return True if this backup has already been restored into the node directory `path`."""
     seed = Seed.open(path) if (path / SEED_NAME).exists() else None
-    return seed is not None and seed.manifest == manifest
+    return seed is not None and seed.manifest.name == manifest.name

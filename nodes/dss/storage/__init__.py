@@ -12,5 +12,6 @@
 * `identity.py`: locks the data directory and records which node owns it
 * `manifest.py`: the manifest of a backup
 * `seed.py`: a restored backup that waits in the data directory for bootstrap
+* `cache_files.py`: a backup's cache values
 * `files.py`: the file system interface, which the simulator replaces
 """

@@ -23,6 +23,15 @@ class PayloadPart(msgspec.Struct, frozen=True):
     sha256: str
 
 
+class CachePart(msgspec.Struct, frozen=True):
+    """Describes a backup file that holds `keys` cache values."""
+
+    file: Annotated[str, msgspec.Meta(pattern=r"^cache-[0-9]+\.values\Z")]
+    size: int
+    sha256: str
+    keys: int
+
+
 class Part(msgspec.Struct, frozen=True, omit_defaults=True):
     """Describes the backup file that holds one Raft group's state as of log entry `index`."""
 
@@ -43,7 +52,10 @@ class Part(msgspec.Struct, frozen=True, omit_defaults=True):
         return [self, *self.payloads]
 
 
-def verified(part: Part | PayloadPart, data: bytes | None, where: str) -> bytes:
+AnyPart = Part | PayloadPart | CachePart
+
+
+def verified(part: AnyPart, data: bytes | None, where: str) -> bytes:
     """Return `data` after verifying it against the checksum of `part`.
 
     Args:
@@ -82,11 +94,18 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     queues: int
     messages: int
     parts: tuple[Part, ...]
+    cache: tuple[CachePart, ...] = ()
+    cache_error: str = ""
+    """Why `cache` is incomplete, or "" if no request to the cache failed."""
 
     @property
-    def files(self) -> list[Part | PayloadPart]:
+    def cache_keys(self) -> int:
+        return sum(part.keys for part in self.cache)
+
+    @property
+    def files(self) -> list[AnyPart]:
         """All files of the backup except the manifest."""
-        return [file for part in self.parts for file in part.files]
+        return [*(file for part in self.parts for file in part.files), *self.cache]
 
     @property
     def size(self) -> int:

@@ -19,6 +19,7 @@ _BETWEEN_ROLES: Final = {
     ("queue", "lock"): _FOR_ALL | {"meta.watch", "meta.propose", "meta.register"},
     ("cache", "lock"): _FOR_ALL | {"meta.store_roles"},
     ("lock", "queue"): _FOR_ALL | {"found.status", "queue.led"},
+    ("lock", "cache"): _FOR_ALL | {"cache.restore"},
 }
 
 

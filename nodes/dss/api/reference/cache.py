@@ -233,6 +233,12 @@ OPERATIONS: Final = {
         "the listing may be missed, and a key can appear twice.",
         {200: Reply("One page of keys.", {**_KEYS, "next": None})},
     ),
+    "POST /v1/cache:export": OperationDoc(
+        "`dss backup` uses this route. If the values are large, the response covers only the first "
+        "keys.",
+        {200: Reply("A msgpack array as `application/octet-stream`, with nil for a missing key.")},
+        request={"keys": ["celery/revoked"]},
+    ),
     "POST /v1/cache:delete-prefix": OperationDoc(
         "Repeat the request with `next` as `after` until it is null. The first page also "
         "ends the load leases of all keys with the prefix.",

@@ -20,6 +20,7 @@ RESULT: Final = Path("/dev/termination-log")
 keeps only 4 KiB of it, so the result omits the list of deleted backups.
 """
 PREVIOUS_CLUSTERS_MAX: Final = 10
+CACHE_ERROR_CHARS_MAX: Final = 300
 
 
 def main(*options: str) -> int:
@@ -34,6 +35,8 @@ def main(*options: str) -> int:
             "bytes": backup_info["bytes"],
             "previous_clusters": previous,
         }
+        if error := backup_info.get("cache_error"):
+            result["cache_error"] = error[:CACHE_ERROR_CHARS_MAX]
         RESULT.write_text(json.dumps(result))
     return code
 

@@ -139,7 +139,9 @@ class Revocations:
         found = await self._cache.get_many([self._summary_key, *keys] if is_stale else keys)
         if is_stale:
             # If the cache has a revocation but has lost the summary, others may exist too.
-            self._summary = self._parse(found.get(self._summary_key)) if found else {}
+            # The same holds for a summary that has outlived its entries, as after a restore.
+            summary = self._parse(found.get(self._summary_key)) or self._parse(None)
+            self._summary = summary if found else {}
             self._read_at_s = clock_s()
         self._probe_at_s = None
         return {one for one, key in zip(task_ids, keys, strict=True) if key in found}

@@ -10,6 +10,7 @@
 * `operations.py`: reads and writes as clients see them
 * `peek.py`: reading a value for inspection, without caching it
 * `prefixes.py`: listing and deleting keys by prefix
+* `backups.py`: exporting values for a backup, and storing restored ones
 * `errors.py`: failed results as exceptions
 * `views.py`, `metrics.py`: response types and metrics
 """

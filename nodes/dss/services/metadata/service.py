@@ -112,6 +112,8 @@ class MetadataService:
         """
         self._encoded: tuple[int, bytes] = (0, b"")
         self._making_table = False
+        self.is_restoring: Callable[[], bool] = lambda: False
+        """Returns True while the partition table must wait for a backup's cache values."""
         self._waiting_for = ""
         self._announcing: asyncio.Future[tuple[int, Any]] | None = None
         self._announcer: asyncio.Task[None] | None = None
@@ -311,6 +313,7 @@ class MetadataService:
             machine is None
             or machine.table
             or self._making_table
+            or self.is_restoring()
             or not self._consensus.is_leader(META_GROUP)
             or self._consensus.awaits_level(META_GROUP)
         ):

@@ -169,7 +169,9 @@ class Partitions:
         if self._view.problem:
             return self._view.problem
         if not self._view.table:
-            return "waiting for the partition table from the lock nodes"
+            first = ", which first restore any cache values: see their logs"
+            reason = "waiting for the partition table from the lock nodes"
+            return reason + first if self._view.state.origin else reason
         if self._bootstrap.problem:
             return self._bootstrap.problem
         assigned, voting = self._check_caught_up()

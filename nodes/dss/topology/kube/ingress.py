@@ -29,6 +29,7 @@ COLON_ROUTES: Final = {
     "/v1/cache:claim": "cache",
     "/v1/cache:delete": "cache",
     "/v1/cache:delete-prefix": "cache",
+    "/v1/cache:export": "cache",
     "/v1/cache:forget": "cache",
     "/v1/cache:get": "cache",
     "/v1/cache:incr": "cache",

@@ -1,0 +1,104 @@
+"""Exports cache values for a backup, and stores the values of a backup that is being restored."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Sequence
+
+import msgspec
+
+from dss.base import limits
+from dss.base.control_keys import is_control_key
+from dss.base.errors import DssError, Overloaded
+from dss.core.mesi.messages import ANY_VERSION, PUT
+from dss.memory.ports import MemoryFull
+from dss.services.cache import operations, tags
+from dss.services.cache.errors import require_success
+from dss.services.cache.service import CacheService
+from dss.services.cache_restore import RESTORE_CALL
+from dss.storage.cache_files import SavedValue, decode_values
+from dss.transport.ports import Peer, Transport
+
+log = logging.getLogger("dss.cache")
+
+
+async def export(service: CacheService, keys: Sequence[str]) -> list[SavedValue | None]:
+    """Return the value or None for each key, but stop once the values fill a backup file."""
+    found: list[SavedValue | None] = []
+    size = 0
+    for start in range(0, len(keys), limits.BACKUP_CACHE_READS_MAX):
+        some = keys[start : start + limits.BACKUP_CACHE_READS_MAX]
+        for saved in await asyncio.gather(*(_export_value(service, key) for key in some)):
+            found.append(saved)
+            size += len(saved.value) if saved else 0
+            if size >= limits.BACKUP_CACHE_FILE_BYTES:
+                return found
+    return found
+
+
+async def _export_value(service: CacheService, key: str) -> SavedValue | None:
+    stored = service.read_local(key) or await service.read(key)
+    result = await operations.finish_read(service, stored)
+    if result.status == 404:
+        return None
+    content_type, generations = tags.split_content_type(stored.content_type)
+    value, now_ms = require_success(result).value, service.memory.unix_ms()
+    return SavedValue(key, value, content_type, result.ttl_left_ms, now_ms, tuple(generations))
+
+
+class Importer:
+    """Stores the cache files that a lock node sends during a restore, one at a time."""
+
+    def __init__(self, service: CacheService, transport: Transport) -> None:
+        self._service = service
+        self._transport = transport
+        self._task: asyncio.Task[None] | None = None
+
+    async def start(self) -> None:
+        self._transport.on_call(RESTORE_CALL, self._on_call)
+
+    async def stop(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.gather(self._task, return_exceptions=True)
+
+    def readiness(self) -> str | None:
+        return None
+
+    def _on_call(self, peer: Peer, body: bytes, reply: Callable[[int, bytes], None]) -> None:
+        if self._task is not None and not self._task.done():
+            raise Overloaded("the previous file of the backup is still being stored")
+        self._task = asyncio.create_task(self._import(decode_values(body), reply))
+
+    async def _import(self, values: list[SavedValue], reply: Callable[[int, bytes], None]) -> None:
+        outcomes = await asyncio.gather(*map(self._add, values), return_exceptions=True)
+        skipped = 0
+        for saved, error in zip(values, outcomes, strict=True):
+            if isinstance(error, DssError):
+                # The queues wait for the restore, so only control state may hold it up for space.
+                if error.code != MemoryFull.code or is_control_key(saved.key):
+                    reply(error.status, msgspec.msgpack.encode(error.body()))
+                    return
+                skipped += 1
+            elif error is not None:
+                raise error
+        if skipped:
+            log.warning("the backing store is full, so %d values were not restored", skipped)
+        reply(200, b"")
+
+    async def _add(self, saved: SavedValue) -> None:
+        """Store a value, unless it has expired or a client has already written its key."""
+        service, ttl_ms = self._service, saved.ttl_ms
+        # A revocation must outlast its task, which has not aged in the backup either.
+        if ttl_ms and not is_control_key(saved.key):
+            ttl_ms -= max(0, service.memory.unix_ms() - saved.saved_unix_ms)
+            if ttl_ms <= 0:
+                return
+        generations = await tags.current_generations(service, saved.tags)
+        content_type = tags.tagged_content_type(saved.content_type, generations)
+        result = await service.write(
+            saved.key, PUT, saved.value, content_type, ttl_ms, if_none_match=(ANY_VERSION,)
+        )
+        if result.status != 412:
+            require_success(result)

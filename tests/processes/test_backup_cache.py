@@ -1,0 +1,135 @@
+"""The cache values in a backup of real nodes, and their return after a restore."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import signal
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+from cluster_process import dss, request
+from node_processes import NodeProcesses
+
+from dss.backup.locations import Folder
+from dss.backup.restore import write_seed
+from dss.client import sync
+from dss.storage.cache_files import CACHE_SEED_NAME
+from dss.topology.config import load_node_config
+
+pytestmark = pytest.mark.slow
+
+REVOKED = {f"shop/revoked/{number}": True for number in range(2_500)}
+LARGE = {f"keep/{number}": bytes([number]) * 2**20 for number in range(10)}
+
+
+@contextmanager
+def cluster_at(path, counts, **env):
+    nodes = NodeProcesses(path, counts, {"PARTITIONS": "2", **env})
+    try:
+        yield nodes
+    finally:
+        nodes.stop(signal.SIGKILL)
+
+
+def back_up(nodes, *options):
+    env = {"DSS_ENDPOINTS": nodes.url("lock-1")}
+    to = str(nodes.data_dir / "backups")
+    made = dss("backup", "--to", to, "--json", *options, env=env, timeout=120)
+    assert made.returncode == 0, made.stderr
+    return json.loads(made.stdout) | {"stderr": made.stderr}
+
+
+def seed(nodes, backup, *names):
+    for name in names:
+        write_seed(Folder(Path(backup["location"])), load_node_config(nodes.env_of(name)))
+
+
+def wait_until_restored(nodes):
+    nodes.wait_ready()
+    pattern = f"*/{CACHE_SEED_NAME}"
+    nodes.until(lambda: not list(nodes.data_dir.glob(pattern)), "the copies are deleted", 60)
+
+
+def start_without_cache(nodes, backup):
+    names = [*nodes.names("lock"), "queue-1"]
+    seed(nodes, backup, *names)
+    for name in names:
+        nodes.start_node(name)
+    url = f"{nodes.url('queue-1')}/readyz"
+    nodes.until(lambda: "cache values" in str(request("GET", url).body), "the queues wait", 90)
+
+    def leaders():
+        return [name for name in names if "the restore is waiting" in str(nodes.logs[name])]
+
+    return nodes.until(leaders, "the leader logs the wait", 60)[0]
+
+
+@pytest.fixture(scope="module")
+def backups(tmp_path_factory):
+    """Return a complete backup, and a later one that was made while the cache was down."""
+    with cluster_at(tmp_path_factory.mktemp("old"), (1, 1, 1)) as nodes:
+        nodes.start()
+        with sync.connect(nodes.endpoints()) as client:
+            client.cache.set_many(REVOKED, ttl=5_000)
+            client.cache.set_many({**LARGE, "dss/schedules/mail/digest": {"at": 1}, "session": 1})
+            client.cache.incr("shop/chord/7/counter", 2)
+            client.cache.set("keep/tagged", "text", ttl=5_000, tags=["pages"])
+        complete = back_up(nodes, "--cache-prefix", "keep/")
+        nodes.kill("cache-1")
+        return complete, back_up(nodes, "--keep", "1", "--wait", "5")
+
+
+def test_cache_outage__is_reported_and_retention_keeps_the_last_complete_backup(backups):
+    complete, partial = backups
+    assert (complete["cache_error"], complete["cache_keys"]) == (None, 2_513)
+    assert "cannot reach a cache node" in partial["cache_error"]
+    assert "lacks cache values" in partial["stderr"]
+    assert partial["deleted"] == []
+    assert "lacks cache values" in dss("restore", "--from", partial["location"], "--check").stderr
+
+
+def test_restore__holds_the_queues_until_the_values_are_back_and_happens_once(backups, tmp_path):
+    with cluster_at(tmp_path / "new", (3, 1, 2)) as nodes:
+        leader = start_without_cache(nodes, backups[0])
+        nodes.kill(leader)
+        for name in nodes.names("cache"):
+            nodes.start_node(name)
+        url = f"{nodes.url('queue-1')}/readyz"
+        nodes.until(lambda: request("GET", url).status == 200, "the queues are ready", 90)
+        with sync.connect(nodes.urls("cache")) as client:
+            cache = client.cache
+            assert cache.get_many([*REVOKED, *LARGE, "session"]) == REVOKED | LARGE
+            assert cache.entry("dss/schedules/mail/digest").ttl is None
+            assert cache.incr("shop/chord/7/counter") == 3
+            for key in ("shop/revoked/0", "keep/tagged"):
+                assert 4_000 < cache.entry(key).ttl < 5_000
+            cache.forget("pages")
+            assert cache.get("keep/tagged") is None
+
+            cache.delete("shop/revoked/0")
+            nodes.start_node(leader)  # This node still has its copy.
+            wait_until_restored(nodes)
+            assert cache.get("shop/revoked/0") is None
+
+
+def test_copy_is_deleted_during_a_cache_outage__the_queues_start(backups, tmp_path):
+    with cluster_at(tmp_path / "new", (1, 1, 0)) as nodes:
+        leader = start_without_cache(nodes, backups[0])
+        shutil.rmtree(nodes.data_dir / leader / CACHE_SEED_NAME)
+        nodes.wait_ready()
+
+
+def test_cluster_without_queue_nodes__gets_its_values_back(tmp_path):
+    with cluster_at(tmp_path / "old", (1, 0, 1), QUEUE_NODES="[]") as nodes:
+        nodes.start()
+        with sync.connect(nodes.endpoints()) as client:
+            client.cache.set("session", 1)
+        backup = back_up(nodes, "--cache-prefix", "")
+    with cluster_at(tmp_path / "new", (1, 0, 1), QUEUE_NODES="[]") as nodes:
+        seed(nodes, backup, "lock-1")
+        nodes.start()
+        wait_until_restored(nodes)
+        with sync.connect(nodes.endpoints()) as client:
+            assert client.cache.get("session") == 1
