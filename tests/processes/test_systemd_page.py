@@ -16,10 +16,9 @@ from pathlib import Path
 
 import pytest
 from cluster_process import ROLE_OFFSET, environment, request
-from free_ports import free_port
 from manual import ROOT, examples
-from memory_servers import redis_server
 from node_processes import NodeProcesses
+from redis_process import RedisProcess
 
 from dss.base.limits import STOP_GRACE_MS
 from dss.client import sync
@@ -49,7 +48,9 @@ class PageCluster(NodeProcesses):
 
     def __init__(self, root: Path) -> None:
         super().__init__(root, (3, 3, 3))
-        self.redis_port = free_port()
+        settings = root / "redis.conf"
+        settings.write_text(example_with("requirepass").replace("bind 0.0.0.0", "bind 127.0.0.1"))
+        self.redis = {n: RedisProcess(root / f"redis-{n}", [str(settings)]) for n in "12"}
         self.etc = root / "etc/dss"
         self.etc.mkdir(parents=True)
         (self.etc / "cluster.env").write_text(self.localize(example_with("RAFT_PEERS=")))
@@ -64,7 +65,7 @@ class PageCluster(NodeProcesses):
 
         text = PEER.sub(
             lambda m: f'"127.0.0.1", "port": {port(m[1], m[2])}, "peer_port": {port(m[1], m[3])}',
-            text.replace("10.0.0.4:6379", f"127.0.0.1:{self.redis_port}"),
+            re.sub(r"10\.0\.0\.(\d):6379", lambda m: self.redis[m[1]].address, text),
         )
         text = re.sub(r"10\.0\.0\.(\d):(\d+)", lambda m: f"127.0.0.1:{port(m[1], m[2])}", text)
         text = re.sub(r"/etc/dss|/var/lib/dss", lambda m: f"{self.data_dir}{m[0]}", text)
@@ -88,6 +89,12 @@ class PageCluster(NodeProcesses):
             for name in re.findall(r"^enable --now dss@(.*)$", printed, re.MULTILINE):
                 self.start_node(name)
         self.wait_ready()
+
+    def is_replicated(self) -> bool:
+        headers = {"Authorization": f"Bearer {self.admin_token}"}
+        urls = [f"{self.url(name)}/v1/store" for name in self.names("cache") if self.pid(name)]
+        pairs = [request("GET", url, headers=headers).body["pair"] for url in urls]
+        return all(pair["state"] == "replicated" for pair in pairs)
 
     def command_of(self, name: str) -> list[str]:
         (command,) = unit_values("ExecStart", name)
@@ -119,20 +126,30 @@ def test_cluster__serves_all_roles_and_survives_the_loss_of_a_machine(tmp_path: 
     cluster = PageCluster(tmp_path)
     check = example_with("dss status")
     (endpoints,) = re.findall(r"DSS_ENDPOINTS=(.*)", cluster.localize(check))
-    with redis_server(tmp_path, "--requirepass", "REDIS_PASSWORD", port=cluster.redis_port):
+    with cluster.redis["1"] as primary, cluster.redis["2"]:
         try:
             cluster.start()
+            cluster.until(cluster.is_replicated, "the pair has a standby")
             status = cluster.shell(f"ADMIN_TOKEN={cluster.admin_token}\n{check}")
             assert all(name in status for name in cluster.all_names()), status
+            assert re.search(rf"{primary.address}\s+primary", status), status
             assert request("GET", f"{cluster.url('lock-1')}/v1/locks").status == 401
             use_every_service(endpoints, cluster.app_token)
+            with sync.connect(endpoints, token=cluster.app_token) as client:
+                client.cache.set("session", 1)
 
+            primary.stop(lose_disk=True)
             first_machine = [f"{role}-1" for role in ROLE_OFFSET]
             for name in first_machine:
                 cluster.nodes[name].terminate()
             (timeout_s,) = map(int, unit_values("TimeoutStopSec"))
             assert [cluster.wait_for_exit(name, timeout_s) for name in first_machine] == [0, 0, 0]
             use_every_service(endpoints, cluster.app_token)
+            with sync.connect(endpoints, token=cluster.app_token) as client:
+                assert "session" in list(client.cache.keys())  # a listing reads the store
+
+            primary.start()
+            cluster.until(cluster.is_replicated, "the empty server is the standby")
         finally:
             cluster.stop()
 

@@ -1,4 +1,4 @@
-"""The web console while a cluster is scaled or upgraded."""
+"""The web console while a cluster is scaled or upgraded, or its backing store fails."""
 
 from __future__ import annotations
 
@@ -6,6 +6,8 @@ import pytest
 from console_page import expect
 from fault_cluster import FaultCluster
 from fault_growing_cluster import GrowingCluster
+from node_processes import NodeProcesses
+from redis_process import RedisProcess
 
 from dss.client.sync import connect
 
@@ -53,3 +55,28 @@ def test_one_upgraded_node__names_the_older_ones_and_shows_their_data(
         ):
             console.open(route, None)
             expect(console.card(card)).to_contain_text(text)
+
+
+def test_redis_pair_fails__the_console_shows_each_stage(new_console, tmp_path, request):
+    with RedisProcess(tmp_path / "a") as primary, RedisProcess(tmp_path / "b") as standby:
+        url = f"redis+pair://{primary.address},{standby.address}/0"
+        cluster = NodeProcesses(tmp_path, (1, 1, 1), {"MEMORY_URL": url, "PARTITIONS": "2"})
+        request.addfinalizer(cluster.stop)
+        cluster.start()
+        console = new_console(cluster.url("lock-1"))
+        page = console.open("cache", None)
+        expect(console.card("Backing store")).to_contain_text("Replicated")
+        expect(page.get_by_text("All nodes healthy")).to_be_visible()
+
+        standby.stop()
+        console.open("overview", None)
+        expect(console.card("Problems")).to_contain_text("without a standby")
+        primary.call("CONFIG", "SET", "maxmemory", 1)
+        expect(console.card("Problems")).to_contain_text("Raise its limit")
+        expect(page.get_by_text("All nodes healthy")).to_have_count(0)
+
+        primary.stop()
+        standby.start()
+        console.card("Problems").get_by_role("link", name="has no primary").click()
+        command = f"dss store promote {standby.address} --force"
+        expect(console.card("Backing store")).to_contain_text(command)

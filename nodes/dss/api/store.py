@@ -38,7 +38,7 @@ def routes(monitor: StoreMonitor, memory: Memory) -> list[Route]:
         return result_response(200, monitor.status())
 
     async def change_primary(body: PromoteRequest) -> Result:
-        if monitor.status().pair is None or memory.pair is None:
+        if memory.pair is None:
             raise Conflict(
                 "not_a_pair",
                 "the backing store is not a Redis pair, so DSS cannot promote a server. A pair's "

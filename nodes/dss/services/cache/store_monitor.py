@@ -115,7 +115,7 @@ class StoreMonitor:
             used_bytes=self._usage.used_bytes,
             limit_bytes=self._usage.limit_bytes,
             evicts=self._usage.evicts,
-            writes_refused=getattr(self._memory, "writes_refused", 0),
+            writes_refused=self._memory.writes_refused,
             losses=self._memory.losses_detected,
             pair=self._pair(),
         )
@@ -144,7 +144,7 @@ class StoreMonitor:
         return self._missed_checks >= MISSED_CHECKS_MAX
 
     def _pair(self) -> PairStatus | None:
-        pair = getattr(self._memory, "pair", None)
+        pair = self._memory.pair
         return None if pair is None else pair.status()
 
     def _check(self) -> None:
@@ -154,10 +154,10 @@ class StoreMonitor:
         if not self._is_probing:
             self._is_probing = True
             self._memory.slot_owner(0).add_done_callback(self._on_response)
-            if self._checks_until_usage <= 0 and hasattr(self._memory, "usage"):
+            if self._checks_until_usage <= 0:
                 self._checks_until_usage = USAGE_CHECKS
                 self._memory.usage().add_done_callback(self._on_usage)
-        self._refusal.update(getattr(self._memory, "writes_refused", 0))
+        self._refusal.update(self._memory.writes_refused)
         self._loss.update(self._memory.losses_detected)
         self._log_changes()
         was_isolated = self._is_isolated
