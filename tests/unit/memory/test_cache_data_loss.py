@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import logging
 from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
@@ -89,6 +90,31 @@ def test_rollback__overwritten_key_is_missing_rather_than_stale(url: str) -> Non
         outside.restore(copy)
         assert await memory.read(0, "k") is None
         assert memory.losses_detected == 1
+
+    run_with_tampering(url, scenario)
+
+
+@pytest.mark.parametrize(("lost_writes", "survives"), [(50, True), (500, False)])
+def test_rollback__older_values_stay_if_the_journal_covers_it(url, lost_writes, survives):
+    async def scenario(memory, outside):
+        versions = itertools.count((await memory.acquire_slots("me", 1, [0]))[0] + 1)
+
+        def write(key):
+            return memory.write(0, key, stored(next(versions), b"v"))
+
+        await asyncio.gather(*map(write, ("old", "overwritten", "deleted")))
+        copy = outside.copy()
+        await write("overwritten")
+        await memory.delete(0, "deleted", next(versions))
+        await asyncio.gather(*(write(f"page/{n}") for n in range(lost_writes)))
+        for _ in range(2):
+            outside.restore(copy)
+            if memory.kind == "redis":  # One batch finds the loss, and is retried in order.
+                await asyncio.gather(write("a"), memory.read(0, "old"), write("b"))
+                assert await memory.read(0, "a") is not None
+            assert (await memory.read(0, "old") is not None) == survives
+            assert await memory.read(0, "overwritten") is None
+            assert await memory.read(0, "deleted") is None
 
     run_with_tampering(url, scenario)
 

@@ -26,7 +26,8 @@ The invariant needs no clock:
 * A stalled keeper connected before its swap, so a later keeper disconnects it from a server before
   relying on that server.
 * A restarted standby has another `run_id`, and an empty primary is not resumed while its peer may
-  hold data.
+  hold data. The recorded primary is observed first. Otherwise it could fill a peer that was seen
+  empty, and then lose its disk.
 """
 
 from __future__ import annotations

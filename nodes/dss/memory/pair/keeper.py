@@ -209,7 +209,7 @@ class Keeper:
     async def _fenced(self, roles: StoreRoles) -> AsyncIterator[dict[str, Fenced]]:
         async with self._mutex, AsyncExitStack() as stack:
             servers = {}
-            for name in self._seen():
+            for name in sorted(self._seen(), key=lambda name: name != roles.primary):
                 pipeline = await self.probes[name].connect(SILENCE_S)
                 stack.push_async_callback(pipeline.close, "the step has ended", nowait=True)
                 servers[name] = await actions.fence(pipeline, roles.term)
