@@ -58,6 +58,7 @@ nav:
       - guides/guarantees.md
   - Running a cluster:
       - operations/production.md
+      - operations/backing-store.md
       - operations/security.md
       - operations/tokens.md
       - operations/compose.md

@@ -244,6 +244,8 @@ def test_urls(url: str, place: RedisLocation, credentials: Credentials) -> None:
     ("url", "found"),
     [
         ("redis://a,b/0", "several hosts"),
+        ("redis+pair://a/0", "exactly two"),
+        ("redis+pair://a,a:6379", "exactly two"),
         ("redis+sentinel://a", "without the NAME"),
         ("redis+sentinel://a/main/x", "not a number"),
         ("redis+sentinel://a,/main", "without a host"),

@@ -25,6 +25,8 @@ from dss.core.meta.commands import (
     RegisterNode,
     Replica,
     SetTable,
+    StoreRoles,
+    SwapStoreRoles,
     Sync,
 )
 from dss.core.meta.machine import MetaMachine
@@ -40,6 +42,16 @@ def apply(machine: MetaMachine, *commands: Any) -> list[tuple[int, Any]]:
 
 def row(*nodes: str) -> Partition:
     return Partition(tuple(Replica(node, f"{node}-disk") for node in nodes))
+
+
+def test_two_swaps_of_one_term__the_first_wins_and_is_in_the_snapshot() -> None:
+    machine, restored = MetaMachine(), MetaMachine()
+    assert b"store_roles" not in machine.snapshot()
+    swaps = [StoreRoles(1, "a", "", "one"), StoreRoles(1, "b", "", "two"), StoreRoles(3, "b")]
+    results = apply(machine, *map(SwapStoreRoles, swaps))
+    assert [body["roles"] for _, body in results] == [swaps[0]] * 3
+    restored.restore(machine.snapshot())
+    assert restored.store_roles == swaps[0]
 
 
 def test_registered_twice__one_change() -> None:
