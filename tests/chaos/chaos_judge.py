@@ -11,6 +11,7 @@ from itertools import pairwise
 from chaos_events import Event
 from chaos_workloads import Workload
 
+NODE = re.compile(r"\b(lock|queue|cache)-\d+")
 EARLY_S = 0.25
 """How early a delay may end, because the nodes only estimate each other's clocks."""
 
@@ -95,10 +96,13 @@ def unfinished(events: list[Event], start_s: float, end_s: float) -> list[Event]
 
 
 def names_fault(problems: list[str], faulty: list[str], cause: str) -> bool:
-    """Return True if each faulty node is the first node that some problem with the cause names."""
+    """Return True if each faulty node is the first node that some problem with the cause names.
+
+    If only Redis servers are faulty, any node may report the cause.
+    """
     matching = (line for line in problems if re.search(cause, line, re.IGNORECASE))
-    subjects = (re.search(r"\b(lock|queue|cache)-\d+", line) for line in matching)
-    return set(faulty) <= {found[0] for found in subjects if found}
+    subjects = {found[0] for found in map(NODE.search, matching) if found}
+    return bool(subjects) and set(filter(NODE.match, faulty)) <= subjects
 
 
 def judge(seen: Observation, expected: Expectation, actors: Mapping[str, Workload]) -> Verdict:

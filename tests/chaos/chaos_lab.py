@@ -65,13 +65,10 @@ class Lab(NodeProcesses):
     def launch(self, stack: contextlib.ExitStack) -> None:
         """Start all processes. Closing `stack` stops them."""
         stack.enter_context(self.redis)
-        self.start_redis()
         self.proxy = FaultProxy()
         stack.callback(self.proxy.stop)
         self.route_peers(self.all_names(), self.proxy.listen)
-        for name in self.names("cache"):
-            (port,) = self.proxy.listen([(name, "redis", self._redis_port)])
-            self.env_of(name)["MEMORY_URL"] = f"redis://127.0.0.1:{port}/0"
+        self.start_store()
         for name in self.all_names():
             self.host(name)
             self.token_file(name).write_text(json.dumps(TOKENS))
@@ -80,6 +77,13 @@ class Lab(NodeProcesses):
         self.start()
         self._create_queues()
         self._start_application(stack)
+
+    def start_store(self) -> None:
+        """Start the backing store, and give its URL to the cache nodes."""
+        self.start_redis()
+        for name in self.names("cache"):
+            (port,) = self.proxy.listen([(name, "redis", self._redis_port)])
+            self.env_of(name)["MEMORY_URL"] = f"redis://127.0.0.1:{port}/0"
 
     def start_redis(self) -> None:
         self.redis.enter_context(redis_server(self.data_dir, port=self._redis_port))
@@ -169,6 +173,18 @@ class Lab(NodeProcesses):
         for name in self.names("lock") + self.names("queue"):
             terms |= Counter({each["group_id"]: each["term"] for each in self.raft_groups(name)})
         return terms.total()
+
+    def check_data(self) -> contextlib.AbstractContextManager[list[str]]:
+        """Return a context for one cell. Afterwards, its value lists the harm to stored data."""
+        return contextlib.nullcontext([])
+
+    def targets(self, service: str, position: str) -> list[str]:
+        """Return the names of the processes that a cell's fault strikes."""
+        if not position:
+            return []
+        if position == "service":
+            return self.names(service)
+        return [self.choose(service, leader=position == "leader")]
 
     def choose(self, role: str, *, leader: bool) -> str:
         """Return the node that leads the most, or the fewest, of the application's Raft groups.

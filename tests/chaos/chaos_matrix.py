@@ -7,8 +7,10 @@ cell fails, fix the product or change the promise, not only the limit.
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from signal import SIGKILL, SIGTERM
 
 import chaos_faults as inject
+import chaos_pair as pair
 from chaos_judge import Expectation, Limits
 from chaos_workloads import LEASE_S
 
@@ -30,11 +32,16 @@ FAILOVER = replace(UNDISTURBED, unknown_outcomes=True)
 HANDOVER = replace(FAILOVER, throughput=0.6)
 SLOW_COMMITS = Limits(pause_s=PAUSE_S, late_s=REDELIVERY_S)
 OUTAGE = Limits(RESTART_S, RESTART_S, errors=UNAVAILABLE, unknown_outcomes=True, outage=True)
+PAIR_FAILOVER = replace(FAILOVER, pause_s=8, late_s=16)
+PAIR_HANDOVER = replace(FAILOVER, pause_s=3)
 
 LEADERS = ("lock-leader", "queue-leader")
 EACH_NODE = ("lock-leader", "lock-follower", "queue-leader", "queue-follower", "cache-node")
 SERVICES = ("lock-service", "queue-service", "cache-service")
 CLUSTER = ("cluster",)
+EACH_SERVER = ("pair-primary", "pair-standby")
+MACHINE = ("pair-machine",)
+"""The primary, a cache node and the leader of the metadata group."""
 
 
 @dataclass(frozen=True)
@@ -56,6 +63,8 @@ SLOW_DISK = inject.host(sync_delay_ms=200)
 HUNG_DISK = inject.host(disk_hung=True)
 FULL_DISK = inject.host(disk_full=True)
 WRONG_CLOCK = inject.host(clock_offset_s=3_600)
+LOST_SERVER = pair.stop(SIGKILL, lose_disk=True)
+ALONE = "without a standby"
 FAULTS = {
     "no_fault": Fault("No fault", inject.nothing, CLUSTER, 10, UNDISTURBED, None),
     "busy_cores": Fault("Two busy cores", inject.busy_cores, CLUSTER, 20, UNDISTURBED, None),
@@ -80,6 +89,20 @@ FAULTS = {
     "redis_down": Fault(
         "Redis down for a minute", inject.stop_redis, ("cache-service",), 60, OUTAGE, "redis|store"
     ),
+    # These come last, because they need another cluster.
+    "redis_kill": Fault("Killed", pair.stop(SIGKILL), EACH_SERVER, 12, PAIR_FAILOVER, ALONE),
+    "redis_lost": Fault("Killed, disk lost", LOST_SERVER, EACH_SERVER, 12, PAIR_FAILOVER, ALONE),
+    "redis_pause": Fault("Paused", pair.pause, EACH_SERVER, 12, PAIR_FAILOVER, ALONE),
+    "redis_stop": Fault(
+        "Stopped gracefully", pair.stop(SIGTERM), EACH_SERVER, 6, PAIR_HANDOVER, ALONE
+    ),
+    "link_cut": Fault("Dropped packets", pair.cut, ("pair-link",), 12, PAIR_FAILOVER, ALONE),
+    # The servers swap roles, after which every cache node reaches the primary.
+    "client_cut": Fault(
+        "Cut off from the primary", pair.cut, ("pair-client",), 12, PAIR_FAILOVER, None
+    ),
+    "machine_lost": Fault("Killed, disk lost", LOST_SERVER, MACHINE, 12, PAIR_FAILOVER),
+    "machine_pause": Fault("Paused", pair.pause, MACHINE, 12, PAIR_FAILOVER),
 }
 
 NO_DISK = {"limits": UNDISTURBED, "cause": None, "seconds": 5}
@@ -116,7 +139,7 @@ class Cell:
     fault: Fault
     service: str
     position: str
-    """`leader`, `follower`, `node` or `service`. It is empty if no node is faulty."""
+    """`leader`, `follower`, `node`, `service` or a part of the pair. Empty if no node is faulty."""
 
     def expectation(self) -> Expectation:
         limits = self.fault.limits
@@ -125,7 +148,8 @@ class Cell:
         if self.service == "queue" and limits.unknown_outcomes:  # delivery is at least once
             late_s = limits.late_s - LATE_S + REDELIVERY_S
             limits = replace(limits, redeliveries=True, late_s=late_s)
-        return Expectation(self.service, limits, UNDISTURBED, self.fault.cause)
+        service = "cache" if self.service == "pair" else self.service
+        return Expectation(service, limits, UNDISTURBED, self.fault.cause)
 
 
 def _cell(fault: str, target: str) -> Cell:

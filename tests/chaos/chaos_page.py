@@ -12,7 +12,11 @@ from typing import Any
 ROOT = Path(__file__).parents[2]
 RESULTS = ROOT / "build/chaos/results.json"
 PAGE = ROOT / "docs/operations/failure-modes.md"
-BEGIN, END = "<!-- make chaos-page writes the results -->", "<!-- end of the results -->"
+
+
+def table_of(cell: str) -> str:
+    """Return the name that the page's markers give to the table of a cell."""
+    return "pair's results" if "-pair-" in cell else "results"
 
 
 def describe_machine() -> str:
@@ -38,18 +42,27 @@ def figures(row: dict[str, Any]) -> dict[str, str]:
 
 
 def with_results(page: str, results: dict[str, Any]) -> str:
-    """Return the page with a new table between its markers."""
+    """Return the page with new tables. A table of which no cell has run stays as it is."""
+    for name in set(map(table_of, results["cells"])):
+        page = _with_table(page, results, name)
+    return page
+
+
+def _with_table(page: str, results: dict[str, Any], name: str) -> str:
+    begin, end = f"<!-- make chaos-page writes the {name} -->", f"<!-- end of the {name} -->"
+    total = results["cells_total"][name]
     rows = [
         {"Fault": row["fault"], "Where": row["target"]} | figures(row)
-        for row in results["cells"].values()
+        for cell, row in results["cells"].items()
+        if table_of(cell) == name
     ]
     lines = [rows[0].keys(), ["---"] * len(rows[0]), *(row.values() for row in rows)]
     table = "\n".join(f"| {' | '.join(line)} |" for line in lines)
     source = (
-        f"One run of `make chaos` measured these {len(rows)} of {results['cells_total']} cases on\n"
+        f"One run of `make chaos` measured these {len(rows)} of {total} cases on\n"
         f"{results['machine']}."
     )
-    return f"{page[: page.index(BEGIN)]}{BEGIN}\n\n{source}\n\n{table}\n\n{page[page.index(END) :]}"
+    return f"{page[: page.index(begin)]}{begin}\n\n{source}\n\n{table}\n\n{page[page.index(end) :]}"
 
 
 if __name__ == "__main__":

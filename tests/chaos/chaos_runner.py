@@ -13,6 +13,7 @@ from pathlib import Path
 from chaos_judge import Observation, Verdict, judge, names_fault, rates, unfinished
 from chaos_lab import Lab
 from chaos_matrix import Cell
+from chaos_pair import PairLab
 from chaos_workloads import ACTORS
 
 POLL_S = 0.2
@@ -43,9 +44,11 @@ class Runner:
         """Run and judge a cell. If it fails, keep all logs in the folder `logs`."""
         shutil.rmtree(logs, ignore_errors=True)
         try:
-            if self._lab is None:
-                self._build()
-            with cell.fault.setting(self._lab, []):
+            kind = PairLab if cell.service == "pair" else Lab
+            if type(self._lab) is not kind:
+                self.close()
+                self._build(kind)
+            with cell.fault.setting(self._lab, []), self._lab.check_data() as harm:
                 seen = self._observe(cell)
         except BaseException:
             if self._lab is not None:
@@ -53,6 +56,7 @@ class Runner:
             self.close()
             raise
         verdict = judge(seen, cell.expectation(), ACTORS)
+        verdict.failures += harm
         if verdict.failures:
             self._lab.save_logs(logs)
             (logs / "verdict.txt").write_text("\n".join([*_timeline(seen), *verdict.failures, ""]))
@@ -60,9 +64,9 @@ class Runner:
             self.close()
         return verdict
 
-    def _build(self) -> None:
+    def _build(self, kind: type[Lab]) -> None:
         folder = self._stack.enter_context(tempfile.TemporaryDirectory(prefix="dss-chaos-"))
-        lab = self._lab = Lab(Path(folder))
+        lab = self._lab = kind(Path(folder))
         lab.launch(self._stack)
         obstacles = self._recover(START_S)
         assert not obstacles, f"the application did not start: {obstacles}"
@@ -81,7 +85,7 @@ class Runner:
         lab, since_s = self._lab, self._judged_until_s
         lab.events = [event for event in lab.events if event.at_s > since_s - HISTORY_S]
         lab.exited = []
-        faulty, terms = self._faulty_nodes(cell), lab.total_terms()
+        faulty, terms = lab.targets(cell.service, cell.position), lab.total_terms()
         began_s = time.monotonic()
         with cell.fault.injector(lab, faulty):
             reports = self._watch_status(cell, faulty, began_s + cell.fault.seconds)
@@ -93,13 +97,6 @@ class Runner:
             lab.events, self._usual_rates, (since_s, self._judged_until_s), began_s, healed_s,
             ended_s, faulty, reports, lab.exited, elections, unrecovered,
         )  # fmt: skip
-
-    def _faulty_nodes(self, cell: Cell) -> list[str]:
-        if not cell.position:
-            return []
-        if cell.position == "service":
-            return self._lab.names(cell.service)
-        return [self._lab.choose(cell.service, leader=cell.position == "leader")]
 
     def _watch_status(
         self, cell: Cell, faulty: list[str], end_s: float

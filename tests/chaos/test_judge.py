@@ -1,13 +1,17 @@
 """The judge of the failure matrix accepts a healthy journal, and rejects each kind of harm."""
 
+import math
 from dataclasses import replace
 
 import pytest
 from chaos_events import Event
+from chaos_history import History
 from chaos_judge import Observation, judge
 from chaos_matrix import CELLS, SMOKE
 from chaos_page import PAGE, with_results
 from chaos_workloads import WORKLOADS
+
+from simulation.linearize import Operation
 
 CELL = "slow_disk-queue-leader"
 
@@ -63,6 +67,7 @@ def test_harm_to_the_application__fails(failure):
         ({"reports": [(13, ["queue-1: not responding"])]}, "did not name"),
         ({"reports": [(13, ["queue-2: a slower disk than queue-1"])]}, "did not name"),
         ({"faulty": ["queue-1", "queue-2"]}, "did not name"),
+        ({"cell": "redis_kill-pair-primary", "faulty": ["127.1"]}, "did not name"),
         ({"exited": ["queue-1", "lock-2"]}, "exited without a fault: ['lock-2']"),
         ({"unrecovered": ["app exited"]}, "no recovery"),
         ({"cell": "busy_cores-cluster"}, "false alarm"),
@@ -94,14 +99,36 @@ def test_outage__excuses_only_the_workloads_of_that_service():
     assert verdict_of(events, "outage-lock-service").failures
 
 
+@pytest.mark.parametrize(
+    ("standby", "harmed"),
+    [
+        ({"kept": "new"}, []),
+        ({"kept": "new", "unknown": "maybe"}, []),
+        ({"kept": "old"}, ["kept"]),
+        ({}, ["kept"]),
+        ({"kept": "new", "deleted": "old"}, ["deleted"]),
+    ],
+)
+def test_history__finds_a_loss_that_the_reads_through_the_cache_missed(standby, harmed):
+    history, old = History(), Operation(0, 1, ("PUT", "old"))
+    history.operations = {
+        "kept": [old, Operation(2, 3, ("PUT", "new")), Operation(4, 5, ("GET", "new"))],
+        "deleted": [old, Operation(2, 3, ("DELETE", "")), Operation(4, 5, ("GET", ""))],
+        "unknown": [Operation(0, math.inf, ("PUT", "maybe"))],
+    }
+    found = history.violations({"primary": {"kept": "new"}.get, "standby": standby.get})
+    assert [line.split()[0] for line in found] == harmed
+
+
 def test_smoke_cells__exist():
     assert CELLS.keys() >= SMOKE
 
 
 def test_page__shows_a_missed_limit_and_replaces_the_earlier_table():
     row = {"fault": "Flood", "target": "cluster", **vars(verdict_of(steps(0, 10) + steps(15)))}
-    results = {"machine": "a laptop", "cells_total": 2, "cells": {"flood": row}}
+    results = {"machine": "a laptop", "cells_total": {"results": 2}, "cells": {"flood": row}}
     page = with_results(PAGE.read_text(), results)
     assert "| Flood | cluster | 5.0 s | 0.75 | 0 | 0 | 0/0 | 0.0 s | 3 s | MISSED |" in page
     assert "1 of 2 cases" in page
+    assert "| pair primary |" in page
     assert with_results(page, results) == page

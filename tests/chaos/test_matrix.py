@@ -2,10 +2,11 @@
 
 import dataclasses
 import json
+from collections import Counter
 
 import pytest
 from chaos_matrix import CELLS, SMOKE
-from chaos_page import RESULTS, describe_machine, figures
+from chaos_page import RESULTS, describe_machine, figures, table_of
 from chaos_runner import Runner
 
 pytestmark = pytest.mark.chaos
@@ -23,7 +24,8 @@ def runner():
 @pytest.fixture(scope="module")
 def publish():
     """Return a function that prints a cell's result, and adds it to the file of this run."""
-    results = {"machine": describe_machine(), "cells_total": len(CELLS), "cells": {}}
+    totals = Counter(map(table_of, CELLS))
+    results = {"machine": describe_machine(), "cells_total": totals, "cells": {}}
     RESULTS.parent.mkdir(parents=True, exist_ok=True)
     RESULTS.unlink(missing_ok=True)
 
