@@ -9,12 +9,14 @@ import redis
 from celery import chord, group
 from celery.app.task import Context
 from celery.exceptions import TimeLimitExceeded, WorkerLostError
-from celery_lab import TIMEOUT_S, Lab
+from celery_lab import TIMEOUT_S, Lab, url_of
+from cluster_process import Cluster, dss
 from kombu.exceptions import OperationalError
 from memory_servers import redis_server
 from waiting import wait_until
 
 from dss.client import Unavailable
+from dss.client.celery import channel
 from dss.client.celery.chords import Chord
 
 pytestmark = pytest.mark.slow
@@ -235,3 +237,72 @@ def test_chord_that_two_tasks_finish__sends_its_body_once_per_run(lab, monkeypat
             lab.app.backend.on_chord_part_return(request, "SUCCESS", 1)
             lab.client.cache.delete(f"{lab.namespace}/chord/g/finished")
         assert lab.queue().stats()["ready"] == run
+
+
+def test_cache_outage__fails_the_commands_that_need_it_and_stops_no_worker(lab, monkeypatch):
+    monkeypatch.setattr(channel, "COMMAND_S", 0)
+    lab.worker()
+    with outage(lab, "cache"):
+        with pytest.raises(OperationalError, match="control command failed"):
+            lab.app.control.ping()
+        with pytest.raises(OperationalError, match="control command failed"):
+            lab.app.control.revoke("7")
+        with pytest.raises(OperationalError, match="no worker replied"):
+            lab.app.control.ping(["older@test"])
+        assert ping(lab)
+        run_without_result(lab, "after")
+
+
+def test_beat_starts_without_the_cache__sends_and_later_catches_up(lab):
+    lab.settings["beat_schedule"] = {
+        "often": {"task": "tick", "schedule": 0.5},
+        "hourly": {"task": "tick", "schedule": 3_600},
+    }
+    cache, key = lab.client.cache, f"{lab.namespace}/beat/site/hourly"
+    cache.set(key, {"at": "2020-01-01T00:00:00+00:00", "count": 5})
+    lab.queue().create()
+    with outage(lab, "cache"):
+        beat = lab.start("beat", "-l", "INFO")
+        wait_until("beat sends", lambda: lab.queue().stats()["ready"] > 2, TIMEOUT_S)
+        assert "due task hourly" not in lab.output(beat)
+    wait_until("the missed run is sent", lambda: cache.get(key)["count"] == 6, TIMEOUT_S)
+
+
+def test_store_is_full_from_the_start__beat_sends_and_a_worker_replies(own_cluster, tmp_path):
+    with redis_server(tmp_path) as port, redis.Redis("127.0.0.1", port) as store:
+        own_cluster.options = ("--memory", f"redis://127.0.0.1:{port}/0")
+        with lab_on(own_cluster, tmp_path) as lab:
+            lab.settings["beat_schedule"] = {"tick": {"task": "tick", "schedule": 0.5}}
+            store.config_set("maxmemory", 1)
+            lab.worker()
+            assert ping(lab)
+            beat = lab.start("beat", "-l", "INFO")
+            wait_until("beat sends", lambda: lab.ticks(beat), TIMEOUT_S)
+
+
+def test_restored_backup__keeps_revocations_and_finishes_a_half_done_chord(lab, tmp_path):
+    header = [lab.task("add", 1, 2), lab.task("add", 3, 4, queue="later")]
+    result = chord(header, lab.task("total"), app=lab.app).delay()
+    worker = lab.worker()
+    lab.wait_until_empty()
+    lab.stop(worker)
+    lab.app.control.revoke([lab.task("note", "revoked").delay().id for _ in range(20)])
+    # In a backup that is older than `revoke_expires`, all entries of the summary have expired.
+    lab.client.cache.set(f"{lab.namespace}/revoked", {"digest": 1})
+    env = {"DSS_ENDPOINTS": lab.cluster.url("lock-1")}
+    backup = dss("backup", "--to", str(tmp_path / "to"), env=env, timeout=TIMEOUT_S).stdout
+    lab.cluster.stop()
+
+    restored = Cluster(tmp_path / "restored", (1, 1, 1))
+    options = ("--data-dir", str(restored.data_dir), "--lock=1", "--queue=1", "--cache=1")
+    assert dss("restore", "--from", backup.splitlines()[0], *options).returncode == 0
+    try:
+        with lab_on(restored, tmp_path) as new:
+            new.namespace = lab.namespace
+            new.settings["broker_url"] = url_of(restored, lab.namespace)
+            new.worker("-Q", "celery,later")
+            assert new.app.AsyncResult(result.id).get(TIMEOUT_S) == 10
+            new.wait_until_empty()
+            assert not new.runs()["revoked done"]
+    finally:
+        restored.stop()

@@ -178,7 +178,9 @@ def _delete_many(service: CacheService, args: schemas.GetMany) -> Awaitable[list
 
 
 def _delete_prefix(service: CacheService, args: schemas.DeletePrefix) -> Awaitable[object]:
-    return prefixes.delete_prefix(service, args.prefix, args.after)
+    return prefixes.delete_prefix(
+        service, args.prefix, args.after, keep_control_state=args.keep_control_state
+    )
 
 
 def checked_keys(args: schemas.GetMany) -> list[str]:

@@ -241,6 +241,8 @@ class DeletePrefix(msgspec.Struct, forbid_unknown_fields=True):
         str, msgspec.Meta(max_length=len(COPIES_CURSOR_PREFIX) + limits.NAME_BYTES_MAX)
     ] = ""
     """The `next` cursor of the previous page, or "" for the first page."""
+    keep_control_state: bool = False
+    """Whether to spare the revocations, chords, bindings and last runs of Celery and Workers."""
 
 
 # --- responses ----------------------------------------------------------------------------

@@ -38,3 +38,11 @@ def is_control_key(key: str) -> bool:
     if "revoked" in key or "chord/" in key or "exchange/" in key or "beat/" in key:
         return not key.startswith(_OTHER_PREFIXES) and _CELERY.fullmatch(key) is not None
     return False
+
+
+def deletion_warning(count: int, option: str) -> str:
+    """Return the warning that a deletion by prefix included control state."""
+    return (
+        f"{count:,} of the deleted cache keys held control state (revocations, chords, bindings or "
+        f"last runs), so revoked tasks may run and chords may never finish. {option} spares them"
+    )

@@ -224,6 +224,8 @@ file.
 """
 SNAPSHOT_BYTES_MAX: Final = 2 * 1024 * MIB
 """The size of a Raft group's snapshot is limited because it is built and restored in memory."""
+CELERY_BINDINGS_MAX: Final = 10_000
+"""The recorded bindings of one Celery namespace. A client reads them all to rebuild an exchange."""
 BACKUP_READERS_MAX: Final = 2
 """Each running backup holds a copy of one group's state in the node's memory. Further backups are
 told to retry later.

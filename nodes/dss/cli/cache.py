@@ -8,6 +8,7 @@ import sys
 from typing import Any
 
 from dss.base.charsets import decode_text
+from dss.base.control_keys import deletion_warning
 from dss.base.errors import EXIT_USAGE
 from dss.base.limits import BATCH_ITEMS_MAX
 from dss.base.names import has_dot_segment
@@ -120,6 +121,8 @@ def delete_many(args: argparse.Namespace) -> int:
     """Delete values by key, prefix or tag. Missing keys are not an error."""
     if (bool(args.keys), args.prefix is not None, bool(args.tag)).count(True) != 1:
         raise CliError("specify exactly one of KEY, --prefix and --tag", EXIT_USAGE, "invalid")
+    if args.keep_control_state and args.prefix is None:
+        raise CliError("--keep-control-state needs --prefix", EXIT_USAGE, "invalid")
     client = http_client(args)
     if args.tag:
         client.request("cache", "POST", "/v1/cache:forget", {"tags": args.tag})
@@ -129,19 +132,23 @@ def delete_many(args: argparse.Namespace) -> int:
     if args.prefix is None:
         deleted = len(_batch(client, "delete", "keys", args.keys))
     else:
-        deleted = _delete_prefix(client, args.prefix)
+        deleted = _delete_prefix(client, args.prefix, keep_control_state=args.keep_control_state)
     Output(args.json).show({"deleted": deleted}, f"{deleted} deleted")
     return 0
 
 
-def _delete_prefix(client: HttpClient, prefix: str) -> int:
-    deleted = 0
+def _delete_prefix(client: HttpClient, prefix: str, *, keep_control_state: bool) -> int:
+    options = {"keep_control_state": True} if keep_control_state else {}
+    deleted = control = 0
     after: str | None = ""
     while after is not None:
-        body = {"prefix": prefix, "after": after}
+        body = {"prefix": prefix, "after": after, **options}
         page = client.request("cache", "POST", "/v1/cache:delete-prefix", body).json()
         deleted += int(page["deleted"])
+        control += page.get("control_keys_deleted", 0)
         after = page["next"]
+    if control:
+        print(f"warning: {deletion_warning(control, '--keep-control-state')}", file=sys.stderr)
     return deleted
 
 

@@ -89,5 +89,9 @@ def _add_incr_arguments(parser: argparse.ArgumentParser) -> None:
 def _add_delete_many_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("keys", nargs="*", metavar="KEY", help="keys to delete")
     parser.add_argument("--prefix", help="delete all keys that start with PREFIX; '' matches all")
+    parser.add_argument(
+        "--keep-control-state", action="store_true",
+        help="with --prefix, spare revocations, chords, bindings and the last runs of schedules",
+    )  # fmt: skip
     parser.add_argument("--tag", action="append", default=[], metavar="TAG",
                         help="invalidate all values with this tag; can be repeated")  # fmt: skip

@@ -7,6 +7,7 @@ import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from typing import Any, Final, ParamSpec, TypeVar
 
+from dss.base.control_keys import deletion_warning
 from dss.base.errors import Conflict, Invalid, NotFound, TooLarge
 from dss.base.limits import (
     BATCH_ITEMS_MAX,
@@ -446,16 +447,26 @@ class Cache:
             for key in page["keys"]:
                 yield key
 
-    async def delete_prefix(self, prefix: str) -> int:
+    async def delete_prefix(self, prefix: str, *, keep_control_state: bool = False) -> int:
         """Delete the keys with this prefix, and return how many were deleted.
 
         If `get_or_load` is loading such a key at that moment, its result is not stored.
+        `keep_control_state` is as for `clear`.
         """
-        return sum([int(page["deleted"]) async for page in self._pages("delete_prefix", prefix)])
+        options = {"keep_control_state": True} if keep_control_state else {}
+        deleted = control = 0
+        try:
+            async for page in self._pages("delete_prefix", prefix, **options):
+                deleted += page["deleted"]
+                control += page.get("control_keys_deleted", 0)
+        finally:
+            if control:
+                _log.warning("%s", deletion_warning(control, "keep_control_state=True"))
+        return deleted
 
-    async def _pages(self, op: str, prefix: str) -> AsyncIterator[dict[str, Any]]:
+    async def _pages(self, op: str, prefix: str, **options: Any) -> AsyncIterator[dict[str, Any]]:
         """Yield each page of a paginated operation on a key prefix."""
-        args = {"prefix": prefix}
+        args = {"prefix": prefix, **options}
         while True:
             page = (await self._requests.call(op, args))[1]
             yield page
@@ -463,9 +474,14 @@ class Cache:
                 return
             args["after"] = page["next"]
 
-    async def clear(self) -> int:
-        """Delete every key in the cluster's cache, and return how many were deleted."""
-        return await self.delete_prefix("")
+    async def clear(self, *, keep_control_state: bool = False) -> int:
+        """Delete every key in the cluster's cache, and return how many were deleted.
+
+        Args:
+            keep_control_state: spare Celery's revocations, chords and bindings, and the last runs
+                of schedules. Otherwise a warning is logged if any of them are deleted.
+        """
+        return await self.delete_prefix("", keep_control_state=keep_control_state)
 
 
 def key_list(keys: Iterable[str]) -> list[str]:

@@ -4,6 +4,7 @@
 * `transport.py`, `channel.py`: the interfaces that kombu calls.
 * `envelope.py`: a kombu message as a DSS message.
 * `outbox.py`, `bindings.py`: publishing, and exchanges on top of queues and the cache.
+* `binding_records.py`: the copy of the durable bindings on the queue nodes.
 * `inbox.py`: receiving within the prefetch limit, leases and acknowledgements.
 * `starts.py`: the checks before the pool starts a prefetched task.
 * `revocations.py`: revoked task ids in the cache.

@@ -23,6 +23,7 @@ from kombu.exceptions import OperationalError
 from dss.base.errors import DssError
 from dss.client.cache.values import fitting_key
 from dss.client.celery.settings import DRIVER, OUTAGE, app_cluster
+from dss.client.clock import clock_s
 from dss.client.errors import LockTimeout
 from dss.client.locks.held import LockLost
 from dss.client.sync import Election, Held
@@ -31,6 +32,8 @@ LEADER_TTL_S: Final = 5.0
 """How soon a standby replaces a leader that has died."""
 RETRY_S: Final = 1.0
 """The delay between attempts during an outage, and the length of a standby's wait in one tick."""
+CACHE_RETRY_S: Final = 5.0
+"""How long the cache is left alone after a failure, because each attempt delays due tasks."""
 
 _log = logging.getLogger("celery.beat")
 
@@ -58,6 +61,9 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         self._held: Held | None = None
         self._loaded: set[str] = set()
         """The names of the entries whose last run has been read during this leadership."""
+        self._assumed: set[str] = set()
+        """The names of the entries that were scheduled without their last run."""
+        self._cache_retry_at_s = 0.0
         self._unsent: dict[str, Any] = {}
         """The due entries that the broker has not accepted yet, by name."""
         self._unsaved: set[str] = set()
@@ -76,12 +82,13 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         """Campaign, or as the leader send the next due task. Return the seconds to sleep."""
         try:
             self._lead()
-            self._load()
         except LockTimeout:
             return 0
         except (LockLost, *OUTAGE) as error:
             _log.warning("beat: waiting for the cluster: %s", error)
             return RETRY_S
+        self._load()
+        self.sync()  # A successor needs a new entry's start to deduplicate its first run.
         for entry in list(self._unsent.values()):
             self._send(entry)
         delay_s: float = super().tick(*args, **options)
@@ -99,28 +106,46 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
 
     def _resign(self) -> None:
         held, self._held = self._held, None
-        self._loaded, self._unsent, self._unsaved = set(), {}, set()
+        self._loaded, self._assumed, self._unsent, self._unsaved = set(), set(), {}, set()
         if held is not None:
             with suppress(DssError):  # The lock also expires.
                 self._election.resign()
 
     def _load(self) -> None:
-        """Read the last run of each new entry, or store this instance's start as its first."""
+        """Read the last run of each new entry. Without the cache, schedule it from now."""
+        now = self.app.now()
         for name in self.schedule.keys() - self._loaded:
-            entry, key = self.schedule[name], self._key(name)
-            cache = self._cluster.client().cache
-            last = cache.get(key, type=_LastRun)
-            if last is None:
-                cache.set(key, _last_run(entry))
-            else:
-                at = datetime.fromisoformat(last.at)
-                entry.last_run_at = at.astimezone(self.app.timezone) if at.tzinfo else at
-                entry.total_run_count = last.count
-            self._loaded.add(name)
-            self._heap = None
+            if clock_s() >= self._cache_retry_at_s:
+                try:
+                    self._load_entry(name)
+                    continue
+                except OUTAGE as error:
+                    self._on_cache_outage(f"the last run of {name} cannot be read", error)
+            if name not in self._assumed:
+                # From a standby's own start, it would repeat a run of the previous leader.
+                self._assumed.add(name)
+                self.schedule[name].last_run_at = now
+                self._heap = None
+
+    def _load_entry(self, name: str) -> None:
+        entry = self.schedule[name]
+        last = self._cluster.client().cache.get(self._key(name), type=_LastRun)
+        if last is None:
+            self._unsaved.add(name)
+        else:
+            at = datetime.fromisoformat(last.at)
+            entry.last_run_at = at.astimezone(self.app.timezone) if at.tzinfo else at
+            entry.total_run_count = last.count
+        self._loaded.add(name)
+        self._heap = None
+
+    def _on_cache_outage(self, effect: str, error: Exception) -> None:
+        _log.warning("beat: %s: %s", effect, error)
+        self._cache_retry_at_s = clock_s() + CACHE_RETRY_S
 
     def apply_entry(self, entry: Any, producer: Any = None) -> None:
         """Send a due task. Runs that fall due while the broker is unavailable become one."""
+        self._loaded.add(entry.name)  # This run is newer than the stored one.
         if entry.name not in self._unsent:
             self._unsent[entry.name] = entry
             self._send(entry)
@@ -143,7 +168,9 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         self._unsaved.add(entry.name)
 
     def sync(self) -> None:
-        """Store the times of the runs that were sent. After a failure, the next tick retries."""
+        """Store the times of the runs that were sent. After a failure, a later tick retries."""
+        if clock_s() < self._cache_retry_at_s:
+            return
         for name in self._unsaved - self._unsent.keys():
             if self._held is None or not self._held.is_safe:
                 return
@@ -153,12 +180,13 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
                         self._key(name), _last_run(self.schedule[name])
                     )
             except OUTAGE as error:
-                _log.warning("beat: the last run of %s is not stored yet: %s", name, error)
+                self._on_cache_outage(f"the last run of {name} is not stored yet", error)
                 return
             self._unsaved.discard(name)
 
     def close(self) -> None:
         """Resign, so that a standby takes over at once."""
+        self._cache_retry_at_s = 0.0
         try:
             super().close()
         finally:

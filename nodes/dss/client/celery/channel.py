@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import logging
+import time
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial
@@ -12,8 +14,9 @@ from uuid import NAMESPACE_OID, uuid4, uuid5
 
 import kombu
 from amqp.protocol import queue_declare_ok_t
+from celery._state import _get_active_apps
 from celery.worker import state as worker_state
-from kombu.exceptions import ChannelError
+from kombu.exceptions import ChannelError, OperationalError
 from kombu.transport import base
 
 from dss.base.errors import DssError, NotFound
@@ -21,9 +24,10 @@ from dss.base.limits import QUEUE_EXPIRES_MS_MIN
 from dss.client.celery.bindings import Binding
 from dss.client.celery.envelope import Envelope, encode, message_ttl
 from dss.client.celery.inbox import Consumer, Delivery, Outcome, Window
-from dss.client.celery.outages import in_main_loop, wait_out
+from dss.client.celery.outages import BACKOFF, in_main_loop, wait_out
 from dss.client.celery.outbox import Declaration, dedup_scope
 from dss.client.celery.revocations import decode_command, revoked_by
+from dss.client.celery.settings import OUTAGE
 from dss.client.clock import clock_s
 
 if TYPE_CHECKING:
@@ -34,8 +38,27 @@ SETTLE_S: Final = 2.0
 """How long an operation waits for earlier acknowledgements, which are sent in the background."""
 START_S: Final = 5.0
 """How long a task waits for the nodes to record its start. The worker's main loop waits too."""
+COMMAND_S: Final = 15.0
+"""How long a control command is retried. Workers restore a lost binding within this time."""
 
 T = TypeVar("T")
+
+_log = logging.getLogger("dss.client")
+
+
+def _is_broadcast(exchange: str) -> bool:
+    """Return True if this process's Celery applications bind only temporary queues to an exchange.
+
+    Celery does not declare a `Broadcast` when it sends, so the channel knows only its name.
+    """
+    queues = [
+        queue
+        for app in list(_get_active_apps())
+        if "amqp" in vars(app)  # Otherwise the application has sent nothing.
+        for queue in list(app.amqp.queues.values())
+        if queue.exchange is not None and queue.exchange.name == exchange
+    ]
+    return bool(queues) and all(queue.auto_delete for queue in queues)
 
 
 class Message(kombu.Message):  # type: ignore[misc] # kombu has no types
@@ -76,6 +99,8 @@ class Channel(base.StdChannel):  # type: ignore[misc]
         self._window = Window()
         self._consumers: dict[str, Consumer] = {}
         self._unacknowledged: dict[int, Delivery] = {}
+        self._has_delivered = False
+        """True if a message has arrived since the latest `basic_consume`."""
         self._tags = count(1)
         connection.channels.add(self)
 
@@ -153,7 +178,9 @@ class Channel(base.StdChannel):  # type: ignore[misc]
             exchange, connection.exchange_types.get(exchange, "direct"), routing_key or "", queue,
             declared.expires_s is not None, declared.message_ttl_s,
         )  # fmt: skip
-        self._run_waiting(connection.bindings.add, binding)
+        # A producer declares the direct binding of each queue that it sends to, without using it.
+        may_defer = in_main_loop.get() or binding.temporary or binding.exchange_type == "direct"
+        self._run_waiting(partial(connection.bindings.add, binding, may_defer=may_defer))
 
     def queue_unbind(self, queue: str, exchange: str, routing_key: str = "", **_: Any) -> None:
         """Remove a binding."""
@@ -180,8 +207,11 @@ class Channel(base.StdChannel):  # type: ignore[misc]
 
     def after_reply_message_received(self, queue: str) -> None:
         """Delete the queue for the replies to a control command, or else leave it to expire."""
+        failure = self._connection.bindings.failures.get(queue)
         with suppress(DssError):
             self.queue_delete(queue)
+        if failure and not self._has_delivered:  # Older workers reply only through the binding.
+            raise OperationalError(f"no worker replied, possibly because of the cache: {failure}")
 
     # --- publishing -------------------------------------------------------------------------
 
@@ -223,15 +253,37 @@ class Channel(base.StdChannel):  # type: ignore[misc]
                 publish = partial(outbox.publish_event, exchange, routing_key, outgoing)
                 connection.loop.call_soon_threadsafe(publish)
         elif not exchange.endswith(".pidbox"):
-            self._run_waiting(outbox.publish, exchange, routing_key, outgoing)
+            is_task = message.task_id is not None
+            routed = partial(outbox.publish, exchange, routing_key, outgoing, is_task=is_task)
+            if not self._run_waiting(routed) and is_task and not _is_broadcast(exchange):
+                self._on_unroutable_task(exchange, routing_key)
         elif "ticket" in message.headers:
             self._run(outbox.publish_reply, exchange, routing_key, outgoing)
         else:
             command = decode_command(message)
             if task_ids := revoked_by(command):
-                self._run_waiting(connection.revocations.add, task_ids)
+                self._run_command(connection.revocations.add, task_ids)
             workers = command.get("destination") or []
-            self._run_waiting(outbox.publish_command, exchange, workers, outgoing)
+            self._run_command(outbox.publish_command, exchange, workers, outgoing)
+
+    def _on_unroutable_task(self, exchange: str, routing_key: str) -> None:
+        """Raise if the task's queue may have lost its binding. Otherwise drop it, as AMQP does."""
+        reason = f"exchange {exchange!r} has no binding for the routing key {routing_key!r}"
+        if problem := self._run_waiting(self._connection.outbox.lost_bindings, exchange):
+            raise OperationalError(f"the task was not sent, because {reason}: {problem}")
+        _log.warning("a task was dropped, because %s", reason)
+
+    def _run_command(self, work: Callable[..., Coroutine[Any, Any, None]], *args: Any) -> None:
+        """Run a step of a control command, which kombu would retry forever during an outage."""
+        deadline_s = clock_s() + COMMAND_S
+        for retries in count():
+            try:
+                self._run_waiting(work, *args)
+                return
+            except OUTAGE as error:
+                if clock_s() >= deadline_s:
+                    raise OperationalError(f"the control command failed: {error}") from error
+            time.sleep(BACKOFF.delay_s(retries))
 
     # --- consuming --------------------------------------------------------------------------
 
@@ -254,10 +306,12 @@ class Channel(base.StdChannel):  # type: ignore[misc]
 
         def deliver(delivery: Delivery) -> None:
             message = self._message(delivery)
+            self._has_delivered = True
             callback(message)
             if not message.is_guarded:  # The task has its own strategy, which may bypass the pool.
                 message.record_start()
 
+        self._has_delivered = False
         consumer_tag = consumer_tag or uuid4().hex
         self.basic_cancel(consumer_tag)
         # A worker's other consumers, such as an application's bootsteps, open their own channels.

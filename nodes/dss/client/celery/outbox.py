@@ -13,7 +13,7 @@ from typing import Final, NamedTuple, TypeVar
 
 from dss.base.errors import DssError, Forbidden, NotFound, Unavailable
 from dss.base.limits import BATCH_ITEMS_MAX
-from dss.client.celery.bindings import Binding, Bindings
+from dss.client.celery.bindings import OPTIONAL_S, Binding, Bindings
 from dss.client.celery.envelope import Outgoing
 from dss.client.celery.settings import OUTAGE
 from dss.client.client import Client
@@ -126,6 +126,8 @@ class Outbox:
         self._queues = queues
         self._bindings = bindings
         self._events: deque[tuple[str, str, Outgoing]] = deque(maxlen=EVENTS_MAX)
+        self._checked: set[str] = set()
+        """The exchanges that this connection has checked for lost bindings."""
         self._flusher: asyncio.Task[None] | None = None
 
     async def send(self, name: str, message: Outgoing, *, create: bool) -> None:
@@ -138,11 +140,34 @@ class Outbox:
             with suppress(NotFound):
                 await send()
 
-    async def publish(self, exchange: str, routing_key: str, message: Outgoing) -> None:
-        """Send a message to each queue that is bound to the exchange with a matching key."""
+    async def publish(
+        self, exchange: str, routing_key: str, message: Outgoing, *, is_task: bool
+    ) -> bool:
+        """Send a message to each queue with a matching binding. Return False if there is none."""
+        matching = list(_matching(await self._bindings.all_of(exchange), routing_key))
+        await self._send_to(matching, message)
+        if is_task and exchange not in self._checked and any(b.needs_record for b in matching):
+            self._checked.add(exchange)
+            with suppress(DssError, TimeoutError):
+                async with asyncio.timeout(OPTIONAL_S):
+                    if problem := await self.lost_bindings(exchange):
+                        _log.warning("tasks may reach only some of their queues: %s", problem)
+        return bool(matching)
+
+    async def lost_bindings(self, exchange: str) -> str:
+        """Describe the queues whose bindings to the exchange may be lost, or return ""."""
+        names = await self._bindings.unaccounted_queues(exchange)
+        if not names:
+            return ""
+        return (
+            f"the cache may have lost bindings between exchange {exchange!r} and the queues "
+            f"{', '.join(names):.300}. Start their workers, or delete the queues if they are unused"
+        )
+
+    async def _send_to(self, bindings: Iterable[Binding], message: Outgoing) -> None:
         sends = [
             self.send(one.queue, _bounded(message, one), create=not one.temporary)
-            for one in _matching(await self._bindings.of(exchange), routing_key)
+            for one in bindings
         ]
         for outcome in await asyncio.gather(*sends, return_exceptions=True):
             if outcome is not None:
@@ -151,12 +176,19 @@ class Outbox:
     async def publish_command(self, exchange: str, workers: list[str], message: Outgoing) -> None:
         """Broadcast a control command. One that names its `workers` also works without a cache."""
         try:
-            await self.publish(exchange, "", message)
+            bound = list(_matching(await self._bindings.of(exchange), ""))
+            await self._send_to(bound, message)
         except OUTAGE:
             if not workers:
                 raise
-            for worker in workers:
-                await self.send(f"{worker}.{exchange}", message, create=False)
+            bound = []
+        for name in {f"{worker}.{exchange}" for worker in workers} - {one.queue for one in bound}:
+            await self.send(name, message, create=False)
+        if not (bound or workers) and await self._bindings.has_workers(exchange):
+            raise Unavailable(
+                "workers are running, but the cache does not have their bindings. Check its "
+                "backing store with `dss status`, or give the command a destination"
+            )
 
     async def publish_reply(self, exchange: str, caller: str, message: Outgoing) -> None:
         """Send the reply to a control command to the queue that kombu names after the caller.

@@ -61,7 +61,7 @@ class Connection:
         self.loop = asyncio.get_running_loop()
         self.queues = Queues(client, self._prefix)
         await self.queues.probe()
-        self.bindings = Bindings(client.cache, self._prefix)
+        self.bindings = Bindings(client, self._prefix)
         self.revocations = revocations.Revocations(client.cache, self._prefix, expires_s)
         self.outbox = Outbox(self.queues, self.bindings)
         self.inbox = Inbox(self.queues, self.revocations, lease_s, self._wake)

@@ -16,7 +16,7 @@ _FIELDS: Final = {
          "bodies_bytes", "max_bytes", "partitions", "state", "cause", "contains", "source", "match",
          "provisional", "started", "final_delivery", "delay_ms", "interrupted")
     ),
-    "cache": frozenset(("claim", "request_id", "tags", "ttl_from")),
+    "cache": frozenset(("claim", "keep_control_state", "request_id", "tags", "ttl_from")),
 }  # fmt: skip
 """Maps a node role ("queue" or "cache") to the request fields that were added in feature levels
 (protocol versions) 3 to 5. A node that rejects one of these fields as unknown runs an older

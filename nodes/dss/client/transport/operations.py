@@ -113,6 +113,7 @@ def _accept_stale_receipts(body: Any) -> Any:
 QUEUE: Final[Mapping[str, Operation]] = {
     "queue.put": Operation("PUT", _QUEUE, idempotent=True, codec=http_codecs.SETTINGS),
     "queue.change": Operation("PATCH", _QUEUE, idempotent=True, codec=http_codecs.SETTINGS),
+    "queue.list": Operation("GET", "/v1/queues", idempotent=True),
     "queue.get": Operation("GET", _QUEUE, idempotent=True),
     "send": Operation("POST", _QUEUE + "/messages", codec=http_codecs.MESSAGE),
     # Messages in a lost response are redelivered after their visibility timeout.

@@ -21,6 +21,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from dss.base.control_keys import SCHEDULES_PREFIX
 from dss.base.errors import Conflict, DssError, Indeterminate, Unavailable
 from dss.client.backoff import Backoff
 from dss.client.cache.values import Entry, fitting_key
@@ -30,7 +31,7 @@ from dss.client.queues.consumer import reason_of
 from dss.client.worker.cron import Cron
 from dss.client.worker.sending import SendableTask
 
-PREFIX: Final = "dss/schedules/"
+PREFIX: Final = SCHEDULES_PREFIX
 ON_TIME_S: Final = 60.0
 """A run is on time for this long. This is well within a queue's default `dedup_window`."""
 MARKER_WAIT_S: Final = 2.0

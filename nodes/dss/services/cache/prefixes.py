@@ -15,6 +15,7 @@ from __future__ import annotations
 from typing import Final
 
 from dss.base import limits
+from dss.base.control_keys import is_control_key
 from dss.core.mesi.effects import CacheResult
 from dss.core.mesi.messages import DELETE, TAG_KEY_PREFIX
 from dss.memory.ports import KeyPage
@@ -35,7 +36,9 @@ async def list_keys(service: CacheService, prefix: str, after: str, limit: int) 
     return Keys(await _visible_keys(service, page), page.after or None)
 
 
-async def delete_prefix(service: CacheService, prefix: str, after: str) -> DeletedPage:
+async def delete_prefix(
+    service: CacheService, prefix: str, after: str, *, keep_control_state: bool = False
+) -> DeletedPage:
     """Delete one page of the keys that start with `prefix`.
 
     Args:
@@ -44,51 +47,48 @@ async def delete_prefix(service: CacheService, prefix: str, after: str) -> Delet
     Raises:
         DssError: some keys of this page were not deleted. Retry with the same cursor.
     """
-    deleted = 0
+    result = DeletedPage(0, None)
+
+    async def delete(page: KeyPage) -> str:
+        names = [n for n in page.names if not (keep_control_state and is_control_key(n.key))]
+        deleted = await _delete_page(service, KeyPage(names, ""))
+        result.deleted += len(deleted)
+        result.control_keys_deleted += sum(map(is_control_key, deleted))
+        return page.after
+
     if not after:
-        deleted += await _delete_loading_keys(service, prefix)
+        # One call handles all keys with a load lease, as a node has at most CACHE_LOAD_LEASES_MAX.
+        cursor = ""
+        while cursor := await delete(await service.loading_keys(prefix, cursor)):
+            pass
     if not after.startswith(COPIES_CURSOR_PREFIX):
-        page = await service.memory.keys(prefix, after, limits.BATCH_ITEMS_MAX)
-        deleted += await _delete_page(service, page)
-        if page.after:
-            return DeletedPage(deleted, page.after)
+        if cursor := await delete(await service.memory.keys(prefix, after, limits.BATCH_ITEMS_MAX)):
+            result.next = cursor
+            return result
         after = COPIES_CURSOR_PREFIX
     page = await service.cached_keys(prefix, after.removeprefix(COPIES_CURSOR_PREFIX))
-    deleted += await _delete_page(service, page)
-    return DeletedPage(deleted, COPIES_CURSOR_PREFIX + page.after if page.after else None)
+    if cursor := await delete(page):
+        result.next = COPIES_CURSOR_PREFIX + cursor
+    return result
 
 
-async def _delete_loading_keys(service: CacheService, prefix: str) -> int:
-    """Delete the keys with `prefix` that have a load lease, and return the number deleted.
+async def _delete_page(service: CacheService, page: KeyPage) -> list[str]:
+    """Delete a page of keys, and return those that had a value.
 
-    A key has a load lease while a client is loading its value from the source. All pages are
-    handled in one call, because each node has at most CACHE_LOAD_LEASES_MAX such keys.
-    """
-    deleted, after = 0, ""
-    while True:
-        page = await service.loading_keys(prefix, after)
-        deleted += await _delete_page(service, page)
-        if not (after := page.after):
-            return deleted
-
-
-async def _delete_page(service: CacheService, page: KeyPage) -> int:
-    """Delete a page of keys, and return how many were deleted.
-
-    A value with an invalidated tag is deleted but not counted: clients already see it as missing.
+    A value with an invalidated tag is deleted but not returned: clients already see it as missing.
     """
     page = _without_tag_keys(page)
     visible = set(await _visible_keys(service, page))
-    deleted = 0
+    deleted = []
     # Start all deletions before awaiting any, so that the homes work in parallel.
     writes = {name.key: service.write(name.key, DELETE) for name in page.names}
     for key, write in writes.items():
         result = await write
         if result.status < 400:
-            deleted += key in visible
+            deleted.append(key)
         elif result.status != 404:
             raise to_error(result)
-    return deleted
+    return [key for key in deleted if key in visible]
 
 
 def _without_tag_keys(page: KeyPage) -> KeyPage:

@@ -118,10 +118,12 @@ class Keys(msgspec.Struct):
     """The cursor to pass as `after` for the next page, or null if this is the last page."""
 
 
-class DeletedPage(msgspec.Struct):
+class DeletedPage(msgspec.Struct, omit_defaults=True):
     """The result of deleting one page of keys by prefix."""
 
     deleted: int
     """The number of keys that this request deleted."""
     next: str | None
     """The cursor to pass as `after` to delete the next page, or null if no keys remain."""
+    control_keys_deleted: int = 0
+    """How many of the deleted keys held revocations, chords, bindings or last runs. Absent if 0."""

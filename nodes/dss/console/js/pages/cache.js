@@ -51,13 +51,15 @@ function deleteKey(key) {
 }
 
 async function deletePrefix(prefix, showProgress) {
-  let [count, after] = [0, ""];
+  let [count, control, after] = [0, 0, ""];
   do {
     const page = await cache.post("cache:delete-prefix", { prefix, after });
     [count, after] = [count + page.deleted, page.next];
+    control += page.control_keys_deleted ?? 0;
     showProgress(`Deleted ${plural(count, "key")} so far…`);
   } while (after);
-  return `Deleted ${plural(count, "key")}`;
+  const lost = control ? `, ${number(control)} with control state: revoked tasks may run` : "";
+  return `Deleted ${plural(count, "key")}${lost}`;
 }
 
 const PAIR_STATES = {

@@ -1,0 +1,128 @@
+"""Celery's control state when the cache is cleared or loses it, against a real cluster."""
+
+import pytest
+from celery_lab import Lab
+from cluster_process import dss
+from kombu import Exchange, Queue
+from kombu.common import Broadcast
+from kombu.exceptions import OperationalError
+from waiting import wait_until
+
+from dss.client.celery import channel
+from dss.client.celery.binding_records import RECORDS_QUEUE
+
+
+@pytest.fixture
+def lab(cluster, tmp_path):
+    made = Lab(cluster, tmp_path)
+    yield made
+    made.close()
+
+
+def declare(lab, *names, kind="topic"):
+    with lab.app.connection_for_write() as connection:
+        for name in names:
+            Queue(name, Exchange("orders", kind), "order.new")(connection).declare()
+
+
+def send(lab, routing_key="order.new"):
+    lab.app.send_task("note", exchange="orders", routing_key=routing_key)
+
+
+def lengths(lab, *names):
+    return [lab.queue(name).stats()["ready"] for name in names]
+
+
+def lose_cache(lab):
+    lab.client.cache.delete_prefix(f"{lab.namespace}/")
+
+
+def test_deletion_by_prefix__warns_of_control_state_or_spares_it(lab, caplog):
+    cache, prefix = lab.client.cache, f"{lab.namespace}/"
+    lab.app.control.revoke("7")
+    cache.set(f"{prefix}page", 1)
+    assert cache.delete_prefix(prefix, keep_control_state=True) == 1
+    assert "control state" not in caplog.text
+    assert cache.delete_prefix(prefix) == 2
+    assert "2 of the deleted cache keys held control state" in caplog.text
+
+    lab.app.control.revoke("7")
+    command = ("cache", "delete-many", "--prefix", prefix)
+    env = {"DSS_ENDPOINTS": lab.cluster.url("cache-1")}
+    assert dss(*command, "--keep-control-state", env=env).stdout == "0 deleted\n"
+    assert "--keep-control-state spares them" in dss(*command, env=env).stderr
+
+
+@pytest.mark.parametrize("kind", ["topic", "fanout", "direct"])
+@pytest.mark.parametrize("returning", [(), ("audit",)])
+def test_lost_bindings__are_recovered_for_every_durable_queue(lab, kind, returning):
+    declare(lab, "billing", "audit", kind=kind)
+    lose_cache(lab)
+    declare(lab, *returning, kind=kind)
+    send(lab)
+    assert lengths(lab, "billing", "audit", RECORDS_QUEUE) == [1, 1, 2]
+
+
+def test_older_consumer_restores_only_its_binding__the_others_are_recovered(lab):
+    declare(lab, "billing", "audit")
+    cache, key = lab.client.cache, f"{lab.namespace}/exchange/orders"
+    cache.set(key, [row for row in cache.get(key) if row[0]["queue"] == "audit"])
+    send(lab)
+    assert lengths(lab, "billing", "audit") == [1, 1]
+
+
+def test_removed_binding_and_deleted_queue__are_not_recovered(lab):
+    declare(lab, "billing", "audit", "gone")
+    with lab.app.connection_for_write() as connection:
+        connection.default_channel.queue_unbind("audit", "orders", "order.new")
+    lab.queue("gone").delete()
+    lose_cache(lab)
+    send(lab)
+    assert lengths(lab, "billing", "audit") == [1, 0]
+    assert not lab.queue("gone").delete()
+
+
+def test_backup_without_bindings__a_task_raises_or_is_reported(lab, caplog):
+    lab.queue("billing").create()
+    with pytest.raises(OperationalError, match=r"not sent.*the queues billing\."):
+        send(lab)
+    declare(lab, "audit")
+    with pytest.raises(OperationalError, match=r"the queues billing\."):
+        send(lab, "order.paid")
+    send(lab)
+    assert "only some of their queues" in caplog.text
+
+
+def test_unroutable_task_while_all_queues_are_bound__is_dropped_with_a_warning(lab, caplog):
+    lab.task("add", 1, 2).delay()
+    lab.task("add", 1, 2).apply_async(queue="mail")
+    assert not lab.queue(RECORDS_QUEUE).delete()
+    declare(lab, "billing")
+    send(lab, "nobody.listens")
+    assert "a task was dropped" in caplog.text
+
+
+def test_broadcast_and_plain_message_without_listeners__are_dropped(lab):
+    lab.queue("billing").create()
+    lab.app.conf.task_queues = [Broadcast("everyone")]
+    lab.app.send_task("note", queue="everyone")
+    with lab.app.connection_for_write() as connection:
+        connection.Producer().publish("hello", exchange="orders", routing_key="order.new")
+    assert lab.app.control.ping(timeout=0.1) == []
+
+
+def test_worker_whose_binding_is_lost__gets_named_commands_and_a_broadcast_raises(lab, monkeypatch):
+    monkeypatch.setattr(channel, "COMMAND_S", 0)
+    queue = lab.queue("worker@test.celery.pidbox")
+    queue.create()
+
+    def raises():
+        queue.receive(wait=0.1)
+        try:
+            lab.app.control.shutdown()
+        except OperationalError as error:
+            return "workers are running" in str(error)
+
+    wait_until("the consumer is noticed", raises, 30)
+    lab.app.control.shutdown(destination=["worker@test"])
+    assert queue.stats()["ready"] == 1
