@@ -213,6 +213,15 @@ spec:
                 default:
                   requests: {}
                   limits: {}
+              cachePrefixes:
+                type: array
+                x-kubernetes-list-type: atomic
+                maxItems: 32
+                items:
+                  type: string
+                  maxLength: 256
+                description: The prefixes of cache keys to save in addition to the control state.
+                default: []
             required:
             - cluster
             - to
@@ -280,6 +289,9 @@ spec:
                     type: integer
                     format: int64
                     description: The backup's size in bytes.
+                  cacheError:
+                    type: string
+                    description: Why the backup lacks cache values. Absent if it has them all.
               lastFailure:
                 type: object
                 properties:

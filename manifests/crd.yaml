@@ -582,6 +582,13 @@ spec:
                     description: 'What Redis evicts when full: nothing (noeviction), values with a TTL
                       (volatile-lru) or any value.'
                     default: noeviction
+                  replicas:
+                    type: integer
+                    enum:
+                    - 1
+                    - 2
+                    description: 'The managed Redis servers: 1, or 2 for a pair with failover. If absent,
+                      a new cluster gets 2, and an existing one keeps its number.'
                 x-kubernetes-validations:
                 - rule: '(self.enabled ? 1 : 0) + (self.externalUrl != '''' ? 1 : 0) + (self.secretRef.name
                     != '''' ? 1 : 0) == 1'
@@ -590,6 +597,9 @@ spec:
                 - rule: self.caSecretName == '' || self.secretRef.name != '' || self.externalUrl.startsWith('rediss')
                   message: 'spec.redis.caSecretName: expected an external Redis with a rediss:// URL'
                   fieldPath: .caSecretName
+                - rule: self.enabled || !has(self.replicas)
+                  message: 'spec.redis.replicas: expected no value with an external Redis'
+                  fieldPath: .replicas
                 - rule: self.enabled == oldSelf.enabled
                   message: 'spec.redis.enabled cannot change: the cached data would be left behind;
                     put the old value back'
@@ -1136,7 +1146,8 @@ spec:
                     - ''
                     - Keep
                     - Replace
-                    description: With Replace, the Redis volume is replaced too, which empties the cache.
+                    description: With Replace, the volume of a single Redis is replaced too, which empties
+                      the cache.
                     default: ''
                 default:
                   afterSeconds: 1800
@@ -2193,7 +2204,7 @@ spec:
                     type:
                       type: string
                       description: 'The condition type: Ready, Progressing, Degraded, ElectionStuck,
-                        MonitoringReady, or Restored with spec.restoreFrom.'
+                        MonitoringReady, Spread, or Restored with spec.restoreFrom.'
                     status:
                       type: string
                       description: Whether the condition is true.
@@ -2416,6 +2427,21 @@ spec:
                           format: int64
                           minimum: 0
                           description: The node's highest feature level, capped by spec.featureLevelMax.
+              redis:
+                type: object
+                description: The managed Redis. Absent with an external one.
+                properties:
+                  replicas:
+                    type: integer
+                    format: int64
+                    minimum: 0
+                    description: The current number of servers.
+                  state:
+                    type: string
+                    description: 'A pair''s state: replicated, alone, single or no_primary.'
+                  primary:
+                    type: string
+                    description: 'A pair''s primary: redis-1 or redis-2.'
               operator:
                 type: string
                 description: The Lease of the managing operator. Other operators ignore the cluster.

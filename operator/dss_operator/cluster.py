@@ -36,6 +36,7 @@ from dss_operator.action_events import events_for_actions
 from dss_operator.apply import Applier, Outcome
 from dss_operator.changes.context import Findings, ReconcileContext
 from dss_operator.changes.healing import Healer
+from dss_operator.changes.redis import RedisStep, current_stage, switch_over
 from dss_operator.changes.restore import check_restore
 from dss_operator.changes.stages import next_stages, refresh_mounted_files, render_stages
 from dss_operator.changes.tls import reconcile_tls, trust_of
@@ -321,7 +322,14 @@ class ClusterReconciler:
         stages = await next_stages(context, kube, self._nodes)
         ca_request = resource.annotations.get(ROTATE_CA, "")
         tls = await reconcile_tls(context, kube, self._nodes, ca_request)
-        context = msgspec.structs.replace(context, ref=tls.ref)
+        redis = RedisStep(
+            context, kube, self._nodes, resource.created,
+            has_loaded_certificate=tls.redis_is_current,
+        )  # fmt: skip
+        ref = msgspec.structs.replace(tls.ref, redis_stage=await redis.next_stage())
+        if ref.redis_stage != tls.ref.redis_stage:  # the observed Redis template is obsolete
+            findings.withdrawn.add(f"{self.name}-redis")
+        context = msgspec.structs.replace(context, ref=ref)
         if context.ever_ready and not resource.paused and not findings.members_changed:
             await self._healer.heal(context)
         await check_restore(context, self._nodes, resource.created)
@@ -418,6 +426,7 @@ class ClusterReconciler:
             test_mode=self._test_mode(resource)[0],
             restarted_at=resource.annotations.get(RESTARTED_AT, ""),
             secret_rotation=resource.annotations.get(ROTATE_CLUSTER_SECRET, ""),
+            redis_stage=current_stage(resource, observed),
             unavailable=max_unavailable(
                 self.name, with_current_members(resource.spec, observed), observed, wall
             ),
@@ -451,6 +460,12 @@ class ClusterReconciler:
         await self._emit(
             await self._roller.roll(self.name, self.namespace, spec, rolled, poll, now)
         )
+        # On the way to one Redis, the first server must stay the primary.
+        if (server := self._roller.rollout.promote) and context.spec.redis.replicas != 1:
+            if problem := await switch_over(context, self._nodes, server):
+                self._roller.add_wait(problem)
+            else:
+                await self._emit([Event("Normal", "SwitchedOver", f"{server} is now the primary")])
         # A pod that was evicted just now still appears ready in `observed`.
         if not self._roller.rollout.restarts:
             in_transit = context.findings.in_transit

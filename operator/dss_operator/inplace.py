@@ -13,7 +13,7 @@ import logging
 from http import HTTPStatus
 from typing import Any, Final
 
-from dss.topology.kube.pods import CONFIG_CHECKSUM, RESTARTED_AT
+from dss.topology.kube.pods import CONFIG_CHECKSUM, RESTARTED_AT, without_spreading
 from dss_operator.kube import PODS, REVISIONS, ApiError, Kube
 from dss_operator.rollout import (
     REVISION,
@@ -110,9 +110,7 @@ def _needs_restart(old_template: Object, newest: Object) -> bool:
 def _restart_fields(template: Object) -> tuple[Any, ...]:
     """Return the parts of a pod template whose change requires a restart."""
     notes = template["metadata"].get("annotations") or {}
-    # Spread constraints change with the replica count, and do not affect a scheduled pod.
-    spec = {k: v for k, v in template["spec"].items() if k != "topologySpreadConstraints"}
-    return spec, [notes.get(name) for name in RESTART_ANNOTATIONS]
+    return without_spreading(template["spec"]), [notes.get(name) for name in RESTART_ANNOTATIONS]
 
 
 def _patch(old_template: Object, newest: Object, revision: str) -> Object:

@@ -14,10 +14,11 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Any, Final, get_args
 
 import msgspec
 
+from dss.topology.kube.names import RedisStage
 from dss.topology.kube.redis import get_maxmemory, set_maxmemory
 from dss.topology.model import ROLES, DSSCluster
 from dss_operator.compare import differences, format_differences
@@ -34,6 +35,8 @@ IN_TRANSIT: Final = "dss.io/in-transit"
 
 Like the `LEVEL_MAX` annotation, it is omitted when its value is 0.
 """
+REDIS_STAGE: Final = "dss.io/redis-stage"
+"""The Redis StatefulSet's annotation with its stage. It is omitted in the stage `single`."""
 LAST_APPLIED: Final = "dss.io/founded"
 """The annotation on the peers ConfigMap: a JSON map of StatefulSet name to `LastApplied`."""
 _PEERS: Final = "-peers"
@@ -52,6 +55,7 @@ class LastApplied(msgspec.Struct, frozen=True):
     """
     level_max: int = 0
     in_transit: int = 0
+    redis_stage: RedisStage = "single"
 
 
 class Stage(msgspec.Struct, frozen=True, kw_only=True):
@@ -141,7 +145,9 @@ def last_applied_from_set(obj: Object) -> LastApplied:
     images = {container["name"]: container["image"] for container in _containers(obj)}
     annotated = obj["metadata"].get("annotations") or {}
     level_max, in_transit = (annotated.get(name, "") for name in (LEVEL_MAX, IN_TRANSIT))
+    stage = annotated.get(REDIS_STAGE, "")
     return LastApplied(
+        redis_stage=stage if stage in get_args(RedisStage) else "single",
         level_max=int(level_max) if level_max.isdecimal() else 0,
         in_transit=int(in_transit) if in_transit.isdecimal() else 0,
         replicas=int(obj["spec"].get("replicas", 1)),
@@ -183,6 +189,8 @@ def last_applied_of(observed: Observed, name: str) -> LastApplied | None:
         from_live if from_live and images else fallback,
         replicas=int(replicas) if replicas.isdigit() else fallback.replicas,
         images=images or fallback.images,
+        # Removing the annotation by hand must not turn a pair into its first server.
+        redis_stage=(from_live if from_live and REDIS_STAGE in annotated else fallback).redis_stage,
         maxmemory_mib=fallback.maxmemory_mib or (from_live.maxmemory_mib if from_live else 0),
     )
 

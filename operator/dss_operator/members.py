@@ -55,6 +55,7 @@ def trimmed(observed: Observed) -> Observed:
         name: {
             "metadata": pod["metadata"],
             "spec": {
+                "nodeName": pod["spec"].get("nodeName"),
                 "volumes": pod["spec"].get("volumes"),
                 "containers": [{"image": image_of(pod)}],
             },

@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple, Protocol
 import aiohttp
 import msgspec
 
+from dss.base.store_status import PairStatus
 from dss.base.trust import describe_tls_error
 from dss.topology.model import HTTP_PORT
 from dss_operator.state import Object
@@ -38,6 +39,8 @@ class MemberStatus(msgspec.Struct, frozen=True, kw_only=True):
     reason: str = ""
     cause: str = ""
     """The node's problem, if it gave one for the failure."""
+    pair: PairStatus | None = None
+    """A cache node's view of the managed Redis pair."""
 
 
 class Trust(NamedTuple):

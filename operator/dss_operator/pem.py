@@ -6,7 +6,9 @@ pod files with which it could not start.
 
 from __future__ import annotations
 
+import base64
 import contextlib
+import textwrap
 from collections.abc import Iterable, Sequence
 from datetime import datetime
 from itertools import pairwise
@@ -23,6 +25,9 @@ from dss.topology.nodes import ROLE_URI
 
 CERTIFICATES_MAX: Final = 16
 """The most certificates in a user's chain or bundle. Every reconcile verifies their signatures."""
+
+_TRUSTED_FOR_SERVERS: Final = bytes.fromhex("300c300a06082b06010505070301")
+"""The DER that `openssl x509 -addtrust serverAuth` appends to a certificate."""
 
 Bundle = dict[str, x509.Certificate]
 """CA certificates by their SHA-256 fingerprint."""
@@ -57,6 +62,20 @@ def fingerprint(certificate: x509.Certificate) -> str:
 
 def to_pem(certificates: Iterable[x509.Certificate]) -> str:
     return "".join(each.public_bytes(serialization.Encoding.PEM).decode() for each in certificates)
+
+
+def to_anchors(certificates: Iterable[x509.Certificate]) -> str:
+    """Return CAs in OpenSSL's TRUSTED CERTIFICATE format.
+
+    Redis has no option to accept a chain that ends at an intermediate CA, but OpenSSL ends a chain
+    at any certificate that is marked as trusted.
+    """
+    text = ""
+    for each in certificates:
+        der = each.public_bytes(serialization.Encoding.DER) + _TRUSTED_FOR_SERVERS
+        body = textwrap.fill(base64.b64encode(der).decode(), 64)
+        text += f"-----BEGIN TRUSTED CERTIFICATE-----\n{body}\n-----END TRUSTED CERTIFICATE-----\n"
+    return text
 
 
 def parse_bundle(text: str) -> Bundle:

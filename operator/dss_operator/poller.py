@@ -6,9 +6,13 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
+import msgspec
+
+from dss.base.store_status import PairStatus
 from dss_operator.members import pods_by_member, replicas_of
-from dss_operator.node_client import MemberStatus, NodeClient, fetch_statuses
-from dss_operator.state import Observed
+from dss_operator.node_client import MemberStatus, NodeClient, NodeError, fetch_statuses
+from dss_operator.redis_pair import FIRST
+from dss_operator.state import Object, Observed
 
 SLOW_POLL_INTERVAL_S: Final = 10.0
 """The polling interval for queue and cache nodes. A queue node's response has an entry for every
@@ -58,4 +62,19 @@ class StatusPoller:
         members = [f"{role}-{ordinal}" for ordinal in range(1, replicas + 1)]
         at_ms = round(self._clock() * 1_000)
         statuses = await fetch_statuses(self._nodes, pods, members, token, at_ms)
+        if role == "cache" and ("Service", f"{cluster}-{FIRST}") in observed.owned:
+            statuses = await asyncio.gather(*(self._with_pair(s, pods, token) for s in statuses))
         return {member_status.member: member_status for member_status in statuses}
+
+    async def _with_pair(
+        self, polled: MemberStatus, pods: dict[str, Object], token: str
+    ) -> MemberStatus:
+        """Add a cache node's view of the Redis pair to its status, if it reports one."""
+        if polled.body is None:
+            return polled
+        try:
+            node = await self._nodes.get(pods[polled.member]["status"]["podIP"], "/v1/node", token)
+            pair = msgspec.convert((node.get("store") or {}).get("pair"), PairStatus)
+        except (NodeError, msgspec.ValidationError):
+            return polled
+        return msgspec.structs.replace(polled, pair=pair)

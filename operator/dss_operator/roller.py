@@ -104,12 +104,16 @@ class PodRoller:
         self.rollout = msgspec.structs.replace(rollout, waits=(*rollout.waits, *refused))
         return events
 
+    def add_wait(self, reason: str) -> None:
+        """Report a further reason for which the last planned step could not be taken."""
+        self.rollout = msgspec.structs.replace(self.rollout, waits=(*self.rollout.waits, reason))
+
     @property
     def busy(self) -> bool:
         """True if a rollout has made progress recently, so the next reconcile should come soon."""
         rollout = self.rollout
         return (
-            bool(rollout.restarts or rollout.waits)
+            bool(rollout.restarts or rollout.waits or rollout.promote)
             and self._clock() < self._progress_at + RESTART_GRACE_S
         )
 
@@ -129,7 +133,7 @@ class PodRoller:
         Return "" if it succeeded, or if the pod had already been deleted or changed.
         """
         try:
-            if restart.idle:
+            if restart.idle or restart.skips_budget:
                 await self._kube.delete(
                     PODS, namespace, restart.pod, uid=restart.uid, version=restart.version
                 )

@@ -7,8 +7,8 @@ also restart pods when only a label changed (see inplace.py).
 
 This module lets a pod restart only while all other members of its role (lock, queue or cache) are
 healthy: ready, connected to their peers, and caught up. The plan is stateless, since the remaining
-work is always the set of pods with an old revision. Redis has no replica, so it restarts last,
-after all DSS nodes.
+work is always the set of pods with an old revision. Redis restarts last, after all DSS nodes. In a
+pair, only the standby restarts, so the roles are switched between the two restarts.
 """
 
 from __future__ import annotations
@@ -18,9 +18,12 @@ from typing import Any, Final
 
 import msgspec
 
+from dss.base.store_status import PairStatus
+from dss.topology.kube.pods import without_spreading
 from dss.topology.model import ROLES, SUPPORT_SERVICES, DSSCluster
 from dss_operator.members import LAG_MAX, groups_of, pod_ready, unschedulable
 from dss_operator.node_client import MemberStatus
+from dss_operator.redis_pair import newest_report, serving_primary
 from dss_operator.state import Object, Observed, owner_uid
 
 REVISION: Final = "controller-revision-hash"
@@ -45,6 +48,8 @@ class Restart(msgspec.Struct, frozen=True, kw_only=True):
     """
     was_healthy: bool
     """True if the pod was healthy when the restart was planned."""
+    skips_budget: bool = False
+    """True to delete a Redis pod whose budget could never allow it, as its peer has no role."""
 
 
 class Rollout(msgspec.Struct, frozen=True, kw_only=True):
@@ -55,6 +60,8 @@ class Rollout(msgspec.Struct, frozen=True, kw_only=True):
     """The StatefulSets that still have an outdated pod."""
     waits: tuple[str, ...] = ()
     """One message for each StatefulSet whose rollout is blocked, with the reason."""
+    promote: str = ""
+    """The Redis standby that must become the primary, so that the other server can restart."""
 
 
 class MemberState(msgspec.Struct, frozen=True, kw_only=True):
@@ -141,7 +148,9 @@ def plan_rollout(
         gone: the pods that have been unready for too long to wait for.
     """
     restarts: list[Restart] = []
-    behind, waits = [], []
+    behind: list[str] = []
+    waits: list[str] = []
+    promote = ""
     nodes: list[MemberState] = []
     for component in (*ROLES, *SUPPORT_SERVICES):
         name = f"{cluster}-{component}"
@@ -164,11 +173,46 @@ def plan_rollout(
             ]:
                 waits.append(f"{name} restarts last: {_describe_problems(unhealthy)}")
                 continue
+        if component == "redis" and len(states) > 1:
+            has_quorum = _is_serving("lock", nodes, statuses)
+            step = _plan_pair(states, newest_report(statuses), has_quorum=has_quorum)
+            restarts += step.restarts
+            waits += [f"{name}: {reason}" for reason in step.waits]
+            promote = step.promote
+            continue
         allowed, wait_reason = _next_restarts(component, spec, states, statuses, unready_s)
         restarts += allowed
         if wait_reason:
             waits.append(f"{name}: {wait_reason}")
-    return Rollout(restarts=tuple(restarts), behind=tuple(behind), waits=tuple(waits))
+    return Rollout(
+        restarts=tuple(restarts), behind=tuple(behind), waits=tuple(waits), promote=promote
+    )
+
+
+def _plan_pair(
+    states: Sequence[MemberState], pair: PairStatus | None, *, has_quorum: bool
+) -> Rollout:
+    """Plan the next step for a Redis pair that has an outdated pod."""
+    outdated = [state for state in states if state.outdated and not state.terminating]
+    if idle := [state for state in outdated if state.pod is not None and is_idle(state.pod)]:
+        return Rollout(restarts=tuple(_restart(state, idle=True) for state in idle))
+    # Without the lock nodes, a restarted server gets no role, and a primary cannot run alone.
+    if pair is None or not has_quorum:
+        return Rollout(waits=("the cache nodes cannot assign the roles",))
+    if not (serving := serving_primary(pair)):
+        # A restart would disqualify a recorded standby, which is about to be promoted.
+        stuck = [state for state in outdated if state.problem and not pair.standby_recorded]
+        restarts = tuple(_restart(state, idle=False, skips_budget=True) for state in stuck)
+        return Rollout(restarts=restarts, waits=() if stuck else ("the pair has no primary",))
+    primary, other = sorted(states, key=lambda state: state.member != serving)
+    if other in outdated and not primary.problem:
+        return Rollout(restarts=(_restart(other, idle=False),))
+    if pair.state == "single" and primary in outdated and pair.servers[-1].role == "idle":
+        return Rollout(restarts=(_restart(primary, idle=False, skips_budget=True),))
+    if pair.state == "replicated" and not other.problem:
+        return Rollout(promote=other.member)
+    problems = _describe_problems([state for state in states if state.problem])
+    return Rollout(waits=(problems or f"{other.name} is not the standby yet",))
 
 
 def _member_states(
@@ -295,7 +339,7 @@ def _displaced(new: MemberState, old: MemberState) -> bool:
     """
     if new.pod is None or old.pod is None or not unschedulable(new.pod):
         return False
-    specs = new.pod["spec"], old.pod["spec"]
+    specs = without_spreading(new.pod["spec"]), without_spreading(old.pod["spec"])
     placements = [[spec.get(field) for field in _PLACEMENT] for spec in specs]
     resources = [[each.get("resources") for each in spec["containers"]] for spec in specs]
     same_role = new.member.partition("-")[0] == old.member.partition("-")[0]
@@ -348,13 +392,18 @@ def is_idle(pod: Object) -> bool:
     return not any(each.get("started") for each in states)
 
 
-def _restart(state: MemberState, *, idle: bool) -> Restart:
+def _restart(state: MemberState, *, idle: bool, skips_budget: bool = False) -> Restart:
     assert state.pod is not None
     meta = state.pod["metadata"]
     version = meta.get("resourceVersion", "")
     was_healthy = not state.problem
     return Restart(
-        pod=state.name, uid=meta["uid"], version=version, idle=idle, was_healthy=was_healthy
+        pod=state.name,
+        uid=meta["uid"],
+        version=version,
+        idle=idle,
+        was_healthy=was_healthy,
+        skips_budget=skips_budget,
     )
 
 

@@ -6,6 +6,7 @@ every change of the status costs an API write.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, Literal
 
@@ -14,8 +15,9 @@ import msgspec
 from dss.base.ids import LOCK_GROUP
 from dss.base.node_problems import describe
 from dss.remediation import Diagnosis, Policy, Record
-from dss.topology.kube.names import CLUSTER_LABEL
+from dss.topology.kube.names import CLUSTER_LABEL, REDIS_SERVERS
 from dss.topology.model import GRAFANA_PORT, HTTP_PORT, PROMETHEUS_PORT, ROLES
+from dss_operator import store_health
 from dss_operator.apply import Outcome
 from dss_operator.changes.context import Findings
 from dss_operator.events import Event
@@ -24,12 +26,15 @@ from dss_operator.members import (
     adoption_pending,
     data_level,
     leader_of,
+    pod_ready,
+    replicas_of,
     set_ready,
     unschedulable,
     view_roles,
 )
 from dss_operator.node_client import MemberStatus
-from dss_operator.rollout import Rollout, is_rolling
+from dss_operator.redis_pair import newest_report, redis_pods
+from dss_operator.rollout import Rollout, is_rolling, tolerated_failures
 from dss_operator.state import Observed, Resource
 
 State = Literal["True", "False", "Unknown"]
@@ -42,6 +47,7 @@ GOOD: Final[Mapping[str, State]] = {
     "ElectionStuck": "False",
     "MonitoringReady": "True",
     "Restored": "True",
+    "Spread": "True",
 }
 LEADERLESS_GRACE_MS: Final = 5_000
 """How long the Ready condition stays True while a Raft group of the lock nodes has no leader.
@@ -119,6 +125,8 @@ def compute(inputs: StatusInputs, now: str) -> dict[str, Any]:
     }
     if restored := _restored(inputs):
         verdicts["Restored"] = restored
+    if spread := _spread(inputs):
+        verdicts["Spread"] = spread
     applied_generation = _applied_generation(inputs)
     forming = verdicts["Ready"].reason == "Forming"
     verdicts["ElectionStuck"] = _election_stuck(inputs, forming)
@@ -138,6 +146,8 @@ def compute(inputs: StatusInputs, now: str) -> dict[str, Any]:
         f"{CLUSTER_LABEL}={resource.name},app.kubernetes.io/component=queue"
     )
     status["queue"] |= _layout(inputs)
+    if redis := store_health.redis_status(resource.name, inputs.observed, inputs.statuses):
+        status["redis"] = redis
     if tls := resource.status.get("tls") if inputs.changes.tls is None else inputs.changes.tls:
         status["tls"] = tls
     return status
@@ -196,7 +206,7 @@ def _conditions(
     """
     old = {each["type"]: each for each in resource.status.get("conditions") or []}
     conditions = []
-    for kind in (*CONDITIONS, *(verdicts.keys() - CONDITIONS)):
+    for kind in (*CONDITIONS, *sorted(verdicts.keys() - CONDITIONS)):
         verdict, previous = verdicts[kind], old.get(kind, {})
         same = previous.get("status") == verdict.status
         conditions.append(
@@ -274,14 +284,27 @@ def _queue_problem(inputs: StatusInputs, queue: RoleView) -> Verdict | None:
 
 
 def _cache_problem(inputs: StatusInputs, cache: RoleView) -> Verdict | None:
+    pair = newest_report(inputs.statuses)
+    if advice := store_health.describe_missing_primary(inputs.resource, pair):
+        return Verdict("False", "RedisUnavailable", advice)
     if cache.ready == 0:
         return Verdict("False", "CacheUnavailable", "no cache node is ready")
-    name = f"{inputs.resource.name}-redis"
-    if ("StatefulSet", name) in inputs.observed.owned and not set_ready(inputs.observed, name):
+    if not _is_redis_ready(inputs):
         return Verdict(
             "False", "RedisUnavailable", "Redis, the cache's backing store, is not ready"
         )
+    if store_health.is_unreachable(inputs.statuses):
+        return Verdict("False", "RedisUnavailable", "no cache node reaches the backing store")
     return None
+
+
+def _is_redis_ready(inputs: StatusInputs) -> bool:
+    """Return False if the managed Redis has no ready pod, or a new pair awaits its standby."""
+    cluster, observed = inputs.resource.name, inputs.observed
+    if (count := replicas_of(observed, f"{cluster}-redis")) <= 1:
+        return not count or set_ready(observed, f"{cluster}-redis")
+    ready = [pod_ready(p) for p in redis_pods(observed, cluster).values() if not unschedulable(p)]
+    return any(ready) and (ever_ready(inputs.resource) or all(ready))
 
 
 # --- Progressing ---
@@ -356,18 +379,19 @@ def _degraded(inputs: StatusInputs, roles: Mapping[str, RoleView]) -> Verdict:
         message = f"annotation dss.io/test-mode ignored: {inputs.test_mode_refused}"
         return Verdict("True", "TestModeRefused", message)
     missing = _missing(inputs, roles)
-    impaired = _impaired(inputs)
+    store = _store_problems(inputs)
+    impaired = [*store.values(), *_impaired(inputs)]
     if degraded := sorted([*inputs.changes.degraded, *_data_mismatch(inputs)]):
         texts = [*(text for _, text in degraded), *inputs.lost_disks, *impaired]
         texts += [f"not ready: {_summarize(missing)}"] if missing else []
         return Verdict("True", degraded[0][0], _summarize(texts))
     if inputs.lost_disks and ever_ready(inputs.resource) and not inputs.resource.paused:
-        return Verdict("True", "DiskLost", ". ".join(inputs.lost_disks))
+        return Verdict("True", "DiskLost", ". ".join([*inputs.lost_disks, *store.values()]))
     if missing and ever_ready(inputs.resource):
         message = _summarize([f"not ready: {_summarize(missing)}", *impaired])
         return Verdict("True", "MembersNotReady", message)
     if impaired:
-        return Verdict("True", "MembersImpaired", _summarize(impaired))
+        return Verdict("True", next(iter(store), "MembersImpaired"), _summarize(impaired))
     failing = _failing(inputs)
     if failing and not ever_ready(inputs.resource):
         return Verdict("True", "PodsFailing", _summarize(failing))
@@ -391,16 +415,31 @@ def _impaired(inputs: StatusInputs) -> list[str]:
     return [
         f"{member}: {message}"
         for member, polled in sorted(inputs.statuses.items())
-        for message in describe((polled.body or {}).get("problems") or [polled.cause]).values()
+        for cause, message in describe(
+            (polled.body or {}).get("problems") or [polled.cause]
+        ).items()
+        if cause not in store_health.REASONS
     ]
+
+
+def _store_problems(inputs: StatusInputs) -> dict[str, str]:
+    """Describe the backing store's problems by reason, except a planned lack of a standby."""
+    resource = inputs.resource
+    if not ever_ready(resource):
+        return {}
+    problems = store_health.store_problems(resource, inputs.observed, inputs.statuses)
+    restarting = any(f"{resource.name}-{server}" in inputs.restarting for server in REDIS_SERVERS)
+    if restarting or replicas_of(inputs.observed, f"{resource.name}-redis") == 1:
+        problems.pop(store_health.ALONE, None)
+    return problems
 
 
 def _missing(inputs: StatusInputs, roles: Mapping[str, RoleView]) -> list[str]:
     """Describe the members that are not ready, except those that are restarting as planned."""
     pods = [each["pod"] for view in roles.values() for each in view.members if not each["healthy"]]
-    redis = f"{inputs.resource.name}-redis-1"
-    if redis in inputs.failing or unschedulable(inputs.observed.pods.get(redis)):
-        pods.append(redis)
+    for redis in (f"{inputs.resource.name}-{server}" for server in REDIS_SERVERS):
+        if redis in inputs.failing or unschedulable(inputs.observed.pods.get(redis)):
+            pods.append(redis)
     descriptions = []
     for pod in pods:
         problem = inputs.pod_problems.get(pod, "")
@@ -447,6 +486,38 @@ def _data_mismatch(inputs: StatusInputs) -> list[tuple[str, str]]:
         "with spec.reclaim: Retain, and create it again with that value"
     )
     return [("DataMismatch", f"{'; '.join(differences)}. {remedy}")]
+
+
+# --- Spread ---
+
+
+def _spread(inputs: StatusInputs) -> Verdict | None:
+    """Evaluate the Spread condition: whether each replicated part survives the loss of a machine.
+
+    The condition keeps its value while a pod has no machine, so that a restart does not change it.
+    """
+    name, spec, observed = inputs.resource.name, inputs.resource.spec, inputs.observed
+    old = _previous_condition(inputs.resource, "Spread")
+    previous = Verdict(old["status"], old["reason"], old["message"]) if old else None
+    if spec is None or not observed.pods:
+        return previous
+    shared = []
+    for part in (*ROLES, "redis"):
+        count = replicas_of(observed, f"{name}-{part}")
+        pods = (observed.pods.get(f"{name}-{part}-{at + 1}") for at in range(count))
+        machines = Counter(pod["spec"].get("nodeName") if pod else None for pod in pods)
+        if not all(machines):
+            return previous
+        tolerated = count - 1 if part == "redis" else tolerated_failures(spec, part)
+        shared += [
+            f"{together} of {count} {part} pods are on {machine}"
+            for machine, together in machines.items()
+            if together > tolerated > 0
+        ]
+    if shared:
+        message = f"losing one machine can stop a service: {_summarize(shared)}"
+        return Verdict("False", "SharedMachine", message)
+    return Verdict("True", "SeparateMachines", "no replicated part depends on one machine")
 
 
 # --- Restored ---

@@ -592,6 +592,8 @@ def _merge(live: Any, applied: Any) -> Any:
 
 
 def _drop(obj: Any, path: Path) -> None:
+    """Remove a field, and the maps that it leaves empty."""
+    root = obj
     for depth, part in enumerate(path):
         last = depth == len(path) - 1
         if isinstance(obj, list):
@@ -605,6 +607,8 @@ def _drop(obj: Any, path: Path) -> None:
             obj = found[0]
         elif last:
             obj.pop(part, None)
+            if not obj:
+                _drop(root, path[:-1])
         else:
             obj = obj.get(part)
             if obj is None:

@@ -162,6 +162,9 @@ class FakeNodes:
 class Lab:
     """An operator with a fake API server, clock and nodes. `process()` restarts the operator."""
 
+    redis_replicas: int | None = 1
+    """The default of `spec.redis.replicas`. Only the fake nodes of pair_lab.py support a pair."""
+
     def __init__(self, **spec: Any) -> None:
         self.api = FakeApi()
         self.clock = Clock()
@@ -173,7 +176,9 @@ class Lab:
         self.process()
 
     def make(self, **spec: Any) -> None:
-        """Create the DSSCluster `demo`. Grafana is disabled unless `spec` configures monitoring."""
+        """Create the DSSCluster `demo`. By default, it has no Grafana and `redis_replicas`."""
+        if spec.get("redis", {}).get("enabled", True):
+            spec["redis"] = {"replicas": self.redis_replicas} | spec.get("redis", {})
         spec.setdefault("monitoring", {"grafana": {"enabled": False}})
         meta = {"name": "demo", "namespace": NS}
         self.api.add(

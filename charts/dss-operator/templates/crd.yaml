@@ -520,12 +520,21 @@ spec:
                     - volatile-lru
                     description: 'What Redis evicts when full: nothing (noeviction), values with a TTL (volatile-lru) or any value.'
                     default: noeviction
+                  replicas:
+                    type: integer
+                    enum:
+                    - 1
+                    - 2
+                    description: 'The managed Redis servers: 1, or 2 for a pair with failover. If absent, a new cluster gets 2, and an existing one keeps its number.'
                 x-kubernetes-validations:
                 - rule: '(self.enabled ? 1 : 0) + (self.externalUrl != '''' ? 1 : 0) + (self.secretRef.name != '''' ? 1 : 0) == 1'
                   message: 'spec.redis: expected exactly one of enabled: true, externalUrl and secretRef.name: a cache has one backing store (set enabled: false to use your own Redis)'
                 - rule: self.caSecretName == '' || self.secretRef.name != '' || self.externalUrl.startsWith('rediss')
                   message: 'spec.redis.caSecretName: expected an external Redis with a rediss:// URL'
                   fieldPath: .caSecretName
+                - rule: self.enabled || !has(self.replicas)
+                  message: 'spec.redis.replicas: expected no value with an external Redis'
+                  fieldPath: .replicas
                 - rule: self.enabled == oldSelf.enabled
                   message: 'spec.redis.enabled cannot change: the cached data would be left behind; put the old value back'
                   reason: FieldValueForbidden
@@ -1024,7 +1033,7 @@ spec:
                     - ''
                     - Keep
                     - Replace
-                    description: With Replace, the Redis volume is replaced too, which empties the cache.
+                    description: With Replace, the volume of a single Redis is replaced too, which empties the cache.
                     default: ''
                 default:
                   afterSeconds: 1800
@@ -2055,7 +2064,7 @@ spec:
                   properties:
                     type:
                       type: string
-                      description: 'The condition type: Ready, Progressing, Degraded, ElectionStuck, MonitoringReady, or Restored with spec.restoreFrom.'
+                      description: 'The condition type: Ready, Progressing, Degraded, ElectionStuck, MonitoringReady, Spread, or Restored with spec.restoreFrom.'
                     status:
                       type: string
                       description: Whether the condition is true.
@@ -2277,6 +2286,21 @@ spec:
                           format: int64
                           minimum: 0
                           description: The node's highest feature level, capped by spec.featureLevelMax.
+              redis:
+                type: object
+                description: The managed Redis. Absent with an external one.
+                properties:
+                  replicas:
+                    type: integer
+                    format: int64
+                    minimum: 0
+                    description: The current number of servers.
+                  state:
+                    type: string
+                    description: 'A pair''s state: replicated, alone, single or no_primary.'
+                  primary:
+                    type: string
+                    description: 'A pair''s primary: redis-1 or redis-2.'
               operator:
                 type: string
                 description: The Lease of the managing operator. Other operators ignore the cluster.
@@ -2629,6 +2653,15 @@ spec:
                 default:
                   requests: {}
                   limits: {}
+              cachePrefixes:
+                type: array
+                x-kubernetes-list-type: atomic
+                maxItems: 32
+                items:
+                  type: string
+                  maxLength: 256
+                description: The prefixes of cache keys to save in addition to the control state.
+                default: []
             required:
             - cluster
             - to
@@ -2696,6 +2729,9 @@ spec:
                     type: integer
                     format: int64
                     description: The backup's size in bytes.
+                  cacheError:
+                    type: string
+                    description: Why the backup lacks cache values. Absent if it has them all.
               lastFailure:
                 type: object
                 properties:

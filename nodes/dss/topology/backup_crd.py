@@ -68,6 +68,7 @@ def _status() -> Schema:
     success = ended | {
         "path": text("The backup's folder, for use as spec.restoreFrom.path of a DSSCluster."),
         "bytes": count("The backup's size in bytes."),
+        "cacheError": text("Why the backup lacks cache values. Absent if it has them all."),
     }
     previous = {
         "path": success["path"],

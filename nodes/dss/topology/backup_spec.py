@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from typing import Annotated, Final
 
+import msgspec
 from msgspec import Meta
 
+from dss.base.limits import NAME_BYTES_MAX, SCOPE_PREFIXES_MAX
 from dss.topology.spec import Name, ResourcesSpec, SpecSection
 
 _FOLDER: Final = r"[A-Za-z0-9_][-.A-Za-z0-9_]*"
@@ -91,3 +93,10 @@ class BackupSpec(SpecSection, frozen=True, kw_only=True):
         int, Meta(ge=10, le=86_400, description="A backup fails if it takes longer than this.")
     ] = 3_600
     resources: ResourcesSpec = ResourcesSpec()
+    cache_prefixes: Annotated[
+        list[Annotated[str, Meta(max_length=NAME_BYTES_MAX)]],
+        Meta(
+            max_length=SCOPE_PREFIXES_MAX,
+            description="The prefixes of cache keys to save in addition to the control state.",
+        ),
+    ] = msgspec.field(default_factory=list)

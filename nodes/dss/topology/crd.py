@@ -10,7 +10,7 @@ import msgspec
 from dss.base.errors import ConfigProblem
 from dss.topology.crd_affinity import affinity_schema
 from dss.topology.crd_rules import ROOT_RULES, RULES
-from dss.topology.crd_schema import Schema, schema_of
+from dss.topology.crd_schema import Schema, schema_of, without_nulls
 from dss.topology.crd_status import printer_columns, status_schema
 from dss.topology.model import KUBE_DEFAULTS, DSSCluster, ensure_valid
 
@@ -23,7 +23,7 @@ PLURAL: Final = "dssclusters"
 
 def default_spec() -> dict[str, Any]:
     """Return a DSSCluster `spec` with every field set to its default."""
-    spec: dict[str, Any] = msgspec.to_builtins(KUBE_DEFAULTS)
+    spec: dict[str, Any] = without_nulls(msgspec.to_builtins(KUBE_DEFAULTS))
     del spec["name"]
     return spec
 

@@ -196,6 +196,11 @@ RULES: Final[Rules] = {
             "spec.redis.caSecretName: expected an external Redis with a rediss:// URL",
             "caSecretName",
         ),
+        _rule(
+            "self.enabled || !has(self.replicas)",
+            "spec.redis.replicas: expected no value with an external Redis",
+            "replicas",
+        ),
         _immutable("redis.enabled", "the cached data would be left behind", "enabled"),
     ],
     "redis.externalUrl": [

@@ -51,6 +51,13 @@ def schema_of(
     return schema
 
 
+def without_nulls(value: Any) -> Any:
+    """Return a default without its unset fields, because the API server rejects a null there."""
+    if not isinstance(value, dict):
+        return value
+    return {key: without_nulls(each) for key, each in value.items() if each is not None}
+
+
 class _SchemaBuilder:
     def __init__(self, rules: Rules, overrides: dict[str, Schema], exclude: frozenset[str]) -> None:
         self.rules = rules
@@ -82,7 +89,7 @@ class _SchemaBuilder:
     def field(self, kind: Type, value: Any, path: str) -> Schema:
         schema = self.typed(kind, value, path)
         if value is not msgspec.NODEFAULT and value is not None:
-            plain = msgspec.to_builtins(value)
+            plain = without_nulls(msgspec.to_builtins(value))
             if not path.count(".") and isinstance(plain, dict):
                 for name in self.exclude:
                     plain.pop(name, None)

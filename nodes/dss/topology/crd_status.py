@@ -27,7 +27,8 @@ def _condition() -> Schema:
         "required": ["type", "status", "reason", "message", "lastTransitionTime"],
         "properties": {
             "type": _text(
-                f"The condition type: {', '.join(CONDITIONS)}, or Restored with spec.restoreFrom."
+                f"The condition type: {', '.join(CONDITIONS)}, Spread, or Restored with "
+                "spec.restoreFrom."
             ),
             "status": _text("Whether the condition is true.")
             | {"enum": ["True", "False", "Unknown"]},
@@ -89,6 +90,18 @@ def _role(name: str) -> Schema:
             "selector": _text("The label selector of the queue pods, for the scale subresource."),
         }
     return schema
+
+
+def _redis() -> Schema:
+    return {
+        "type": "object",
+        "description": "The managed Redis. Absent with an external one.",
+        "properties": {
+            "replicas": _count("The current number of servers."),
+            "state": _text("A pair's state: replicated, alone, single or no_primary."),
+            "primary": _text("A pair's primary: redis-1 or redis-2."),
+        },
+    }
 
 
 def _remediation() -> Schema:
@@ -169,6 +182,7 @@ def status_schema() -> Schema:
             "lock": _role("lock"),
             "queue": _role("queue"),
             "cache": _role("cache"),
+            "redis": _redis(),
             "operator": _text(
                 "The Lease of the managing operator. Other operators ignore the cluster."
             ),

@@ -211,6 +211,8 @@ def _validate_services(cluster: DSSCluster) -> list[str]:
             "redis: expected one of enabled: true, externalUrl and secretRef.name, found "
             f"{sources.count(True)} of them"
         )
+    if redis.replicas and not redis.enabled:
+        faults.append("redis.replicas: expected no value with an external Redis")
     if "@" in redis.external_url:
         faults.append("redis.externalUrl: expected no password: put the whole URL into a Secret")
     if redis.ca_secret_name and not (

@@ -267,6 +267,14 @@ class RedisSpec(SpecSection, frozen=True, kw_only=True):
             "(volatile-lru) or any value."
         ),
     ] = "noeviction"
+    # No default, because the API server would also add it to existing clusters.
+    replicas: Annotated[
+        Literal[1, 2] | None,
+        Meta(
+            description="The managed Redis servers: 1, or 2 for a pair with failover. If absent, "
+            "a new cluster gets 2, and an existing one keeps its number."
+        ),
+    ] = None
 
 
 class PrometheusSpec(SpecSection, frozen=True, kw_only=True):
@@ -420,7 +428,8 @@ class HealingSpec(SpecSection, frozen=True, kw_only=True):
     redis_volume: Annotated[
         Literal["", "Keep", "Replace"],
         Meta(
-            description="With Replace, the Redis volume is replaced too, which empties the cache."
+            description="With Replace, the volume of a single Redis is replaced too, which "
+            "empties the cache."
         ),
     ] = ""
 

@@ -246,6 +246,9 @@ class BackupController:
         note = report.previous_clusters_note(status)
         if note and note != report.previous_clusters_note(previous):
             await self._emit(kind | identity, State("PreviousCluster", note), warning=True)
+        note = report.missing_cache_note(status)
+        if note and status[report.SUCCESS] != previous.get(report.SUCCESS):
+            await self._emit(kind | identity, State("CacheNotSaved", note), warning=True)
 
     async def _emit(self, about: Object, state: State, *, warning: bool) -> None:
         log.info("backup %s/%s: %s: %s", about["namespace"], about["name"], *state)

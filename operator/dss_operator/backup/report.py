@@ -56,10 +56,18 @@ def with_finished_runs(status: Object, runs: Sequence[Run]) -> Object:
             status[key]["message"] = ": ".join(filter(None, (run.end_reason, problem)))
         elif run.path:
             status[key] |= {"path": run.path, "bytes": run.size_bytes}
+            if run.cache_error:
+                status[key]["cacheError"] = run.cache_error
             status.pop(PREVIOUS, None)
             if run.previous_clusters:
                 status[PREVIOUS] = run.previous_clusters
     return status
+
+
+def missing_cache_note(status: Object) -> str:
+    """Return a warning if the last successful backup lacks cache values, or else ""."""
+    error = status.get(SUCCESS, {}).get("cacheError")
+    return f"the backup lacks cache values, such as revocations: {error}" if error else ""
 
 
 def previous_clusters_note(status: Object) -> str:
@@ -94,9 +102,8 @@ def choose_state(backup: Backup, status: Object, runs: Sequence[Run], *, overdue
     """
     spec, success, failure = backup.spec, status.get(SUCCESS, {}), status.get(FAILURE, {})
     message = f"backed up to {success.get('path', backup.folder)}"
-    succeeded = State(
-        "Succeeded", "; ".join(filter(None, (message, previous_clusters_note(status))))
-    )
+    notes = (message, missing_cache_note(status), previous_clusters_note(status))
+    succeeded = State("Succeeded", "; ".join(filter(None, notes)))
     if success and not spec.schedule:
         return succeeded
     active = [run for run in runs if not run.finished_at]

@@ -30,6 +30,8 @@ class Run(msgspec.Struct, kw_only=True):
     path: str = ""
     """The backup's path, or "" if the pod was deleted before its result was read."""
     size_bytes: int = 0
+    cache_error: str = ""
+    """Why the backup lacks cache values, or ""."""
     previous_clusters: list[Object] = []
     """The last backup of each earlier cluster of this name, for `status.previousClusters`."""
 
@@ -45,6 +47,7 @@ class _Line(msgspec.Struct):
     name: str = ""
     bytes: int = 0
     message: str = ""
+    cache_error: str | None = None
     previous_clusters: list[_Previous] = []
 
 
@@ -61,6 +64,7 @@ def run_of(job: Object, pods: Sequence[Object]) -> Run:
             run.state = "running"
         if ended.get("exitCode") == 0 and line.name:
             run.path, run.size_bytes = f"{notes.get(FOLDER)}/{line.name}", line.bytes
+            run.cache_error = line.cache_error or ""
             run.previous_clusters = [
                 {"path": f"{notes.get(FOLDER)}/{last.name}", "messages": last.messages}
                 for last in line.previous_clusters

@@ -8,6 +8,7 @@ operator may crash at any point.
 * `upgrade.py`: upgrades the roles in order, and refuses incompatible images
 * `trial.py`: runs a trial pod to learn an image's version
 * `scaling.py`: adds and removes members
+* `redis.py`: moves between one Redis and a pair
 * `layout.py`: starts a new resource from the membership found on existing volumes
 * `restore.py`: checks whether `spec.restoreFrom` restored the cluster
 * `healing.py`: replaces the volumes of machines that are gone

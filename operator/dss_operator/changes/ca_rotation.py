@@ -30,7 +30,7 @@ class Loaded(NamedTuple):
     certificate: str = ""
     """The fingerprint of the pod's certificate."""
     trusted: frozenset[str] = frozenset()
-    """The fingerprints of the CAs that a node trusts. Redis verifies no certificates."""
+    """The fingerprints of the CAs that a node trusts. Redis does not report them."""
 
 
 def next_certificates(

@@ -40,7 +40,7 @@ class Findings(msgspec.Struct, kw_only=True):
     in_transit: set[str] = set()
     """The members that are joining or leaving. The Ready and Degraded conditions ignore them."""
     withdrawn: set[str] = set()
-    """The StatefulSets whose rollout is suspended, because `spec.image` has changed again."""
+    """The StatefulSets whose rollout is suspended, because their template is already obsolete."""
     events: list[Event] = []
     events_if_applied: list[Event] = []
     """The Events to emit only once the rendered objects have been stored."""

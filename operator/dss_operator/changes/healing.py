@@ -26,6 +26,7 @@ from dss_operator.kube import PODS, PVCS, Kube
 from dss_operator.last_applied import with_current_members
 from dss_operator.members import groups_of, replicas_of, unschedulable
 from dss_operator.pvcs import is_bound
+from dss_operator.redis_pair import newest_report, other_server, serving_primary
 from dss_operator.rollout import pods_of, tolerated_failures
 from dss_operator.state import Object
 
@@ -144,16 +145,23 @@ def _discard_command(pod: Object) -> str:
     return f"kubectl -n {namespace} delete --wait=false pvc/data-{name} pod/{name}"
 
 
+async def _reason_to_keep_redis_volume(context: ReconcileContext, server: str) -> str:
+    if context.ref.pair_settings:
+        other = other_server(server)
+        is_spare = serving_primary(newest_report(await context.poll())) == other
+        return "" if is_spare else f"it may hold the newest writes, as {other} is not the primary"
+    if context.spec.healing.redis_volume == "Replace":
+        return ""
+    return "Redis has no replica, and spec.healing.redisVolume is not Replace"
+
+
 async def _reason_to_keep_volume(context: ReconcileContext, component: str, pod: Object) -> str:
     """Return why the operator must not delete a lost machine's volume, or "" if it may."""
     if not context.spec.healing.after_seconds:
         return "spec.healing.afterSeconds is 0"
-    if component == "redis":
-        replace = context.spec.healing.redis_volume == "Replace"
-        return (
-            "" if replace else "Redis has no replica, and spec.healing.redisVolume is not Replace"
-        )
     member = pod["metadata"]["name"].removeprefix(f"{context.ref.name}-")
+    if component == "redis":
+        return await _reason_to_keep_redis_volume(context, member)
     statuses = await context.poll()
     for other, member_status in statuses.items():
         if member_status.body and (

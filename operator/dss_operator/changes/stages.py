@@ -20,6 +20,7 @@ from dss_operator.changes.scaling import scale
 from dss_operator.changes.upgrade import upgrade
 from dss_operator.kube import PODS, ApiError, Kube
 from dss_operator.last_applied import (
+    REDIS_STAGE,
     Stage,
     last_applied_of,
     stage_of,
@@ -28,6 +29,7 @@ from dss_operator.last_applied import (
 )
 from dss_operator.members import pods_by_member
 from dss_operator.node_client import NodeClient
+from dss_operator.redis_pair import redis_pods
 from dss_operator.state import Object, key_of
 
 FILES_CHANGED: Final = "dss.io/files-changed"
@@ -59,6 +61,9 @@ def render_stages(context: ReconcileContext, stages: Mapping[str, Stage]) -> lis
         if own != spec:
             objects[key] = next(obj for obj in render_objects(own, ref) if key_of(obj) == key)
         objects[key] = with_stage_annotations(objects[key], stage)
+    if ref.pair_names:
+        redis = objects["StatefulSet", f"{ref.name}-redis"]
+        redis["metadata"]["annotations"] = {REDIS_STAGE: ref.redis_stage}
     if (cache := stages["cache"]).in_transit:  # leave the peer list before the pods stop
         listed = with_counts(spec, {"cache": min(cache.pods, context.spec.cache.replicas)})
         peers = peers_config_map(listed, ref)
@@ -100,8 +105,8 @@ async def refresh_mounted_files(context: ReconcileContext, kube: Kube) -> None:
     """
     patch = {"metadata": {"annotations": {FILES_CHANGED: f"{context.now:.0f}"}}}
     pods = list(pods_by_member(context.observed).values())
-    redis = context.observed.pods.get(f"{context.ref.name}-redis-1")
-    for pod in [*pods, redis] if redis and context.spec.tls.enabled else pods:
+    redis = redis_pods(context.observed, context.ref.name).values()
+    for pod in [*pods, *redis] if context.spec.tls.enabled else pods:
         try:
             await kube.merge(PODS, context.ref.namespace, pod["metadata"]["name"], patch)
         except ApiError as error:

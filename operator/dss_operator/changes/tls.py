@@ -17,6 +17,7 @@ from dss.topology.kube import ClusterRef
 from dss.topology.kube.names import peer_host, service_host, tls_mode_of
 from dss.topology.kube.redis import mounts_identity
 from dss.topology.kube.tls import (
+    ANCHORS,
     BUNDLE,
     CERTIFICATE,
     KEY,
@@ -53,6 +54,7 @@ from dss_operator.kube import Kube
 from dss_operator.members import pods_by_member
 from dss_operator.node_client import NodeClient, NodeError, Trust
 from dss_operator.observe import uses_tls
+from dss_operator.redis_pair import FIRST, redis_pods
 from dss_operator.rollout import is_idle
 from dss_operator.state import Object, Observed
 
@@ -67,6 +69,8 @@ class TlsStep(NamedTuple):
     ref: ClusterRef
     """The cluster's reference, with the TLS settings for which to render the other objects."""
     objects: list[Object]
+    redis_is_current: bool = True
+    """False while the first Redis server does not present its desired certificate."""
 
 
 def trust_of(observed: Observed, ref: ClusterRef) -> Trust:
@@ -76,7 +80,7 @@ def trust_of(observed: Observed, ref: ClusterRef) -> Trust:
         for member, pod in pods_by_member(observed).items()
     }
     names = {_address(pod): name for name, pod in pods.items() if tls_mode_of(pod) != "off"}
-    if names and (redis := observed.pods.get(f"{ref.name}-redis-1")):
+    for redis in redis_pods(observed, ref.name).values() if names else ():
         names[_address(redis)] = service_host(ref, "redis")
     bundle = mounted_certificates(observed, ref.name, ROLES).bundle
     return Trust(pem.to_pem(bundle.values()), names)
@@ -115,7 +119,10 @@ async def reconcile_tls(
         _report_changes(context, mounted, certificates)
     objects += _render(ref, certificates, added_at)
     complete = desired is not None and mounted.identities.keys() >= set(components(spec))
-    redis_has_tls = bool(loaded.get("redis-1", Loaded()).certificate)
+    presented = {pod: own.certificate for pod, own in loaded.items() if pod.startswith("redis-")}
+    redis_has_tls = bool(presented) and all(presented.values())
+    newest = desired.identities.get("redis") if desired else None
+    is_current = newest is not None and presented.get(FIRST) == newest.fingerprint
     mode = next_mode(context, reports, has_certificates=complete, redis_has_tls=redis_has_tls)
     pods = pod_modes(observed)
     context.findings.tls = _status(context, mounted, reports, rotation)
@@ -126,7 +133,7 @@ async def reconcile_tls(
     ]
     https, tls_only = mode != "off" and "off" not in pods, pods | {mode} == {"require"}
     context.findings.https = https
-    return TlsStep(replace(ref, tls_mode=mode, https=https, tls_only=tls_only), objects)
+    return TlsStep(replace(ref, tls_mode=mode, https=https, tls_only=tls_only), objects, is_current)
 
 
 def _remaining_objects(context: ReconcileContext) -> list[Object]:
@@ -167,12 +174,12 @@ async def _loaded(
     }
     for member, tls in tls_reports(reports).items():
         loaded[member] = Loaded(tls["sha256"], frozenset(tls["ca_sha256"]))
-    redis = context.observed.pods.get(f"{context.ref.name}-redis-1")
-    if loaded and redis and not is_idle(redis):
-        loaded["redis-1"] = Loaded()
-        if address := _address(redis):
-            with contextlib.suppress(NodeError):
-                loaded["redis-1"] = Loaded(await nodes.fingerprint(address, REDIS_TLS_PORT))
+    for server, pod in redis_pods(context.observed, context.ref.name).items():
+        if loaded and not is_idle(pod):
+            loaded[server] = Loaded()
+            if address := _address(pod):
+                with contextlib.suppress(NodeError):
+                    loaded[server] = Loaded(await nodes.fingerprint(address, REDIS_TLS_PORT))
     return loaded
 
 
@@ -186,14 +193,17 @@ def _ca_added_at(context: ReconcileContext, desired: Certificates) -> int:
 
 
 def _render(ref: ClusterRef, certificates: Certificates, added_at: int) -> list[Object]:
-    bundle = pem.to_pem(ca for _, ca in sorted(certificates.bundle.items()))
+    authorities = [ca for _, ca in sorted(certificates.bundle.items())]
+    bundle = pem.to_pem(authorities)
+    anchors = {ANCHORS: pem.to_anchors(authorities)} if ref.pair_names else {}
     config_map = bundle_config_map(ref, bundle)
     config_map["metadata"]["annotations"] = {CA_ADDED_AT: str(added_at)}
     secrets = [
         tls_secret(
             ref,
             identity_name(ref.name, component),
-            {CERTIFICATE: pem.to_pem(identity.chain), KEY: identity.key, BUNDLE: bundle},
+            {CERTIFICATE: pem.to_pem(identity.chain), KEY: identity.key, BUNDLE: bundle}
+            | (anchors if component == "redis" else {}),
         )
         for component, identity in certificates.identities.items()
     ]

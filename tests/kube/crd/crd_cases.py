@@ -70,6 +70,8 @@ INVALID: list[tuple[dict[str, Any], str]] = [
         for part in PARTS
     ),
     ({"redis": {"externalUrl": "redis://r.example:6379"}}, "spec.redis: expected exactly one of"),
+    ({"redis": {"enabled": False, "externalUrl": "redis://r", "replicas": 2}},
+     "spec.redis.replicas: expected no value with an external Redis"),
     ({"redis": {"enabled": False}}, "spec.redis: expected exactly one of enabled: true"),
     ({"redis": {"secretRef": {"name": "mine"}}}, "spec.redis: expected exactly one of"),
     ({"redis": {"enabled": False, "externalUrl": "redis://:pw@r.example:6379"}},

@@ -14,7 +14,7 @@ from dss.topology.kube.pods import container_security, security_context
 POD = "clients"
 
 
-def make_pod(cluster, *, tls=False):
+def make_pod(cluster, *, tls=False, memory="256Mi"):
     """Start the idle pod in which `clients` runs its workload, and wait until it is ready."""
     token = {"secretKeyRef": {"name": f"{cluster.name}-tokens", "key": "client"}}
     container = {
@@ -25,7 +25,7 @@ def make_pod(cluster, *, tls=False):
             {"name": "DSS_ENDPOINTS", "value": f"http://{cluster.name}-lock:8000"},
             {"name": "DSS_TOKEN", "valueFrom": token},
         ],
-        "resources": {"requests": {"cpu": "10m"}, "limits": {"cpu": 1, "memory": "256Mi"}},
+        "resources": {"requests": {"cpu": "10m"}, "limits": {"cpu": 1, "memory": memory}},
         "securityContext": container_security(),
     }
     spec = {"containers": [container], "terminationGracePeriodSeconds": 0}

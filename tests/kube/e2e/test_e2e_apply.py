@@ -18,11 +18,12 @@ pytestmark = pytest.mark.kube
 EXPECTED = {
     "StatefulSet": {"demo-lock", "demo-queue", "demo-cache", "demo-redis", "demo-prometheus"},
     "Service": {"demo-lock", "demo-lock-nodes", "demo-queue", "demo-queue-nodes", "demo-cache",
-                "demo-cache-nodes", "demo-redis", "demo-prometheus"},
+                "demo-cache-nodes", "demo-redis", "demo-redis-1", "demo-redis-2",
+                "demo-prometheus"},
     "ConfigMap": {"demo-peers", "demo-prometheus"},
     "Secret": {"demo-cluster", "demo-tokens", "demo-auth", "demo-redis"},
     "ServiceAccount": {"demo-nodes"},
-    "PodDisruptionBudget": {"demo-lock", "demo-queue", "demo-cache"},
+    "PodDisruptionBudget": {"demo-lock", "demo-queue", "demo-cache", "demo-redis"},
     "Ingress": {"demo"},
 }  # fmt: skip
 KINDS = (

@@ -94,7 +94,7 @@ def test_node_lost__quorum_holds_status_is_degraded_and_the_cluster_heals(
             wait_until("Kubernetes has noticed", lambda: not _node_ready(kubectl, node))
             # If the operator ran on the lost node, it has to be rescheduled first.
             wait_until("the cluster is Degraded", lambda: demo.condition("Degraded") == "True")
-            assert demo.condition("Ready") == "True" or _redis_lost(demo, node)
+            assert demo.condition("Ready") == "True"
             log(f"node is lost; {traffic.summary}")
             assert traffic.longest_gap_s["lock"] < GAP_S
             assert traffic.longest_gap_s["queue"] < GAP_S
@@ -144,8 +144,3 @@ def assert_quorum(cluster: Cluster) -> None:
 
 def _node_ready(kubectl: Kubectl, node: str) -> bool:
     return condition(kubectl.get("node", node), "Ready") == "True"
-
-
-def _redis_lost(cluster: Cluster, node: str) -> bool:
-    """Return True if Redis runs on `node`. Losing its only pod makes the cluster unready."""
-    return any("redis" in name for name in by_node(cluster).get(node, []))

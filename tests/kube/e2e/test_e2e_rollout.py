@@ -22,8 +22,8 @@ GAP_S = 15.0
 It usually takes under a second, but a request that the ingress routes to a pod that has just
 stopped waits for the ingress's timeout.
 """
-CACHE_GAP_S = 60.0
-"""The longest tolerated cache outage. The cache has to wait for the only Redis pod to restart."""
+CACHE_GAP_S = 30.0
+"""The longest tolerated cache outage. The Redis pair switches over between its restarts."""
 
 
 def unready(cluster: Cluster) -> dict[str, list[str]]:

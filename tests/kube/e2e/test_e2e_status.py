@@ -26,6 +26,7 @@ def test_conditions__all_five_usable_with_kubectl_wait(demo: Cluster) -> None:
     status = resource["status"]
     assert status["observedGeneration"] == resource["metadata"]["generation"]
     conditions = {found["type"]: found for found in status["conditions"]}
+    assert conditions.pop("Spread")["reason"]  # its status depends on the number of machines
     expected = {"Ready": "True", "Progressing": "False", "Degraded": "False",
               "ElectionStuck": "False", "MonitoringReady": "True"}  # fmt: skip
     assert {kind: found["status"] for kind, found in conditions.items()} == expected

@@ -105,6 +105,8 @@ def test_switch_to_the_users_secrets_under_load__fails_no_client(cluster, tmp_pa
     ca, names, pods = OpensslCa(tmp_path / "ca"), {}, uids(cluster)
     for part in ("lock", "queue", "cache", "redis"):
         hosts = f"DNS:safe-{part}.{NAMESPACE}.svc,DNS:*.safe-{part}-nodes.{NAMESPACE}.svc"
+        if part == "redis":
+            hosts += "".join(f",DNS:safe-redis-{at}.{NAMESPACE}.svc" for at in (1, 2))
         certificate, key = ca.issue(part, f"{hosts},URI:urn:dss:role:{part}")
         files = {"tls.crt": certificate, "tls.key": key, "ca.crt": ca.bundle}
         options = [f"--from-file={name}={path}" for name, path in files.items()]
@@ -137,6 +139,7 @@ def test_prometheus_the_ingress_and_the_plugin__reach_nodes_that_require_tls(clu
 
 def test_backup_over_tls__restores_into_a_cluster_that_can_turn_tls_off(cluster, kubectl):
     assert in_pod(cluster, "dss", "queue", "create", "kept").returncode == 0
+    assert in_pod(cluster, "dss", "cache", "put", "celery/beat/kept", "1").returncode == 0
     claim = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "128Mi"}}}
     meta = {"name": "backups", "namespace": NAMESPACE}
     kubectl.apply(
@@ -153,6 +156,8 @@ def test_backup_over_tls__restores_into_a_cluster_that_can_turn_tls_off(cluster,
     restored.patch({"tls": {"enabled": False}})
     restored.wait_settled()
     assert restored.status()["endpoints"]["lock"].startswith("http://")
+    assert restored.api("GET", "/v1/cache/celery%2Fbeat%2Fkept", role="cache").status == 200
+    restored.close()
     wait_until(
         "the CA and the certificates are deleted",
         lambda: not any("identity" in n or "ca-key" in n for _, n in restored.owned("secrets")),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 import sys
 from typing import Any
@@ -88,6 +89,12 @@ def test_token_value__never_appears_in_listings_or_command_lines(
     assert stdin == "sesame\n"
     assert main(["tokens", "admin"]) == 0
     assert capsys.readouterr().out == "sesame\n"
+
+
+def test_promote__names_the_server_as_the_cache_nodes_do(kubectl: FakeKubectl) -> None:
+    assert main(["promote", "redis-2", "--force"]) == 0
+    ((command, _),) = kubectl.done
+    assert re.search(r"store promote \w+-redis-2\.\w+\.svc --force", command)
 
 
 def test_viewer_token_not_generated_yet__says_when_it_will_be(

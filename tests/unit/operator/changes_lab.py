@@ -17,9 +17,10 @@ from dss_operator.node_client import NodeError
 from dss_operator.plan import decoded_secret
 
 OLD, NEW, BROKEN = "dss-node:0.1.0", "dss-node:0.2.0", "dss-node:0.2.1"
+PAIRED = "dss-node:0.2.2"
 RELEASES = {
     OLD: ("0.1.0", 3), NEW: ("0.2.0", 4), BROKEN: ("0.2.1", 4),
-    "dss-node:0.3.0": ("0.3.0", 4), "dss-node:first": ("0.1.0", 2),
+    "dss-node:0.3.0": ("0.3.0", 4), "dss-node:first": ("0.1.0", 2), PAIRED: ("0.2.2", 5),
 }  # fmt: skip
 PARTITIONS = 4
 

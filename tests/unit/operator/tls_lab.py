@@ -99,7 +99,7 @@ class TlsLab(ChangesLab):
         return datetime.fromtimestamp(self.clock.wall(), UTC)
 
     def modes(self):
-        return {tls_mode_of(pod) for m, pod in self.nodes.pods().items() if m != "redis-1"}
+        return {tls_mode_of(pod) for m, pod in self.nodes.pods().items() if "redis" not in m}
 
     def bundle(self):
         """Return the CAs in the clients' ConfigMap."""
@@ -145,7 +145,7 @@ class TlsLab(ChangesLab):
         assert not self.modes() >= {"off", "require"}
         pods = self.nodes.pods()
         loaded = [files for member in pods if (files := self.nodes.loaded(member))]
-        nodes = [files for m in pods if m != "redis-1" and (files := self.nodes.loaded(m))]
+        nodes = [files for m in pods if "redis" not in m and (files := self.nodes.loaded(m))]
         for identity, _ in loaded:
             assert all(identity.issuers(bundle) for _, bundle in nodes)
             assert not nodes or identity.issuers(self.bundle())

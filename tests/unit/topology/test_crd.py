@@ -48,11 +48,12 @@ def test_defaults__at_every_level_the_whole_literal() -> None:
     for path, schema in below(SPEC):
         if "[]" in path or path.startswith("spec.pod.affinity."):
             continue
-        assert "default" in schema, path
+        assert ("default" in schema) == (path != "spec.redis.replicas"), path
         if path == "spec.pod.affinity":
             continue
         for name, each in schema.get("properties", {}).items():
-            assert schema["default"][name] == each["default"], f"{path}.{name}"
+            if "default" in each:
+                assert schema["default"][name] == each["default"], f"{path}.{name}"
 
 
 def test_every_field__has_a_description_or_is_a_standard_pod_field() -> None:

@@ -13,6 +13,7 @@ from dss.cli.http import CliError, HttpClient, Problem
 from dss.cli.kube.kubectl import BACKUPS, Cluster, Object, ready_condition
 from dss.cli.kube.views import leader
 from dss.cli.output import Output, escape_controls
+from dss.topology.kube.names import ClusterRef, service_host
 
 POLL_INTERVAL_S: Final = 1.0
 _CLUSTER_CHARS_MAX: Final = 29
@@ -55,6 +56,12 @@ def replace(cluster: Cluster, args: argparse.Namespace) -> int:
     return cluster.dss("members", "replace", args.member, *(["--json"] if args.json else []))
 
 
+def promote(cluster: Cluster, args: argparse.Namespace) -> int:
+    ref = ClusterRef(name=cluster.name, namespace=cluster.resource["metadata"]["namespace"], uid="")
+    flags = [f"--{flag}" for flag in ("force", "json") if getattr(args, flag)]
+    return cluster.dss("store", "promote", service_host(ref, args.server), *flags)
+
+
 def backup(cluster: Cluster, args: argparse.Namespace) -> int:
     """Create a one-off DSSBackup, and wait for it to finish."""
     now = time.strftime("%Y%m%d-%H%M%S", time.gmtime())
@@ -71,6 +78,8 @@ def backup(cluster: Cluster, args: argparse.Namespace) -> int:
         Output(args.json).show({"name": name}, f"dssbackup/{name} started")
         return 0
     backup_info = _wait_for_backup(cluster, name, args.wait)
+    if error := backup_info.get("cacheError"):
+        print(f"warning: the backup lacks cache values: {escape_controls(error)}", file=sys.stderr)
     line = (
         f"dssbackup/{name}: {backup_info.get('bytes', '?')} bytes in {backup_info.get('path', '?')}"
     )
@@ -79,7 +88,7 @@ def backup(cluster: Cluster, args: argparse.Namespace) -> int:
 
 
 def _copy_spec(cluster: Cluster, name: str | None) -> Object:
-    """Return the destination, resources and timeout for a new backup, from an existing DSSBackup.
+    """Return the destination and the options for a new backup, from an existing DSSBackup.
 
     `name` is the DSSBackup to copy from. If it is None, copy from the first DSSBackup that has a
     schedule. In that case, all the scheduled ones must have the same destination.
@@ -89,7 +98,8 @@ def _copy_spec(cluster: Cluster, name: str | None) -> Object:
     if not chosen or any(spec["to"] != chosen[0]["to"] for spec in chosen):
         known = f"one of {', '.join(specs)}" if specs else f"a DSSBackup; {cluster.name} has none"
         raise CliError(f"specify a destination: --claim PVC, or --like {known}", EXIT_USAGE)
-    return {key: chosen[0][key] for key in ("to", "resources", "timeoutSeconds")}
+    copied = ("to", "resources", "timeoutSeconds", "cachePrefixes")
+    return {key: value for key, value in chosen[0].items() if key in copied}
 
 
 def _wait_for_backup(cluster: Cluster, name: str, wait_s: float) -> Object:

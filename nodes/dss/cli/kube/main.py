@@ -13,6 +13,7 @@ from dss.cli.kube import actions, console, views
 from dss.cli.kube.kubectl import Cluster, Kubectl, find_cluster
 from dss.cli.main import run_command
 from dss.cli.options import Parser, add_json, add_parser, bounded_int, seconds
+from dss.topology.kube.names import REDIS_SERVERS
 
 if TYPE_CHECKING:
     from dss.cli.options import Commands
@@ -66,6 +67,7 @@ def build_parser() -> argparse.ArgumentParser:
     _add_hand_over(commands)
     replace = _add_command(commands, actions.replace, "replace a member that lost its disk")
     replace.add_argument("member", metavar="MEMBER", help="member id, such as lock-2 or queue-1")
+    _add_promote(commands)
     _add_backup(commands)
     return parser
 
@@ -126,6 +128,15 @@ def _add_hand_over(commands: Commands) -> None:
                            "nodes)")  # fmt: skip
     hand_over.add_argument("--to", metavar="MEMBER",
                            help="the new leader (default: the most up-to-date voter)")  # fmt: skip
+
+
+def _add_promote(commands: Commands) -> None:
+    promote = _add_command(commands, actions.promote, "make a server of the Redis pair the primary")
+    promote.add_argument("server", choices=REDIS_SERVERS, metavar="SERVER",
+                         help="redis-1 or redis-2")  # fmt: skip
+    promote.add_argument("--force", action="store_true",
+                         help="promote the server even if it may lack writes, which are then "
+                         "lost")  # fmt: skip
 
 
 def _add_backup(commands: Commands) -> None:

@@ -29,6 +29,8 @@ def status(cluster: Cluster, args: argparse.Namespace) -> int:
     counts = ", ".join(f"{role} {reported.get(role, {}).get('ready', '-')}" for role in ROLES)
     leader_id = reported.get("leader") or "none"
     head = f"{identity['namespace']}/{cluster.name}: {counts}; leader {leader_id}"
+    if state := reported.get("redis", {}).get("state"):
+        head += f"; Redis {state}, primary {reported['redis'].get('primary', 'none')}"
     output.show(identity | reported | {"backups": backups}, head, *_tls_lines(reported), "")
     header = ("type", "status", "reason", "message")
     rows = [[each[key] for key in header] for each in reported.get("conditions", [])]

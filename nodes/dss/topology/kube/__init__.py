@@ -29,7 +29,7 @@ from dss.topology.kube.nodes import (
     service_account,
 )
 from dss.topology.kube.policies import network_policies
-from dss.topology.kube.redis import redis_service, redis_stateful_set
+from dss.topology.kube.redis import redis_services_and_budget, redis_stateful_set
 from dss.topology.kube.restore import with_restore
 from dss.topology.kube.secrets import render_secrets, secret_names
 from dss.topology.model import GRAFANA_PORT, PROMETHEUS_PORT, ROLES, DSSCluster, ensure_valid
@@ -77,7 +77,7 @@ def render_objects(cluster: DSSCluster, ref: ClusterRef) -> list[Object]:
     objects += [disruption_budget(ref, role) for role in ROLES]
     objects += network_policies(cluster, ref)
     if cluster.redis.enabled:
-        objects += [redis_service(ref), redis_stateful_set(cluster, ref)]
+        objects += [*redis_services_and_budget(ref), redis_stateful_set(cluster, ref)]
     objects += [node_stateful_set(cluster, ref, role) for role in ROLES]
     if monitoring.prometheus.enabled:
         config = prometheus_config_map(cluster, ref)

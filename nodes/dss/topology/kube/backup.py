@@ -202,12 +202,14 @@ def _container(backup: Backup, cluster: DSSCluster, ref: ClusterRef) -> Object:
     if cluster.auth.enabled:
         env.append(_secret_env_var("DSS_TOKEN", f"{cluster.name}-tokens", "operator"))
     keep = ["--keep", str(spec.keep)] if spec.keep else []
+    # Kubernetes would replace $(NAME) with a variable's value, such as the token.
+    prefixes = [f"--cache-prefix={each.replace('$', '$$')}" for each in spec.cache_prefixes]
     return {
         "name": "backup",
         "image": cluster.image,
         "imagePullPolicy": cluster.pod.image_pull_policy,
         "command": ["python", "-m", "dss.cli.kube.job"],
-        "args": ["--to", location(spec.to, backup.folder), *keep],
+        "args": ["--to", location(spec.to, backup.folder), *keep, *prefixes],
         "env": env + s3_environment(spec.to.s3),
         "resources": resources(
             spec.resources, {"cpu": "50m", "memory": "128Mi"}, {"cpu": "1", "memory": "1Gi"}

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 import msgspec
 
@@ -22,6 +22,10 @@ The API server fills in defaults, so the PVC's spec does not show what was reque
 """
 TLS_MODE: Final = "dss.io/tls"
 """The pod annotation that tells whether the pod speaks TLS: `allow` or `require`, or absent."""
+REDIS_SERVERS: Final = ("redis-1", "redis-2")
+"""The IDs of a Redis pair's servers. Each names a pod and its Service."""
+RedisStage = Literal["single", "preparing", "pairing", "paired", "shrinking", "reverting"]
+"""The steps from one Redis to a pair and back, which `dss_operator.changes.redis` describes."""
 
 
 class ClusterRef(msgspec.Struct, frozen=True, kw_only=True):
@@ -40,6 +44,7 @@ class ClusterRef(msgspec.Struct, frozen=True, kw_only=True):
         tls_only: True if every node requires TLS, so that none uses Redis's plaintext port.
         redis_predates_tls: True if an earlier operator created the Redis pod, without a mount for
             a certificate. Adding the mount restarts Redis, so it waits until TLS is turned on.
+        redis_stage: how far the managed Redis has moved towards `spec.redis.replicas`.
     """
 
     name: str
@@ -55,6 +60,26 @@ class ClusterRef(msgspec.Struct, frozen=True, kw_only=True):
     https: bool = False
     tls_only: bool = False
     redis_predates_tls: bool = False
+    redis_stage: RedisStage = "single"
+
+    @property
+    def redis_pods(self) -> int:
+        return 2 if self.redis_stage in ("pairing", "paired") else 1
+
+    @property
+    def pair_settings(self) -> bool:
+        """True if new Redis pods start as servers of a pair."""
+        return self.redis_stage in ("pairing", "paired", "shrinking")
+
+    @property
+    def pair_url(self) -> bool:
+        """True if new cache pods get the URL of the pair."""
+        return self.pair_settings or self.redis_stage == "preparing"
+
+    @property
+    def pair_names(self) -> bool:
+        """True if a running cache pod may have the URL of the pair, so that it must stay valid."""
+        return self.redis_stage != "single"
 
     @property
     def tls(self) -> bool:

@@ -7,6 +7,7 @@ from typing import Any, Final
 
 from dss.topology.kube.ingress import backend_annotations
 from dss.topology.kube.names import (
+    REDIS_SERVERS,
     ClusterRef,
     Object,
     headless_name,
@@ -205,17 +206,36 @@ def memory_secret(cluster: DSSCluster, ref: ClusterRef) -> tuple[str, str] | Non
         return cluster.redis.secret_ref.name, cluster.redis.secret_ref.key
     if cluster.redis.external_url:
         return None
-    # The TLS URL has its own key, because all cache nodes exit at once if their URL file changes.
+    # Each URL has its own key, because all cache nodes exit at once if their URL file changes.
     # Redis gets its certificate last, so it is certain to speak TLS only in the mode `require`.
-    return resource_name(ref, "redis"), "tls-url" if ref.tls_mode == "require" else "url"
+    return resource_name(ref, "redis"), _url_key(tls=ref.tls_mode == "require", pair=ref.pair_url)
 
 
-def memory_url(ref: ClusterRef, password: str, *, tls: bool = False) -> str:
-    """Return the URL of the Redis that the operator manages for this cluster."""
-    host = service_host(ref, "redis")
-    if tls:
-        return f"rediss://:{password}@{host}:{REDIS_TLS_PORT}/0"
-    return f"redis://:{password}@{host}:{REDIS_PORT}/0"
+def memory_urls(ref: ClusterRef, password: str) -> dict[str, str]:
+    """Return each URL of the managed Redis that a cache pod may use, by its key in the Secret."""
+    return {
+        _url_key(tls=tls, pair=pair): _memory_url(ref, password, tls=tls, pair=pair)
+        for tls in (False, ref.tls)
+        for pair in (False, ref.pair_names)
+    }
+
+
+def uses_pair_url(pod: Object) -> bool:
+    """Return True if a cache pod or pod template mounts a URL of the managed pair."""
+    volumes = (each for each in pod["spec"].get("volumes") or [] if each["name"] == "memory")
+    items = (item for each in volumes for item in each.get("secret", {}).get("items") or [])
+    return any(item["key"].startswith("pair-") for item in items)
+
+
+def _url_key(*, tls: bool, pair: bool) -> str:
+    return f"{'pair-' if pair else ''}{'tls-' if tls else ''}url"
+
+
+def _memory_url(ref: ClusterRef, password: str, *, tls: bool, pair: bool) -> str:
+    scheme, port = ("rediss", REDIS_TLS_PORT) if tls else ("redis", REDIS_PORT)
+    services = REDIS_SERVERS if pair else ("redis",)
+    hosts = ",".join(f"{service_host(ref, service)}:{port}" for service in services)
+    return f"{scheme}{'+pair' if pair else ''}://:{password}@{hosts}/0"
 
 
 def _default_resources(cluster: DSSCluster, role: str) -> tuple[Object, Object]:

@@ -12,6 +12,7 @@ import msgspec
 
 from dss.topology.kube.names import (
     CLAIMED,
+    MANAGER,
     TLS_MODE,
     ClusterRef,
     Object,
@@ -30,6 +31,8 @@ RESTARTED_AT: Final = "dss.io/restartedAt"
 CONFIG_CHECKSUM: Final = "dss.io/config-checksum"
 SECRET_MODE: Final = 0o440
 """The file mode of mounted Secrets: readable only by the owner and the pod's group."""
+_HOSTNAME: Final = "kubernetes.io/hostname"
+_PREFERRED: Final = "preferredDuringSchedulingIgnoredDuringExecution"
 Amounts = Mapping[str, str | int]
 """Maps resource names, such as `cpu`, to quantities."""
 
@@ -209,7 +212,9 @@ def _pod_spec(cluster: DSSCluster, ref: ClusterRef, workload: Workload) -> Objec
         "containers": [container],
         "volumes": volumes,
     }
+    spec |= _placement(cluster)
     if workload.replicas > 1:
+        spec["affinity"] = _with_anti_affinity(cluster.pod.affinity, ref, workload.component)
         spec["topologySpreadConstraints"] = [
             {
                 "maxSkew": 1,
@@ -218,9 +223,38 @@ def _pod_spec(cluster: DSSCluster, ref: ClusterRef, workload: Workload) -> Objec
                 "whenUnsatisfiable": "ScheduleAnyway",
                 "labelSelector": {"matchLabels": selector(ref, workload.component)},
             }
-            for key in ("kubernetes.io/hostname", "topology.kubernetes.io/zone")
+            for key in (_HOSTNAME, "topology.kubernetes.io/zone")
         ]
-    return spec | _placement(cluster)
+    return spec
+
+
+def _with_anti_affinity(affinity: Object, ref: ClusterRef, component: str) -> Object:
+    """Return `affinity` with a preference for machines that have no pod of the component.
+
+    The spread constraints are not enough: the scheduler ignores both on a machine without a zone.
+    """
+    term = {"topologyKey": _HOSTNAME, "labelSelector": {"matchLabels": labels(ref, component)}}
+    anti = affinity.get("podAntiAffinity") or {}
+    preferred = [*anti.get(_PREFERRED, ()), {"weight": 100, "podAffinityTerm": term}]
+    return affinity | {"podAntiAffinity": anti | {_PREFERRED: preferred}}
+
+
+def without_spreading(spec: Object) -> Object:
+    """Return a pod spec without its preferences for other machines than its peers'.
+
+    They change with the replica count, and neither move a pod nor keep it from being scheduled.
+    """
+    affinity = dict(spec.get("affinity") or {})
+    anti = affinity.pop("podAntiAffinity", None) or {}
+    others = [each for each in anti.get(_PREFERRED, ()) if not _is_own_term(each)]
+    if anti := {key: terms for key, terms in (anti | {_PREFERRED: others}).items() if terms}:
+        affinity["podAntiAffinity"] = anti
+    return spec | {"affinity": affinity, "topologySpreadConstraints": []}
+
+
+def _is_own_term(preference: Object) -> bool:
+    selected = preference["podAffinityTerm"].get("labelSelector") or {}
+    return MANAGER in (selected.get("matchLabels") or {}).values()
 
 
 def _placement(cluster: DSSCluster) -> Object:

@@ -72,7 +72,7 @@ def _nodes(cluster: DSSCluster, ref: ClusterRef) -> Object:
 
 
 def _redis(ref: ClusterRef) -> Object:
-    """Return the Redis policy: ingress from cache nodes, and no egress.
+    """Return the Redis policy: ingress from cache nodes, and replication within a pair.
 
     The operator may connect to the TLS port, to see which certificate Redis has loaded.
     """
@@ -80,11 +80,12 @@ def _redis(ref: ClusterRef) -> Object:
     rules = [{"ports": _port(port), "from": [source]} for port in redis_ports(ref).values()]
     if ref.tls and ref.operator_namespace:
         rules.append({"ports": _port(REDIS_TLS_PORT), "from": [_operator(ref)]})
-    spec = {
-        "podSelector": {"matchLabels": selector(ref, "redis")},
-        "policyTypes": ["Ingress", "Egress"],
-        "ingress": rules,
-    }
+    servers = {"podSelector": {"matchLabels": selector(ref, "redis")}}
+    spec: Object = {**servers, "policyTypes": ["Ingress", "Egress"], "ingress": rules}
+    if ref.pair_names:
+        ports = [each for port in redis_ports(ref).values() for each in _port(port)]
+        rules.append({"ports": ports, "from": [servers]})
+        spec["egress"] = [{"ports": ports, "to": [servers]}]
     name = resource_name(ref, "redis")
     return manifest(ref, "networking.k8s.io/v1", "NetworkPolicy", name, "redis", spec=spec)
 

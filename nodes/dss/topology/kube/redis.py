@@ -1,8 +1,9 @@
 """Render the operator-managed Redis that serves as the cache's backing store.
 
 Redis persists every write before acknowledging it, and evicts only if `maxmemoryPolicy` allows.
+It is one server or a pair, whose roles the cache nodes assign at run time.
 
-Redis has no replica, so turning TLS on must not restart it. Its pod therefore always mounts the
+Turning TLS on must not restart a single Redis. A Redis pod therefore always mounts the
 identity Secret, and Redis opens a second port for TLS once that Secret exists. The plaintext port
 stays open for the probes. Once no node uses that port, the Service and the NetworkPolicy omit it.
 """
@@ -12,7 +13,15 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from dss.topology.kube.names import ClusterRef, Object, manifest, resource_name, selector
+from dss.base.store_status import ADMITTED_PRIORITY, USER_PREFIX
+from dss.topology.kube.names import (
+    REDIS_SERVERS,
+    ClusterRef,
+    Object,
+    manifest,
+    resource_name,
+    selector,
+)
 from dss.topology.kube.pods import (
     Workload,
     exec_probe,
@@ -22,6 +31,7 @@ from dss.topology.kube.pods import (
     stateful_set,
 )
 from dss.topology.kube.tls import (
+    ANCHORS,
     CERTIFICATE,
     KEY,
     REDIS_TLS_PORT,
@@ -62,6 +72,28 @@ _LOAD_CERTIFICATE: Final = (
 Redis never reads these files again by itself, so the startup and liveness probes run this command,
 and ignore its result. Open connections are not affected.
 """
+_PAIR_OPTION: Final = "--min-replicas-to-write 1"
+_PAIR_START: Final = f"rm -f /data/temp-*.rdb\n{_START.rstrip()} {_PAIR_OPTION}\n"
+"""Also deletes the partial copy that a standby leaves if it is killed while it synchronizes."""
+_PAIR_LOAD_CERTIFICATE: Final = (
+    f"[ -s {TLS_PATH}/{CERTIFICATE} ] || {_CLI} config set tls-port 0 > /dev/null; "
+    + _LOAD_CERTIFICATE.replace("'tls-key", f"'tls-ca-cert-file {TLS_PATH}/{ANCHORS}' 'tls-key")
+)
+"""Also closes the TLS port once the files are gone. With the port open, Redis would try to read
+them, and so refuse to go back to plaintext replication.
+"""
+_RESPONDS: Final = f"{_CLI} ping | grep -qE 'PONG|LOADING|MASTERDOWN'"
+"""A standby must survive its liveness probe while it loads a large copy of the primary's data."""
+_HAS_ROLE: Final = f"""\
+state=$(printf '%s\\n' 'info server' 'info replication' 'config get masteruser' |
+  {_CLI} | tr '\\r\\n' '  ')
+id=${{state#* run_id:}}
+case "$state" in
+  *" role:master "*" {USER_PREFIX}${{id%% *}} "*) ;;
+  *" role:slave "*" master_link_status:up "*" slave_priority:{ADMITTED_PRIORITY} "*) ;;
+  *) echo "neither the primary nor an admitted standby"; exit 1 ;;
+esac
+"""
 
 
 def maxmemory_mib(redis: RedisSpec) -> int:
@@ -93,15 +125,34 @@ def mounts_identity(pod: Object) -> bool:
     return any(volume["name"] == "tls" for volume in pod["spec"].get("volumes") or [])
 
 
+def has_pair_settings(pod: Object) -> bool:
+    """Return True if a Redis pod runs as a server of a pair."""
+    commands = (each.get("command") or [] for each in pod["spec"]["containers"])
+    return any(_PAIR_OPTION in part for command in commands for part in command)
+
+
 def redis_ports(ref: ClusterRef) -> dict[str, int]:
     """Return the ports that cache nodes may use, by name."""
     plaintext = {} if ref.tls_only else {"redis": REDIS_PORT}
     return plaintext | ({"rediss": REDIS_TLS_PORT} if ref.tls else {})
 
 
-def redis_service(ref: ClusterRef) -> Object:
-    name = resource_name(ref, "redis")
-    spec = {
+def redis_services_and_budget(ref: ClusterRef) -> list[Object]:
+    """Return the Services of Redis, and a pair's PodDisruptionBudget."""
+    objects = [_service(ref, "redis", REDIS_SERVERS[0] if ref.pair_names else "")]
+    if ref.pair_names:
+        objects += [_service(ref, server, server) for server in REDIS_SERVERS]
+    if ref.pair_settings:
+        objects.append(_disruption_budget(ref))
+    return objects
+
+
+def _service(ref: ClusterRef, name: str, server: str) -> Object:
+    """Return a Service for the pod of `server`, or for any Redis pod if `server` is empty.
+
+    A cluster IP outlives its pod, so neither replication nor failover waits for a DNS update.
+    """
+    spec: Object = {
         "type": "ClusterIP",
         "selector": selector(ref, "redis"),
         "ports": [
@@ -109,25 +160,59 @@ def redis_service(ref: ClusterRef) -> Object:
             for port_name, port in redis_ports(ref).items()
         ],
     }
-    return manifest(ref, "v1", "Service", name, "redis", spec=spec)
+    if server:
+        spec["selector"]["statefulset.kubernetes.io/pod-name"] = resource_name(ref, server)
+    if name == server:  # a server is ready only after the cache nodes have given it a role
+        spec["publishNotReadyAddresses"] = True
+    return manifest(ref, "v1", "Service", resource_name(ref, name), "redis", spec=spec)
+
+
+def _disruption_budget(ref: ClusterRef) -> Object:
+    """Return a budget that allows a server's eviction only while the other server has a role.
+
+    This also covers an unready pod, which may be the only complete server and still loading.
+    """
+    spec = {
+        "minAvailable": 1,
+        "unhealthyPodEvictionPolicy": "IfHealthyBudget",
+        "selector": {"matchLabels": selector(ref, "redis")},
+    }
+    name = resource_name(ref, "redis")
+    return manifest(ref, "policy/v1", "PodDisruptionBudget", name, "redis", spec=spec)
+
+
+def _probes(*, pair: bool, mounts_certificate: bool) -> Object:
+    def probe(script: str, period: int, failures: int) -> Object:
+        return exec_probe(["sh", "-c", script], period=period, failures=failures)
+
+    load = (
+        f"{_PAIR_LOAD_CERTIFICATE if pair else _LOAD_CERTIFICATE}; " if mounts_certificate else ""
+    )
+    return {
+        "startupProbe": probe(load + _PING, 2, 300),
+        "livenessProbe": probe(load + (_RESPONDS if pair else _PING), 10, 6),
+        # The disruption budget must soon learn that a standby has been dropped.
+        "readinessProbe": probe(_HAS_ROLE, 2, 2) if pair else probe(_PING, 5, 3),
+    }
 
 
 def redis_stateful_set(cluster: DSSCluster, ref: ClusterRef) -> Object:
     """Return the Redis StatefulSet, with an append-only file and an fsync on every write."""
-    ping = load_and_ping = ["sh", "-c", _PING]
+    pair = ref.pair_settings
     mib = maxmemory_mib(cluster.redis)
-    start = _START.replace("MAXMEMORY", str(mib)).replace("POLICY", cluster.redis.maxmemory_policy)
+    start = _PAIR_START if pair else _START
+    start = start.replace("MAXMEMORY", str(mib)).replace("POLICY", cluster.redis.maxmemory_policy)
     ports = [{"name": "redis", "containerPort": REDIS_PORT, "protocol": "TCP"}]
     volumes = [secret_volume("password", resource_name(ref, "redis"), "password")]
     mounts = [mount("password", PASSWORD_PATH)]
-    if ref.tls or not ref.redis_predates_tls:
-        load_and_ping = ["sh", "-c", f"{_LOAD_CERTIFICATE}; {_PING}"]
+    mounts_certificate = pair or ref.tls or not ref.redis_predates_tls
+    if mounts_certificate:
         ports.append({"name": "rediss", "containerPort": REDIS_TLS_PORT, "protocol": "TCP"})
         volumes.append(identity_volume(ref, "redis", optional=True))
         mounts.append(tls_mount())
     workload = Workload(
         component="redis",
-        replicas=1,
+        replicas=ref.redis_pods,
         service=resource_name(ref, "redis"),
         uid=REDIS_UID,
         gid=REDIS_UID,
@@ -141,9 +226,7 @@ def redis_stateful_set(cluster: DSSCluster, ref: ClusterRef) -> Object:
                 # Twice maxmemory, because rewriting the append-only file copies memory pages.
                 {"memory": f"{2 * max(mib, REDIS_MIB)}Mi"},
             ),
-            "startupProbe": exec_probe(load_and_ping, period=2, failures=300),
-            "livenessProbe": exec_probe(load_and_ping, period=10, failures=6),
-            "readinessProbe": exec_probe(ping, period=5, failures=3),
+            **_probes(pair=pair, mounts_certificate=mounts_certificate),
             "volumeMounts": mounts,
         },
         volumes=volumes,

@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 
 from dss.topology.kube.names import ClusterRef, Object, manifest
-from dss.topology.kube.nodes import memory_url
+from dss.topology.kube.nodes import memory_urls
 from dss.topology.model import DSSCluster
 from dss.topology.nodes import TokenSpec
 from dss.topology.tokens import ADMIN, CLIENT, VIEWER
@@ -66,9 +66,7 @@ def render_secrets(
         values["auth"] = {"tokens.json": tokens_file(values["tokens"], extra_tokens)}
     if cluster.redis.enabled:
         password = existing_or_new("redis", "password")
-        values["redis"] = {"password": password, "url": memory_url(ref, password)}
-        if ref.tls:
-            values["redis"]["tls-url"] = memory_url(ref, password, tls=True)
+        values["redis"] = {"password": password} | memory_urls(ref, password)
     if cluster.monitoring.grafana.enabled:
         values["grafana"] = {
             "admin-user": existing_or_new("grafana", "admin-user", "admin"),

@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from dss.topology.kube.names import (
+    REDIS_SERVERS,
     ClusterRef,
     Object,
     headless_name,
@@ -25,6 +26,8 @@ from dss.topology.model import ROLES, DSSCluster
 CERTIFICATE: Final = "tls.crt"
 KEY: Final = "tls.key"
 BUNDLE: Final = "ca.crt"
+ANCHORS: Final = "anchors.crt"
+"""The bundle with each CA marked as a trust anchor, with which a standby verifies its primary."""
 TLS_PATH: Final = "/etc/dss/tls"
 CA_FILE: Final = f"{TLS_PATH}/{BUNDLE}"
 REDIS_TLS_PORT: Final = 6_380
@@ -61,6 +64,8 @@ def required_hosts(cluster: DSSCluster, ref: ClusterRef, component: str) -> list
     if component in ROLES:
         ordinals = range(1, cluster.replicas(component) + 1)
         hosts += [peer_host(ref, component, ordinal) for ordinal in ordinals]
+    elif ref.pair_names and ref.served:  # a new cluster falls back to one Redis instead
+        hosts += [service_host(ref, server) for server in REDIS_SERVERS]
     if component == "lock" and cluster.restore_from.claim_name and not ref.served:
         hosts.append(service_host(ref, "restore"))
     return hosts
@@ -78,6 +83,8 @@ def issued_hosts(cluster: DSSCluster, ref: ClusterRef, component: str) -> tuple[
     if component in ROLES:
         in_dns.append(f"*.{headless_name(ref, component)}.{ref.namespace}.svc")
         hosts += ["localhost", "127.0.0.1"]
+    elif ref.pair_names or cluster.redis.replicas == len(REDIS_SERVERS):
+        in_dns += [service_host(ref, server) for server in REDIS_SERVERS]
     if component == "lock" and cluster.restore_from.claim_name:
         hosts.append(service_host(ref, "restore"))
     return (*in_dns, *(f"{host}.cluster.local" for host in in_dns), *hosts)

@@ -17,6 +17,7 @@ from dss.base.errors import ConfigProblem
 from dss.topology.config import load_node_config
 from dss.topology.crd import cluster_of_resource
 from dss.topology.kube import MANAGED_KINDS, OPTIONAL_KINDS, ClusterRef, render_objects
+from dss.topology.kube.pods import without_spreading
 from dss.topology.model import ROLES, DSSCluster, LockSpec
 from dss.topology.variables import BY_NAME
 
@@ -335,14 +336,15 @@ def test_spec_pod__applies_to_every_pod() -> None:
         pod = template["spec"]
         assert pod["containers"][0]["imagePullPolicy"] == "Always"
         for field in ("imagePullSecrets", "nodeSelector", "tolerations", "affinity"):
-            assert pod[field] == given[field]
+            assert without_spreading(pod)[field] == given[field]
         assert pod["priorityClassName"] == "high"
         assert template["metadata"]["labels"]["team"] == "a"
         assert template["metadata"]["annotations"]["example.com/x"] == "y"
         for claim in workload["spec"].get("volumeClaimTemplates", []):
             assert claim["spec"]["storageClassName"] == "fast"
     bare = pod_of(rendered(), "lock")
-    assert not {"imagePullSecrets", "nodeSelector", "tolerations", "affinity"} & set(bare)
+    assert not {"imagePullSecrets", "nodeSelector", "tolerations"} & set(bare)
+    assert not without_spreading(bare)["affinity"]
 
 
 def test_resources__given_ones_win_and_the_cache_grows_with_its_capacity() -> None:
