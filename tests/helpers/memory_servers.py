@@ -65,7 +65,10 @@ def redis_server(
             yield port
     finally:
         process.terminate()
-        process.wait(60)
+        with suppress(subprocess.TimeoutExpired):  # Redis does not exit during its first AOF write.
+            process.wait(15)
+        process.kill()
+        process.wait()
 
 
 @contextmanager
