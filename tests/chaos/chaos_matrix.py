@@ -92,6 +92,14 @@ FAULTS = {
     # These come last, because they need another cluster.
     "redis_kill": Fault("Killed", pair.stop(SIGKILL), EACH_SERVER, 12, PAIR_FAILOVER, ALONE),
     "redis_lost": Fault("Killed, disk lost", LOST_SERVER, EACH_SERVER, 12, PAIR_FAILOVER, ALONE),
+    "redis_lag": Fault(
+        "Killed, disk lost, standby lagging",
+        pair.lose_primary_during_lag,
+        ("pair-primary",),
+        12,
+        PAIR_FAILOVER,
+        ALONE,
+    ),
     "redis_pause": Fault("Paused", pair.pause, EACH_SERVER, 12, PAIR_FAILOVER, ALONE),
     "redis_stop": Fault(
         "Stopped gracefully", pair.stop(SIGTERM), EACH_SERVER, 6, PAIR_HANDOVER, ALONE

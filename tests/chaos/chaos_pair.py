@@ -24,6 +24,8 @@ SERVERS = ("127.0.0.1", "127.1")
 which the nodes must agree, omits the port only if the hosts differ.
 """
 HISTORY_LEAD_S = 2
+LAG_S = 0.5
+"""Less than the second after which the primary would drop its standby, and run alone."""
 
 
 class PairLab(Lab):
@@ -111,3 +113,14 @@ def cut(lab: PairLab, targets: list[str]) -> Iterator[None]:
     lab.proxy.change(permutations(targets), DROP)
     yield
     lab.proxy.change(permutations(targets), PASS)
+
+
+@contextmanager
+def lose_primary_during_lag(lab: PairLab, targets: list[str]) -> Iterator[None]:
+    """Lose writes that only the primary has. Over the loopback, a standby hardly ever lags."""
+    (primary,) = (lab.servers[name] for name in targets)
+    with cut(lab, list(SERVERS)):
+        time.sleep(LAG_S)
+        primary.stop(lose_disk=True)
+    yield
+    primary.start()
