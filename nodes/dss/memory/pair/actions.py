@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import re
 import secrets
+from contextlib import suppress
 from typing import Final
 
 import msgspec
-from redis.exceptions import RedisError
+from redis.exceptions import RedisError, ResponseError
 
 from dss.base.store_status import ADMITTED_PRIORITY, USER_PREFIX
 from dss.memory.pair.probe import MIN_REPLICAS, STREAK, Observation, is_confirmed, observe
@@ -61,6 +62,9 @@ async def attach(primary: Fenced, other: Fenced, *, tls: bool) -> None:
         ("CLIENT", "KILL", "TYPE", "replica"),
         _set("repl-diskless-sync-delay", 0),
     )
+    # On SIGTERM, Redis 7 would pause writes for a second, for a standby that needs no more data.
+    with suppress(ResponseError):
+        await primary.pipeline.call_all(_set("shutdown-timeout", 0))
     if other.seen.replicates_with_tls != tls:
         await other.pipeline.call_all(_set("tls-replication", "yes" if tls else "no"))
     await _atomically(
