@@ -50,7 +50,7 @@ class PairStatus(msgspec.Struct, frozen=True):
     servers: list[PairServer]
     """Both servers, in the order of the store's URL."""
     advice: str
-    """Unless the state is `replicated`, its cause and the next step. It contains no measurement."""
+    """What is wrong and the next step, or empty. It contains no measurement."""
 
 
 class StoreStatus(msgspec.Struct, frozen=True, kw_only=True):

@@ -155,7 +155,7 @@ def _lines(summary: dict[str, Any]) -> list[str]:
     if summary["leader"] is not None:
         lines.append(f"leader {summary['leader']}, term {summary['term']}")
     elif _NO_LEADER in lines and any(view["served_by"] for view in summary["nodes"]):
-        lines.append("the cache is still available: it does not depend on the lock nodes")
+        lines.append("the cache is still available, unless a server of a Redis pair fails too")
     if linked := sum(view["state"] == "linked" for view in summary["nodes"]):
         lines.append(
             f"{linked} of {len(summary['nodes'])} nodes are not reachable from here; "

@@ -90,6 +90,8 @@ class Usage(msgspec.Struct, frozen=True, gc=False):
     """0 if the store has no limit."""
     evicts: bool
     """True if the store can make room by evicting values, so that reaching the limit is normal."""
+    write_error: str = ""
+    """Why the store refuses all changes, such as a failed disk, or ""."""
 
 
 class RoleRecord(Protocol):

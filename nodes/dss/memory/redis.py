@@ -190,7 +190,8 @@ class RedisMemory(OperationQueue):
         """Complete a batch's operations, and continue with the next batch."""
         is_demoted, end = False, 0
         for operation in batch:
-            start, end = end, end + (len(operation.slots) or 1)
+            count = 2 if operation.kind == batching.USAGE else len(operation.slots) or 1
+            start, end = end, end + count
             if end > len(replies):
                 operation.abandon(self._describe(problem), begun=True)
                 continue
@@ -331,7 +332,7 @@ class RedisMemory(OperationQueue):
         if kind == batching.OWNER:
             return [("HMGET", f"{self._prefix}slot:{operation.slot}", "owner", "sequence")]
         if kind == batching.USAGE:
-            return [("INFO",)]
+            return [("INFO",), ("DEL", f"{self._prefix}probe")]  # no such key, so no disk write
         if kind == batching.SWEEP:
             return [("EVALSHA", sha, 1, self._expiries, self.unix_ms(), SWEEP_KEYS_MAX)]
         return [self._key_command(operation)]
@@ -369,7 +370,9 @@ class RedisMemory(OperationQueue):
             if isinstance(each, ResponseError):
                 refusal = refusal or each
         if operation.kind == batching.USAGE:  # The user may lack the command INFO.
-            operation.succeed(usage_of({} if refusal else parse_info(replies[0])))
+            info, deleted = replies
+            write_error = "" if isinstance(deleted, int) else str(deleted)
+            operation.succeed(usage_of({} if info is refusal else parse_info(info), write_error))
         elif refusal is not None:
             self._refuse(operation, refusal)
         elif operation.kind == batching.SWEEP:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
@@ -21,7 +22,7 @@ about ten seconds, and then discards them. Only the Sentinels reveal the failove
 
 
 class SentinelServer(RedisServer):
-    """Polls all Sentinels, and prefers the primary with the newest configuration epoch.
+    """Polls all Sentinels, and uses the primary with the newest configuration epoch.
 
     Args:
         on_moved: called when the Sentinels name another primary than the connected one.
@@ -69,12 +70,20 @@ class SentinelServer(RedisServer):
         raise RedisError(f"no Sentinel names a working primary: {'; '.join(reasons)}")
 
     def _candidates(self) -> dict[Address, int]:
-        """Return each reported primary with its epoch: newest first, then most reported first."""
-        reports = [each for each in self._reports.values() if not isinstance(each, str)]
-        found: dict[Address, int] = {}
-        for epoch, address in sorted(reports, key=lambda each: (-each[0], -reports.count(each))):
-            found.setdefault(address, epoch)
-        return found
+        """Return the primaries of the newest epoch with that epoch, the most reported first.
+
+        An outdated primary may accept writes, which are lost later. An epoch below the connected
+        one therefore counts only if most Sentinels report it, as after they were set up again.
+        """
+        reports = Counter(each for each in self._reports.values() if not isinstance(each, str))
+        newest = max((epoch for epoch, _ in reports), default=0)
+        known_epoch, known_address = self._connected or (0, None)
+        return {
+            address: epoch
+            for (epoch, address), count in reports.most_common()
+            if epoch == newest
+            and (epoch >= known_epoch or address == known_address or 2 * count > len(self._reports))
+        }
 
     async def _open_primary(self, address: Address) -> Connection:
         connection = await self._open(*address, self._place.database, self.credentials)
@@ -124,8 +133,8 @@ class SentinelServer(RedisServer):
         if len(self._reports) == len(set(self._place.hosts)):
             self._all_polled.set()
         if is_news and self._connected is not None and not isinstance(report, str):
-            address, epoch = next(iter(self._candidates().items()))
-            if address != self._connected[1] and epoch >= self._connected[0]:
+            current = self._connected[1]
+            if next(iter(self._candidates()), current) != current:
                 self._on_moved()
 
 

@@ -28,11 +28,12 @@ def key_count(info: Mapping[str, str], kind: str) -> int:
     return sum(map(int, re.findall(rf"\b{kind}=(\d+)", counts)))
 
 
-def usage_of(info: Mapping[str, str]) -> Usage:
+def usage_of(info: Mapping[str, str], write_error: str) -> Usage:
     used = int(info.get("used_memory", 0)) - int(info.get("mem_not_counted_for_evict", 0))
     policy = info.get("maxmemory_policy", "")
     has_victims = policy.startswith("volatile") and key_count(info, "expires") > 0
-    return Usage(used, int(info.get("maxmemory", 0)), has_victims or policy.startswith("allkeys"))
+    evicts = has_victims or policy.startswith("allkeys")
+    return Usage(used, int(info.get("maxmemory", 0)), evicts, write_error)
 
 
 def warnings_of(settings: Mapping[str, str]) -> list[str]:

@@ -10,7 +10,7 @@ from memory_servers import redis_server, run_with_memory, sentinel
 from pair_lab import retry
 from waiting import until, wait_until
 
-from dss.memory.ports import Stored
+from dss.memory.ports import MemoryUnavailable, Stored
 
 
 @pytest.fixture
@@ -59,7 +59,7 @@ def test_first_sentinel_is_stale__the_working_primary_is_used(start, stale):
     primary, client = start(redis_server)
     settings = ("--replicaof", "127.0.0.1", str(free_port())) if stale == "replica" else ()
     wrong = free_port() if stale == "dead" else start(redis_server, *settings)[0]
-    epoch = 0 if stale == "older_epoch" else 9
+    epoch = 0 if stale == "older_epoch" else 5
     monitors = [
         start(sentinel, wrong, f"sentinel config-epoch main {epoch}"),
         start(sentinel, primary, "sentinel config-epoch main 5"),
@@ -72,6 +72,32 @@ def test_first_sentinel_is_stale__the_working_primary_is_used(start, stale):
 
     hosts = ",".join(f"127.0.0.1:{port}" for port, _ in monitors)
     run_with_memory(f"redis+sentinel://{hosts}/main", scenario)
+
+
+def test_newest_primary_is_down__an_outdated_one_is_not_used(start):
+    outdated, client = start(redis_server)
+    monitors = [
+        start(sentinel, outdated),
+        start(sentinel, free_port(), "sentinel config-epoch main 5"),
+    ]
+    wait_until("the Sentinels run", lambda: all(succeeds(one, "PING") for _, one in monitors))
+
+    async def scenario(memory):
+        with pytest.raises(MemoryUnavailable):
+            await memory.acquire_slots("me", 1, [0])
+        assert client.dbsize() == 0
+
+    hosts = ",".join(f"127.0.0.1:{port}" for port, _ in monitors)
+    run_with_memory(f"redis+sentinel://{hosts}/main", scenario)
+
+
+def test_server_refuses_all_writes__its_usage_says_why(start):
+    port, _ = start(redis_server, "--min-replicas-to-write", "1")
+
+    async def scenario(memory):
+        assert "NOREPLICAS" in (await retry(memory.usage)).write_error
+
+    run_with_memory(f"redis://127.0.0.1:{port}", scenario)
 
 
 @pytest.mark.slow

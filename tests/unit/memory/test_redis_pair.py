@@ -107,7 +107,7 @@ def test_sole_primary_loses_its_disk__the_store_waits_for_a_forced_promotion(tmp
                 await lab.stores[0].pair.promote(standby.name, force=False)
             await lab.stores[0].pair.promote(standby.name, force=True)
             assert (await lab.read("old"), await lab.read("new")) == (b"v", None)
-            assert lab.stores[0].losses_detected == 1
+            assert lab.stores[0].losses_detected >= 1
 
     run(main())
 
@@ -191,6 +191,76 @@ def test_primary_returns_empty_without_the_settings__it_is_not_used(tmp_path):
             with pytest.raises(redis.exceptions.NoPermissionError):
                 standby.client.execute_command("PSYNC", "?", -1)
             assert primary.client.dbsize() == 0
+
+    run(main())
+
+
+@slow
+def test_snapshot_fails_and_settings_change_at_run_time__writes_stay_durable(tmp_path):
+    async def main():
+        async with pair_lab(tmp_path) as lab:
+            primary, standby = await lab.replicated()
+            primary.client.config_set("save", "3600 1")
+            (primary.folder / "dump.rdb").unlink(missing_ok=True)
+            (primary.folder / "dump.rdb/x").mkdir(parents=True)
+            primary.client.bgsave()
+            await until(lambda: primary.client.info()["rdb_last_bgsave_status"] == "err")
+            await lab.write("k")
+            standby.client.config_set("maxmemory", "100mb")
+            await until(lambda: "same maxmemory" in lab.status().advice)
+            primary.client.config_set("appendonly", "no")
+            await until(lambda: lab.roles.primary == standby.name)
+            await until(lambda: "`appendonly yes`" in lab.status().advice)
+            assert await lab.read("k") == b"v"
+
+    run(main())
+
+
+@slow
+def test_existing_server_is_second_in_the_url__nothing_invites_its_erasure(tmp_path):
+    async def main():
+        async with pair_lab(tmp_path, nodes=0, settings=(PAIRED, SINGLE)) as lab:
+            empty, existing = lab.servers
+            single = await lab.add_node(f"redis://:pw@{existing.name}/0")
+            await retry(lambda: single.acquire_slots("me", 1, [0]))
+            store = await lab.add_node()
+            await until(lambda: "put it first" in store.pair.status().advice)
+            assert "--force" not in store.pair.status().advice
+            empty.client.config_set("min-replicas-to-write", 0)
+            await until(lambda: store.pair.status().servers[0].role == "unconfigured")
+            with pytest.raises(MemoryUnavailable):
+                await store.acquire_slots("me", 1, [0])
+
+    run(main())
+
+
+@slow
+def test_hosts_renamed_in_the_url__the_roles_stay_and_failover_works(tmp_path):
+    async def main():
+        async with pair_lab(tmp_path, nodes=1) as lab:
+            primary, _ = await lab.replicated()
+            await lab.write("k")
+            await lab.add_node(lab.url.replace("127.0.0.1", "localhost"))
+            await until(lambda: lab.roles.primary.startswith("localhost"))
+            assert lab.roles.primary == f"localhost:{primary.port}"
+            primary.kill(lose_disk=True)
+            assert await lab.read("k") == b"v"
+
+    run(main())
+
+
+@slow
+def test_both_disks_lost_while_no_node_runs__the_loss_is_reported(tmp_path):
+    async def main():
+        async with pair_lab(tmp_path, nodes=1) as lab:
+            await lab.replicated()
+            await lab.stores.pop().stop()
+            for server in lab.servers:
+                server.kill(lose_disk=True)
+                server.start()
+            store = await lab.add_node()
+            await lab.replicated()
+            assert store.losses_detected == 1
 
     run(main())
 

@@ -206,6 +206,8 @@ class StoreRoles(msgspec.Struct, frozen=True, array_like=True):
     """The `run_id` of the process that also holds every acknowledged write, or ""."""
     author: Annotated[str, msgspec.Meta(max_length=128)] = ""
     """A random id, by which a cache node recognizes that its own swap has succeeded."""
+    primary_run_id: Annotated[str, msgspec.Meta(max_length=128)] = ""
+    """Identifies the primary for a node whose MEMORY_URL gives it another name."""
 
 
 class SwapStoreRoles(msgspec.Struct, frozen=True):

@@ -15,6 +15,8 @@ from dss.memory.pair.probe import MIN_REPLICAS, STREAK, Observation, is_confirme
 from dss.memory.redis_pipeline import Command, Pipeline
 
 _KEEPER: Final = re.compile(rb"^id=(\d+) .* name=dss-keeper-(\d+) ", re.MULTILINE)
+_IGNORE_SNAPSHOT_ERRORS: Final = ("CONFIG", "SET", "stop-writes-on-bgsave-error", "no")
+"""The data is in the append-only file. If Redis cannot write that, it exits."""
 
 
 class Fenced(msgspec.Struct, frozen=True):
@@ -51,6 +53,7 @@ async def run_alone(server: Fenced) -> None:
         ("REPLICAOF", "NO", "ONE"),
         _set("masteruser", USER_PREFIX + server.seen.run_id),
         _set(MIN_REPLICAS, 0),
+        _IGNORE_SNAPSHOT_ERRORS,
     )
 
 
@@ -71,6 +74,7 @@ async def attach(primary: Fenced, other: Fenced, *, tls: bool) -> None:
         other,
         _set(MIN_REPLICAS, 1),
         _set("replica-priority", 0),
+        _IGNORE_SNAPSHOT_ERRORS,
         _set("repl-diskless-load", "disabled"),  # An interrupted transfer must not erase the data.
         _set("masteruser", user),
         _set("masterauth", password),

@@ -81,7 +81,8 @@ def decide(roles: StoreRoles, views: Views, link: Link) -> Step | None:
     other = next((view for name, view in views.items() if name != roles.primary), None)
     is_detached = other is not None and other.follows != primary.run_id
     if roles.standby:
-        return Step("run_alone", roles.primary) if is_detached or link == "failing" else None
+        is_behind = is_detached or link == "failing" or primary.is_alone
+        return Step("run_alone", roles.primary) if is_behind else None
     if other is not None and other.is_synced and not is_detached and link == "steady":
         return Step("admit", roles.primary)
     if not primary.is_alone:  # an earlier step was interrupted

@@ -10,12 +10,14 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from typing import Final
 
+from msgspec.structs import replace
+
 from dss.base.errors import Conflict, DssError, Invalid, Unavailable
 from dss.base.store_status import PairStatus
 from dss.core.meta.commands import StoreRoles
 from dss.memory.pair import actions
 from dss.memory.pair.actions import Fenced
-from dss.memory.pair.decide import Step, View, Views, decide, promotion_refusal
+from dss.memory.pair.decide import Link, Step, View, Views, decide, promotion_refusal
 from dss.memory.pair.probe import INTERVAL_S, SILENCE_S, Observation, Probe
 from dss.memory.pair.status import describe
 from dss.memory.ports import RoleRecord
@@ -36,6 +38,8 @@ REFRESH_S: Final = 1.0
 """How often a keeper reads the record while the pair is healthy."""
 BACKOFF_MAX_S: Final = 2.0
 PROMOTION_TIMEOUT_S: Final = 8.0
+FIRST_ADMISSION_TERM: Final = 4
+"""Below this term, a pair is still forming, so two empty servers do not show a loss."""
 
 _DONE: Final = {
     "run_alone": "%s is the primary, without a standby",
@@ -49,6 +53,7 @@ class Keeper:
 
     Args:
         on_moved: called when requests must go to the other server.
+        on_loss: called when a server that may lack acknowledged writes has become the primary.
 
     Attributes:
         target: the name of the server that last could serve requests, or "".
@@ -59,6 +64,7 @@ class Keeper:
         servers: Mapping[str, RedisServer],
         record: RoleRecord,
         on_moved: Callable[[], None],
+        on_loss: Callable[[], None],
         *,
         tls: bool,
     ) -> None:
@@ -66,6 +72,10 @@ class Keeper:
         self.target = ""
         self._record = record
         self._on_moved = on_moved
+        self._on_loss = on_loss
+        self._aliases: dict[str, str] = {}
+        """This node's name for each server that the record has called by another name."""
+        self._has_renamed = False
         self._tls = tls
         self._probed = asyncio.Event()
         self._mutex = asyncio.Lock()
@@ -85,7 +95,7 @@ class Keeper:
             probe.server.close()
 
     def status(self) -> PairStatus:
-        roles = self._record.known
+        roles = self._known()
         is_stuck = roles is not None and self._has_probed() and not self._due(roles, self._seen())
         error = self._step_error or self._record.problem
         return describe(self.probes, roles, self._serving(), error, is_stuck=is_stuck)
@@ -97,9 +107,11 @@ class Keeper:
         first, second = self.probes
         if seen.is_primary or name != first:
             return seen.is_primary
-        roles, other = self._record.known or StoreRoles(), self.probes[second].seen
+        roles, other = self._known() or StoreRoles(), self.probes[second].seen
         is_paired = roles.standby or roles.primary == second or (other and other.has_role)
-        return seen.is_alone and not seen.is_loading and self._has_probed() and not is_paired
+        has_lost_data = not seen.keys and (roles.primary or (other and other.keys))
+        is_usable = seen.is_alone and not seen.is_loading and self._has_probed()
+        return is_usable and not (is_paired or has_lost_data)
 
     async def wait_for_target(self) -> None:
         """Wait briefly for a failover, so that queued requests survive it."""
@@ -110,7 +122,7 @@ class Keeper:
 
     def _serving(self) -> str:
         """Return the server that can pass a barrier, or "". This needs no lock node."""
-        roles = self._record.known or StoreRoles()
+        roles = self._known() or StoreRoles()
         ranks = {
             name: (seen.is_alone, self.probes[name].streak > 0, name == roles.primary)
             for name, seen in self._seen().items()
@@ -119,7 +131,7 @@ class Keeper:
         return max((name for name in ranks if any(ranks[name])), key=ranks.__getitem__, default="")
 
     def _on_probe(self) -> None:
-        serving, roles, now = self._serving(), self._record.known, time.monotonic()
+        serving, roles, now = self._serving(), self._known(), time.monotonic()
         if serving and serving != self.target:
             self.target = serving
             self._on_moved()
@@ -132,6 +144,18 @@ class Keeper:
 
     # --- decisions ------------------------------------------------------------------------------
 
+    def _known(self) -> StoreRoles | None:
+        known = self._record.known
+        return known and self._with_own_name(known)
+
+    def _with_own_name(self, roles: StoreRoles) -> StoreRoles:
+        if roles.primary in self.probes:
+            return roles
+        for name, seen in self._seen().items():
+            if seen.run_id == roles.primary_run_id:
+                self._aliases[roles.primary] = name
+        return replace(roles, primary=self._aliases.get(roles.primary, roles.primary))
+
     def _has_probed(self) -> bool:
         return all(probe.seen or probe.problem for probe in self.probes.values())
 
@@ -140,7 +164,9 @@ class Keeper:
 
     def _due(self, roles: StoreRoles, seen: Mapping[str, Observation]) -> Step | None:
         primary = self.probes.get(roles.primary)
-        return decide(roles, self._views(roles, seen), primary.link if primary else "failing")
+        is_configured = not any(one.missing_settings for one in seen.values())
+        link: Link = primary.link if primary and is_configured else "failing"
+        return decide(roles, self._views(roles, seen), link)
 
     def _views(self, roles: StoreRoles, seen: Mapping[str, Observation]) -> Views:
         primary = seen.get(roles.primary)
@@ -179,7 +205,7 @@ class Keeper:
         previous, backoff_s = None, INTERVAL_S
         while True:
             await self._probed.wait()
-            roles = self._record.known
+            roles = self._known()
             if roles is None or not self._has_probed():
                 continue
             if roles != previous:
@@ -189,6 +215,9 @@ class Keeper:
             try:
                 if self._due(roles, self._seen()) and not self._is_briefly_cut_off(roles):
                     await self._step(roles)
+                elif roles != self._record.known and not self._has_renamed:
+                    # Only once, because nodes disagree on the name during a rolling restart.
+                    self._has_renamed = await self._record.swap(replace(roles, term=roles.term + 1))
             except (*FAILURES, DssError) as error:
                 reason = str(error) or TIMED_OUT
                 if reason != self._step_error:
@@ -203,7 +232,11 @@ class Keeper:
     async def _step(self, roles: StoreRoles) -> None:
         async with self._fenced(roles) as servers:
             if step := self._due(roles, {name: one.seen for name, one in servers.items()}):
-                await self._execute(roles, step, servers)
+                before = servers[step.primary].seen
+                is_wiped = not (before.keys or before.has_role)
+                is_done = await self._execute(roles, step, servers)
+                if is_done and is_wiped and roles.term >= FIRST_ADMISSION_TERM:
+                    self._on_loss()
 
     @asynccontextmanager
     async def _fenced(self, roles: StoreRoles) -> AsyncIterator[dict[str, Fenced]]:
@@ -215,12 +248,12 @@ class Keeper:
                 servers[name] = await actions.fence(pipeline, roles.term)
             yield servers
 
-    async def _execute(self, roles: StoreRoles, step: Step, servers: dict[str, Fenced]) -> None:
-        """Execute `step`, unless another keeper has changed the record since `roles`."""
-        author = secrets.token_hex(8)
-        if not await self._record.swap(StoreRoles(roles.term + 1, step.primary, "", author)):
-            return
-        primary = servers[step.primary]
+    async def _execute(self, roles: StoreRoles, step: Step, servers: dict[str, Fenced]) -> bool:
+        """Execute `step`. Return False if another keeper has changed the record since `roles`."""
+        primary, author = servers[step.primary], secrets.token_hex(8)
+        roles = StoreRoles(roles.term + 1, step.primary, "", author, primary.seen.run_id)
+        if not await self._record.swap(roles):
+            return False
         others = [one for one in servers.values() if one is not primary]
         if step.action == "run_alone":
             await actions.run_alone(primary)
@@ -232,10 +265,11 @@ class Keeper:
         else:
             await actions.require_standby(primary)
             await actions.mark_admitted(others[0], True)
-            admitted = StoreRoles(roles.term + 2, step.primary, others[0].seen.run_id, author)
+            admitted = replace(roles, term=roles.term + 1, standby=others[0].seen.run_id)
             if not await self._record.swap(admitted):
-                return
+                return False
         log.info("Redis pair: %s", _DONE[step.action] % step.primary)
+        return True
 
     async def promote(self, name: str, *, force: bool) -> None:
         if name not in self.probes:
@@ -250,7 +284,7 @@ class Keeper:
 
     async def _try_promotion(self, name: str, *, force: bool) -> bool:
         """Return True if `name` is the primary. Otherwise make one attempt to promote it."""
-        roles = await self._record.read()
+        roles = self._with_own_name(await self._record.read())
         async with self._fenced(roles) as servers:
             if name not in servers:
                 raise Unavailable(f"cannot promote {name}: {self.probes[name].problem}")
@@ -259,14 +293,16 @@ class Keeper:
                 return self._serving() == name
             if seen.is_loading:
                 raise Unavailable(f"{name} is loading its data. Retry when it has finished")
+            views = self._views(roles, {key: one.seen for key, one in servers.items()})
             if seen.missing_settings:
                 refusal = f"{name} must first be restarted with {seen.missing_settings}"
             elif any(one.seen.is_alone and not one.seen.is_primary for one in servers.values()):
-                refusal = "the other server accepts writes without the pair's settings. Stop it"
+                refusal = "the other server accepts writes. Restart it with the pair's settings"
             else:
-                views = self._views(roles, {key: one.seen for key, one in servers.items()})
                 refusal = promotion_refusal(roles, views, name, force=force)
             if refusal:
                 raise Conflict("unsafe_promotion", refusal)
-            await self._execute(roles, Step("run_alone", name), servers)
+            is_lossy = roles.primary and promotion_refusal(roles, views, name, force=False)
+            if await self._execute(roles, Step("run_alone", name), servers) and is_lossy:
+                self._on_loss()
         return False

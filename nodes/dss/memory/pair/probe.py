@@ -45,8 +45,12 @@ class Observation:
         self.is_alone = is_master and get(MIN_REPLICAS) == "0"
         self.follows = "" if is_master else marked
         self.has_role = self.is_primary or bool(self.follows)
-        wrong = [f"`{name} {value}`" for name, value in _REQUIRED.items() if get(name) != value]
-        self.missing_settings = "" if self.has_role else " and ".join(wrong)
+        self.missing_settings = " and ".join(
+            f"`{name} {value}`"
+            for name, value in _REQUIRED.items()
+            if get(name) != value and not (name == MIN_REPLICAS and self.has_role)
+        )
+        self.maxmemory = get("maxmemory")
         self.replicas = int(get("connected_slaves", 0))
         self.is_linked = get("master_link_status") == "up"
         self.is_receiving = self.is_linked or get("master_sync_in_progress") == "1"

@@ -46,10 +46,14 @@ def describe(
             advice.append(f"a third server replicates from {serving}: stop it")
         elif other is not None and other.follows and not other.is_receiving:
             advice.append(f"the other server has not connected to {serving}: see its log")
+        elif other is None:
+            advice.append("start it, or check its address and password in MEMORY_URL")
         elif not advice:
             advice.append(f"the other server is catching up with {serving}")
     else:
         state, advice, error = "replicated", [], ""
+        if len({probe.seen.maxmemory for probe in probes.values() if probe.seen}) > 1:
+            advice.append("give both servers the same maxmemory, or a failover can evict values")
     if error:
         advice.insert(0, f"the roles cannot change: {error}")
     text = "; ".join(advice) or ("" if state == "replicated" else "a primary is being chosen")
@@ -80,15 +84,17 @@ def _recovery(roles: StoreRoles, servers: list[PairServer]) -> str:
         return f"{roles.primary} is loading its data"
     usable = [server for server in servers if not server.problem]
     if not usable:
-        return "no server can be promoted"
+        return "check both servers, and their addresses and password in MEMORY_URL"
+    if not roles.primary and servers[1].role == "unconfigured" and servers[1].keys:
+        return f"to migrate the data of {servers[1].name}, put it first in MEMORY_URL"
+    is_unconfigured = any(server.role == "unconfigured" for server in servers)
+    if is_unconfigured or (len(usable) < 2 and not roles.primary):
+        return "the pair is waiting for that server"
     best = max(usable, key=lambda server: server.keys or 0)
     command = f"dss store promote {shlex.quote(best.name)} --force"
     if not roles.primary:
-        return (
-            "a new pair needs both servers, and at most one of them may hold data. To keep only "
-            f"the data of {best.name}, run: {command}"
-        )
+        return f"both servers hold data. To keep only that of {best.name}, run: {command}"
     return (
-        f"no server is known to hold every write. Start {roles.primary} with its data, or accept "
-        f"the loss of what {best.name} lacks, and run: {command}"
+        f"no server is known to hold every write. Start {roles.primary} with its data. If that is "
+        f"gone, stop the server, accept the loss of what {best.name} lacks, and run: {command}"
     )

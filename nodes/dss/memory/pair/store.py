@@ -38,7 +38,9 @@ class PairMemory(RedisMemory):
             )
             for host, port in place.hosts
         }
-        self._keeper = Keeper(servers, record, self._on_moved, tls=place.tls is not None)
+        self._keeper = Keeper(
+            servers, record, self._on_moved, self._record_loss, tls=place.tls is not None
+        )
         self.pair = self._keeper
         self._was_alone = False
 

@@ -82,7 +82,7 @@ class StoreMonitor:
         self._has_lost_peers = has_lost_peers
         self._kind = kind
         self._missed_checks = self._checks_until_usage = 0
-        self._error = ""
+        self._error = self._write_error = ""
         self._usage = Usage(0, 0, evicts=False)
         self._refusal = _RecentRise(REFUSAL_CHECKS)
         self._loss = _RecentRise(LOSS_CHECKS)
@@ -107,11 +107,11 @@ class StoreMonitor:
 
     def status(self) -> StoreStatus:
         """Return the result of the latest checks, without contacting the store."""
-        reachable = self._has_responded and not self._is_silent
+        reachable = self._has_responded and not (self._is_silent or self._write_error)
         return StoreStatus(
             kind=self._kind,
             reachable=reachable,
-            error="" if reachable else self._error or "no response",
+            error="" if reachable else self._error or self._write_error or "no response",
             used_bytes=self._usage.used_bytes,
             limit_bytes=self._usage.limit_bytes,
             evicts=self._usage.evicts,
@@ -130,6 +130,8 @@ class StoreMonitor:
                 "its backing store does not respond. Check the store that MEMORY_URL names"
                 + (self._error and f". The last error: {self._error}")
             )
+        elif self._write_error:
+            found[STORE_UNREACHABLE] = f"its backing store refuses writes: {self._write_error}"
         elif pair is not None and pair.state in ("alone", "single"):
             found[STORE_ALONE] = f"its backing store runs without a standby: {pair.advice}"
         if self._refusal.is_set or self._is_nearly_full:
@@ -179,7 +181,9 @@ class StoreMonitor:
     def _on_usage(self, probe: asyncio.Future[Usage]) -> None:
         if probe.cancelled() or probe.exception() is not None:
             return
-        usage = self._usage = probe.result()
+        usage = probe.result()
+        # A single refusal is normal during a failover.
+        self._write_error, self._usage = self._usage.write_error and usage.write_error, usage
         threshold = usage.limit_bytes * (RELIEVED_SHARE if self._is_nearly_full else FULL_SHARE)
         self._is_nearly_full = not usage.evicts and 0 < threshold <= usage.used_bytes
 

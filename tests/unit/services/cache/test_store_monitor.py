@@ -74,6 +74,15 @@ def test_store_hangs__reported_until_it_responds(has_lost_peers):
     run(scenario())
 
 
+def test_store_keeps_refusing_writes__is_reported_with_the_error():
+    store = Store()
+    store.size = Usage(0, 0, False, "MISCONF")
+    assert store.problems_after(USAGE_CHECKS) == {}
+    assert "MISCONF" in store.problems_after(USAGE_CHECKS)["store_unreachable"]
+    store.size = Usage(0, 0, False)
+    assert store.problems_after(USAGE_CHECKS) == {}
+
+
 def test_usage__is_a_problem_only_near_a_limit_without_eviction():
     store = Store(has_lost_peers=True)
     for used, limit, evicts, is_full in (
