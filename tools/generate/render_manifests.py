@@ -78,7 +78,7 @@ _OPERATOR_NOTE: Final = """\
 # An empty WATCH_NAMESPACE means all namespaces. For a single namespace, use manifests/namespaced.
 """
 _MINIMAL_NOTE: Final = """\
-# 3 lock, 3 queue, 2 cache nodes, Redis, Prometheus and Grafana:
+# 3 lock, 3 queue, 2 cache nodes, a Redis pair, Prometheus and Grafana:
 #   kubectl apply -f manifests/samples/minimal.yaml
 #   kubectl wait --for=condition=Ready dss/demo --timeout=5m
 """
