@@ -105,7 +105,7 @@ def files_of(*names):
     for found in map(importlib.metadata.distribution, names):
         needed = map(Requirement, found.requires or ())
         files |= files_of(*(r.name for r in needed if not r.marker or r.marker.evaluate()))
-        skipped = {"..", "__pycache__", "static", "LC_MESSAGES"}
+        skipped = {"..", "__pycache__", "admin", "LC_MESSAGES"}
         files |= {str(f): f.locate() for f in found.files if skipped.isdisjoint(f.parts)}
     return files
 
