@@ -94,6 +94,7 @@ rules:
   - list
   - create
   - patch
+  - delete
 - apiGroups:
   - networking.k8s.io
   resources:

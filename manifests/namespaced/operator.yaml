@@ -95,6 +95,7 @@ rules:
   - list
   - create
   - patch
+  - delete
 - apiGroups:
   - networking.k8s.io
   resources:

@@ -76,6 +76,7 @@
   - list
   - create
   - patch
+  - delete
 - apiGroups:
   - networking.k8s.io
   resources:

@@ -22,6 +22,7 @@ pytestmark = [pytest.mark.kube, full]
 
 NAMESPACE = "dss-e2e-pair"
 DRAIN_PAUSE_S, LOSS_PAUSE_S = 3.0, 8.0
+DNS = "k8s-app=kube-dns"
 FOLDER = "/dev/shm"
 """A folder in the clients' pod that is writable."""
 
@@ -97,6 +98,15 @@ def wait_replicated(cluster, **expected):
 def drain(kubectl, machine, selector):
     options = ("--ignore-daemonsets", "--delete-emptydir-data", "--timeout=300s")
     kubectl("drain", machine, f"--pod-selector={selector}", *options, timeout_s=310)
+
+
+def move_dns_off(kubectl, machine):
+    """Cordon a machine, and move its DNS pods away.
+
+    A test cluster may have only one, and without DNS a client cannot connect to another node.
+    """
+    drain(kubectl, machine, DNS)
+    kubectl("-n", "kube-system", "wait", "--for=condition=Ready", "pod", "-l", DNS, "--timeout=55s")
 
 
 def files_of(*names):
@@ -182,6 +192,7 @@ def test_migration_drains_and_a_lost_machine__lose_no_session_result_or_chord(
 
         for machine in machines(kubectl):
             primary = machine_of(cluster, f"shop-{cluster.status()['redis']['primary']}")
+            move_dns_off(kubectl, machine)
             drain(kubectl, machine, "dss.io/test!=clients")
             kubectl("uncordon", machine)
             operator.wait()
@@ -190,7 +201,7 @@ def test_migration_drains_and_a_lost_machine__lose_no_session_result_or_chord(
 
         servers = {machine_of(cluster, f"shop-{s}"): s for s in ("redis-1", "redis-2")}
         machine = next(each for each in servers if each != machine_of(cluster, POD))
-        drain(kubectl, machine, "k8s-app=kube-dns")  # a test cluster may have only one DNS pod
+        move_dns_off(kubectl, machine)
         kubectl("uncordon", machine)
         assert promote(cluster, servers[machine]) == 0
         wait_replicated(cluster, primary=servers[machine])
@@ -236,7 +247,8 @@ def test_lone_primary__cannot_be_evicted_and_its_loss_needs_a_forced_promotion(k
     log(cluster.condition("Ready", "message"))
     assert promote(cluster, "redis-2") != 0
     assert promote(cluster, "redis-2", "--force") == 0
-    wait_replicated(cluster, primary="redis-2")
+    wait_until("a standby", lambda: cluster.status()["redis"].get("state") == "replicated")
+    wait_until("the report", lambda: cluster.condition("Degraded", "reason") == "StoreDataLost")
     assert cluster.api("GET", "/v1/cache/old", role="cache").body == b"1"
     cluster.close()
 

@@ -56,6 +56,17 @@ def test_selector_excludes_the_machines__no_volume_is_deleted_and_redis_stays(cl
     ledger.check()
 
 
+def test_one_redis_after_a_failover_and_a_pair_again__keeps_the_values(cluster):
+    assert cluster.api("PUT", "/v1/cache/kept", b"1", role="cache").status // 100 == 2
+    cluster.kubectl("-n", NAMESPACE, "delete", "pod", "kept-redis-1")
+    for replicas in (1, 2):
+        cluster.close()
+        cluster.patch({"redis": {"replicas": replicas}})
+        cluster.wait_settled()
+        assert sum("redis" in name for name in uids(cluster, "pvc")) == replicas
+        assert cluster.api("GET", "/v1/cache/kept", role="cache").body == b"1"
+
+
 def test_rollout_restart__restarts_only_that_role(cluster):
     def restarted():
         return {name for name, _ in uids(cluster, "pods").items() - before.items()}

@@ -10,6 +10,7 @@ from tls_lab import TlsLab, TlsMembers
 
 from dss.base.store_status import PairServer, PairStatus
 from dss.topology.kube.nodes import uses_pair_url
+from dss.topology.kube.rbac import GRANTS
 from dss.topology.kube.redis import has_pair_settings
 
 FIRST, SECOND = SERVERS = ("redis-1", "redis-2")
@@ -106,6 +107,7 @@ class PairLab(TlsLab):
     def __init__(self, **spec):
         super().__init__(**{"image": PAIRED} | spec)
         self.nodes = PairMembers(self.api, self.clock)
+        self.api.rights = {(verb, grant.resource) for grant in GRANTS for verb in grant.verbs}
         self.process()
 
     def _ready(self, pod):

@@ -23,6 +23,8 @@ async def _lifecycle(lab: Lab) -> None:
     await lab.leadership.try_acquire_or_renew()
     await protect_crd(lab.kube, lab.leadership)
     await lab.settle()
+    lab.api.remove("pods", "demo-redis-2")  # the fake StatefulSet controller never scales down
+    await lab.settle()
     labels = {"labels": {"team": "a"}}
     lab.api.edit("dssclusters", "demo", lambda obj: obj["spec"].update(pod=labels))
     await lab.settle()
@@ -97,7 +99,8 @@ async def _split_vote(lab: Lab) -> None:
 
 def test_full_lifecycle_with_the_granted_permissions__none_is_missing_or_unused() -> None:
     async def scenario() -> None:
-        lab = Lab(ingress={"enabled": True, "host": "dss.local"})
+        # The cluster starts as a Redis pair, which its nodes turn out not to support.
+        lab = Lab(ingress={"enabled": True, "host": "dss.local"}, redis={"replicas": None})
         lab.api.rights = set(RIGHTS)
         await _lifecycle(lab)
         assert lab.condition("Ready") == ("True", "Serving")

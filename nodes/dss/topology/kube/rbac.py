@@ -50,7 +50,7 @@ GRANTS: Final = (
     Grant("", "serviceaccounts", _PERMANENT_VERBS, "the pods' identity"),
     Grant("", "configmaps", _DELETABLE_VERBS, "peer lists, CA bundles, monitoring files"),
     Grant("", "services", _DELETABLE_VERBS, "pod DNS names and client endpoints"),
-    Grant("policy", "poddisruptionbudgets", _PERMANENT_VERBS, "limit evictions per role"),
+    Grant("policy", "poddisruptionbudgets", _DELETABLE_VERBS, "limit evictions per role"),
     Grant("networking.k8s.io", "networkpolicies", _DELETABLE_VERBS, "restrict network access"),
     Grant("networking.k8s.io", "ingresses", _DELETABLE_VERBS, "expose the client API"),
     Grant("apps", "statefulsets", (*_DELETABLE_VERBS, "watch"), "run all components"),
@@ -64,7 +64,7 @@ GRANTS: Final = (
     Grant(
         "", "persistentvolumeclaims", ("list", "patch", "delete"),
         "explain Pending pods; expand volumes; remove Argo CD's label; delete PVCs on lost "
-        "machines and unbound PVCs with an outdated spec",
+        "machines, unbound PVCs with an outdated spec, and a removed Redis standby's PVC",
     ),
     Grant("", "events", ("create", "list"), "report changes; diagnose pods that fail to start"),
     Grant(
