@@ -7,7 +7,7 @@ import pytest
 import redis
 from free_ports import free_port
 from memory_servers import redis_server, run_with_memory, sentinel
-from pair_lab import retry
+from pair_servers import retry
 from waiting import until, wait_until
 
 from dss.memory.ports import MemoryUnavailable, Stored

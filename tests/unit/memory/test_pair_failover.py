@@ -9,7 +9,7 @@ import pytest
 import redis
 from free_ports import free_port
 from openssl_ca import OpensslCa
-from pair_lab import PAIRED, SINGLE, pair_lab, retry
+from pair_servers import PAIRED, SINGLE, pair_lab, retry
 from waiting import run, until
 
 from dss.base.errors import Conflict, Invalid
