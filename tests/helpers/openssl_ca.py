@@ -8,6 +8,9 @@ from pathlib import Path
 
 import pytest
 
+_LIFETIME = ("-days", "90")
+"""Long enough that `dss status` does not report the expiry as a problem."""
+
 
 class OpensslCa:
     """A new CA in `folder`. `bundle` is the path of its certificate."""
@@ -18,7 +21,7 @@ class OpensslCa:
         folder.mkdir()
         self._folder = folder
         self._openssl(
-            "req", "-x509", *self._new_key("ca"), "-days", "2", "-out", "ca.crt",
+            "req", "-x509", *self._new_key("ca"), *_LIFETIME, "-out", "ca.crt",
             "-addext", "keyUsage=critical,keyCertSign",
         )  # fmt: skip
         self.bundle = folder / "ca.crt"
@@ -29,7 +32,7 @@ class OpensslCa:
         (self._folder / f"{name}.ext").write_text(extensions)
         self._openssl("req", *self._new_key(name), "-out", f"{name}.csr")
         self._openssl(
-            "x509", "-req", "-in", f"{name}.csr", "-CA", "ca.crt", "-CAkey", "ca.key", "-days", "2",
+            "x509", "-req", "-in", f"{name}.csr", "-CA", "ca.crt", "-CAkey", "ca.key", *_LIFETIME,
             "-CAcreateserial", "-extfile", f"{name}.ext", "-out", f"{name}.crt",
         )  # fmt: skip
         return self._folder / f"{name}.crt", self._folder / f"{name}.key"
