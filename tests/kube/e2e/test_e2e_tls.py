@@ -139,7 +139,7 @@ def test_prometheus_the_ingress_and_the_plugin__reach_nodes_that_require_tls(clu
 
 def test_backup_over_tls__restores_into_a_cluster_that_can_turn_tls_off(cluster, kubectl):
     assert in_pod(cluster, "dss", "queue", "create", "kept").returncode == 0
-    assert in_pod(cluster, "dss", "cache", "put", "celery/beat/kept", "1").returncode == 0
+    assert in_pod(cluster, "dss", "cache", "put", "celery/revoked/1", "1").returncode == 0
     claim = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "128Mi"}}}
     meta = {"name": "backups", "namespace": NAMESPACE}
     kubectl.apply(
@@ -156,7 +156,7 @@ def test_backup_over_tls__restores_into_a_cluster_that_can_turn_tls_off(cluster,
     restored.patch({"tls": {"enabled": False}})
     restored.wait_settled()
     assert restored.status()["endpoints"]["lock"].startswith("http://")
-    assert restored.api("GET", "/v1/cache/celery%2Fbeat%2Fkept", role="cache").status == 200
+    assert restored.api("GET", "/v1/cache/celery%2Frevoked%2F1", role="cache").status == 200
     restored.close()
     wait_until(
         "the CA and the certificates are deleted",
