@@ -299,8 +299,9 @@ def test_prometheus__eight_targets_up_and_every_dashboard_metric_exists(stack: S
     assert [group["name"] for group in rules] == ["dss"]
     texts = " ".join([*dashboard_queries(), json.dumps(rules)])
     used = set(re.findall(r"\b(?:dss|process)_[a-z0-9_]+", texts))
-    # Nodes export these metrics only with TLS or tokens, which this stack does not have.
-    used = {name for name in used if not name.startswith(("dss_tls_", "dss_auth_token"))}
+    # Nodes export these metrics only with TLS, tokens or a Redis pair, which this stack lacks.
+    optional = ("dss_tls_", "dss_auth_token", "dss_cache_store_pair_state")
+    used = {name for name in used if not name.startswith(optional)}
 
     def missing() -> list[str]:
         names = http("GET", f"{PROMETHEUS}/api/v1/label/__name__/values").json["data"]
