@@ -200,11 +200,11 @@ def test_sentinel_fails_over_to_a_lagging_replica__no_stale_read(
             os.kill(pid_of(master), signal.SIGKILL)
         finally:
             os.kill(replica_pid, signal.SIGCONT)
+        assert replica_has_idle_keys(), "the replica has missed the deletes"
         # Lower the timeout only now: on a busy machine, the Sentinel could have failed over a live
         # master.
         redis_command(sentinel_port, "SENTINEL", "SET", "main", "down-after-milliseconds", 2_000)
         load.wait_for_progress("the master is killed, its replica is behind")
-        assert replica_has_idle_keys()
         assert read_idle_keys(caches) == {None}
         assert caches.metric_total(REGRESSED) > 0
     assert_audit_finds_nothing(caches)
