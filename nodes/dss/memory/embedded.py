@@ -26,6 +26,7 @@ from dss.memory.ports import Usage
 
 SWEEP_EVERY_S: Final = 1.0
 STOP_TIMEOUT_S: Final = 5.0
+_BUSY_RETRY_S: Final = 0.005
 _READS: Final = (batching.READ, batching.KEYS, batching.OWNER, batching.USAGE)
 
 
@@ -222,16 +223,37 @@ class EmbeddedMemory(OperationQueue):
         if self._database is not None:
             return self._database
         Path(self.path).parent.mkdir(parents=True, exist_ok=True)
-        # SQLite gives its -wal and -shm files the same permissions as the database.
-        os.close(os.open(self.path, os.O_RDWR | os.O_CREAT, 0o600))
-        database = sqlite3.connect(self.path, timeout=self._timeout_ms / 2000, isolation_level=None)
-        database.execute("PRAGMA journal_mode=WAL")
-        database.execute("PRAGMA synchronous=FULL")
-        database.execute("PRAGMA fullfsync=ON")  # on macOS, a plain fsync does not flush the drive
+        # SQLite gives its -wal and -shm files the same permissions as the database. An existing
+        # file is not opened here: closing it would drop the locks of this process's connections.
+        if not Path(self.path).exists():
+            os.close(os.open(self.path, os.O_RDWR | os.O_CREAT, 0o600))
+        busy_timeout_s = self._timeout_ms / 2000
+        database = sqlite3.connect(self.path, timeout=busy_timeout_s, isolation_level=None)
         try:
+            _enable_wal(database, busy_timeout_s)
+            database.execute("PRAGMA synchronous=FULL")
+            database.execute("PRAGMA fullfsync=ON")  # on macOS, fsync does not flush the drive
             tables.prepare(database, self._cluster_id)
         except BaseException:
             database.close()
             raise
         self._database = database
         return database
+
+
+def _enable_wal(database: sqlite3.Connection, timeout_s: float) -> None:
+    """Switch the database to WAL mode, retrying while another connection has locked it.
+
+    The switch upgrades a read lock, so SQLite fails it without waiting for the busy timeout. That
+    happens when two nodes open a new file at the same time.
+    """
+    deadline = time.monotonic() + timeout_s
+    while True:
+        try:
+            database.execute("PRAGMA journal_mode=WAL")
+        except sqlite3.OperationalError as error:
+            if error.sqlite_errorcode != sqlite3.SQLITE_BUSY or time.monotonic() >= deadline:
+                raise
+            time.sleep(_BUSY_RETRY_S)
+        else:
+            return

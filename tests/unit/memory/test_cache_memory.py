@@ -5,8 +5,11 @@ from __future__ import annotations
 import asyncio
 import socket
 import sqlite3
+import subprocess
+import sys
 import time
 from collections.abc import Awaitable, Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 from unittest import mock
 
@@ -16,6 +19,7 @@ from memory_servers import VALKEY, redis_server, run_with_memory, tampered
 from dss.base.errors import ConfigProblem
 from dss.base.slots import SLOTS, slot_of
 from dss.memory import StoreChanged, listing, open_memory, sqlite_library, update_credentials
+from dss.memory.embedded import EmbeddedMemory
 from dss.memory.ports import Memory, MemoryUnavailable, OwnershipLost, Stored
 from dss.memory.redis import RedisMemory
 from dss.topology.memory_url import RedisLocation, parse_memory_url
@@ -209,6 +213,41 @@ def test_sqlite_locked_by_another_process__write_did_not_happen(tmp_path: Path) 
         assert await memory.read(0, "k") is None
         await memory.write(0, "k", stored(begin + 2))
         await memory.stop()
+
+    asyncio.run(main())
+
+
+def test_new_sqlite_file_is_locked_by_another_node__opening_waits_for_it(tmp_path):
+    path = tmp_path / "memory.db"
+
+    async def main():
+        memory = EmbeddedMemory(str(path), "test", timeout_ms=60_000)
+        await memory.start()
+        with closing(sqlite3.connect(path, isolation_level=None)) as other:
+            other.execute("BEGIN IMMEDIATE")
+            acquired = memory.acquire_slots("me", 1, [0])
+            await asyncio.wait([acquired], timeout=0.3)
+            assert not acquired.done()
+        assert list(await acquired) == [0]
+        await memory.stop()
+
+    asyncio.run(main())
+
+
+def test_sqlite_file_is_opened_twice_in_one_process__other_programs_keep_its_log(tmp_path):
+    """The last program to close a database deletes its log, unless another holds a file lock."""
+    path = tmp_path / "memory.db"
+    reader = f"import sqlite3; sqlite3.connect({str(path)!r}).execute('SELECT * FROM meta').close()"
+
+    async def main():
+        stores = [EmbeddedMemory(str(path), "test", timeout_ms=60_000) for _ in range(2)]
+        for slot, memory in enumerate(stores):
+            await memory.start()
+            await memory.acquire_slots("me", 1, [slot])
+        await asyncio.to_thread(subprocess.run, [sys.executable, "-c", reader], check=True)
+        assert (tmp_path / "memory.db-wal").exists()
+        for memory in stores:
+            await memory.stop()
 
     asyncio.run(main())
 

@@ -220,6 +220,9 @@ def test_method_returns_its_own_class__results_are_decoded_to_it(tmp_path: Path)
 def test_argument_that_only_a_tag_names__separates_results_under_one_key(
     tmp_path: Path, over_http: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
+    def client_log() -> list[str]:  # The nodes run in this process, and have their own warnings.
+        return [each.getMessage() for each in caplog.records if each.name == "dss.client"]
+
     async def scenario(one: Client, two: Client) -> None:
         calls = []
 
@@ -232,11 +235,11 @@ def test_argument_that_only_a_tag_names__separates_results_under_one_key(
         await two.cache.put("invoice/1", "stored without its customer")
         for _ in range(2):
             assert await invoice("north", 1) == "1 of north"
-        assert (calls, caplog.messages) == (["north"], [])
+        assert (calls, client_log()) == (["north"], [])
         customers = ["south", "north", "east"] * 5
         found = await asyncio.gather(*(invoice(each, 1) for each in customers))
         assert found == [f"1 of {each}" for each in customers]
-        (warning,) = caplog.messages
+        (warning,) = client_log()
         assert "Put {customer} into the key" in warning
         assert await invoice("south", 1) == await two.cache.get("invoice/1") == "1 of south"
         assert await invoice.forget(number=1)
