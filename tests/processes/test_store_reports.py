@@ -99,6 +99,7 @@ def test_pair_loses_its_only_complete_server__status_gives_a_command_that_works(
     nodes.wait_for_problems("store_unreachable")
     assert request("GET", f"{nodes.url('cache-1')}/readyz").status == 503
     assert "quorum" in nodes.dss("store status", 1)
+    assert "cache-1: its backing store" in nodes.dss("doctor --window 1", 69)
     assert "quorum" in nodes.dss(f"store promote {first.address} --force", 75)
 
     nodes.start_node("lock-1")

@@ -260,6 +260,7 @@ class _Doctor:
         latest = {member: self._window.latest(member) for member in self._nodes.members}
         missing = {m: s.reason for m, s in latest.items() if s is not None and not s.succeeded}
         stuck = [found for found in diagnoses if found.state == "ElectionStuck"]
+        problems, silent = self._probe_nodes()
         if len(missing) == len(latest):
             verdict, code = "unreachable", EXIT_UNREACHABLE
             status = command(self._args, "status")
@@ -272,25 +273,29 @@ class _Doctor:
             verdict, code = "degraded", EXIT_FAILED
             details = "; ".join(f"{member}: {reason}" for member, reason in missing.items())
             text = f"degraded: locks are available, but one more failure may stop them. {details}"
+        elif problems:
+            verdict, code, text = "degraded", EXIT_FAILED, f"degraded: {problems}"
         else:
-            verdict, code, text = self._verdict_on_nodes()
+            verdict, code = "healthy", 0
+            text = "healthy: all lock nodes respond, and each of their Raft groups has a leader"
+        if problems and problems not in text:
+            text += f". Other problems: {problems}"
+        # Scripts check locks with the exit code, so a silent queue or cache node keeps it at 0.
+        if others := ", ".join(node for node in silent if node not in missing):
+            text += f". No response from {others}: run {command(self._args, 'status')}"
         self._reporter.emit("verdict", text, verdict=verdict, exit_code=code)
         return code
 
-    def _verdict_on_nodes(self) -> tuple[str, int, str]:
-        """Return the verdict, exit code and text for a cluster whose elections are healthy.
-
-        A silent queue or cache node does not change the exit code, with which scripts check locks.
-        """
-        cluster, probes = probe_cluster(self._client)
+    def _probe_nodes(self) -> tuple[str, list[str]]:
+        """Return the problems that the nodes of all roles report, and the ids of silent nodes."""
+        try:
+            cluster, probes = probe_cluster(self._client)
+        except CliError:  # The verdict on the lock nodes is still worth printing.
+            return "", []
         nodes = cluster["nodes"]
         found = [f"{one['id']}: {text}" for one in nodes for text in reported_problems(one, probes)]
-        silent = ", ".join(one["id"] for one in nodes if not (one.get("up") or one["id"] in probes))
-        note = silent and f". No response from {silent}: run {command(self._args, 'status')}"
-        if found:
-            return "degraded", EXIT_FAILED, f"degraded: {'; '.join(found)}{note}"
-        text = "healthy: all lock nodes respond, and each of their Raft groups has a leader"
-        return "healthy", 0, text + note
+        silent = [one["id"] for one in nodes if not (one.get("up") or one["id"] in probes)]
+        return "; ".join(found), silent
 
     def _stuck_text(self, found: Diagnosis) -> str:
         text = "stuck: lock requests fail until a leader is elected. "
