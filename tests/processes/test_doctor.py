@@ -11,6 +11,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 from cluster_process import Cluster, dss, environment, request
@@ -18,6 +19,8 @@ from free_ports import free_base_port
 from node_processes import NodeProcesses
 from waiting import wait_until
 
+from dss.cli.http import CliError
+from dss.cli.main import main
 from dss.local.port_owners import holder_of
 
 pytestmark = pytest.mark.slow
@@ -78,6 +81,12 @@ def test_queue_and_cache_node_paused__both_are_named(cluster):
     finally:
         for pid in paused:
             os.kill(pid, signal.SIGCONT)
+
+
+def test_other_nodes_cannot_be_probed__the_verdict_is_not_healthy(cluster, capsys):
+    with mock.patch("dss.cli.doctor.probe_cluster", side_effect=CliError("timed out")):
+        assert main(["doctor", "--endpoints", cluster.endpoints()]) == 1
+    assert "degraded: cannot check the other nodes: timed out" in capsys.readouterr().out
 
 
 def test_endpoint_of_another_role__finds_the_lock_nodes_by_the_cluster_list(

@@ -290,8 +290,8 @@ class _Doctor:
         """Return the problems that the nodes of all roles report, and the ids of silent nodes."""
         try:
             cluster, probes = probe_cluster(self._client)
-        except CliError:  # The verdict on the lock nodes is still worth printing.
-            return "", []
+        except CliError as error:  # The verdict on the lock nodes is still worth printing.
+            return f"cannot check the other nodes: {error}", []
         nodes = cluster["nodes"]
         found = [f"{one['id']}: {text}" for one in nodes for text in reported_problems(one, probes)]
         silent = [one["id"] for one in nodes if not (one.get("up") or one["id"] in probes)]
