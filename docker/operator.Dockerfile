@@ -12,6 +12,7 @@ RUN pip install --require-hashes --only-binary :all: --target /opt/dss -r operat
  && rm -rf /opt/dss/bin
 COPY nodes/dss/__init__.py nodes/dss/py.typed /opt/dss/dss/
 COPY nodes/dss/base /opt/dss/dss/base
+COPY nodes/dss/pki /opt/dss/dss/pki
 COPY nodes/dss/topology /opt/dss/dss/topology
 COPY nodes/dss/remediation /opt/dss/dss/remediation
 COPY operator/dss_operator /opt/dss/dss_operator

@@ -19,9 +19,9 @@ from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
+from dss.pki.names import ROLE_URI
 from dss.topology.kube.tls import BUNDLE, CERTIFICATE, KEY
 from dss.topology.model import ROLES
-from dss.topology.nodes import ROLE_URI
 
 CERTIFICATES_MAX: Final = 16
 """The most certificates in a user's chain or bundle. Every reconcile verifies their signatures."""

@@ -10,7 +10,7 @@ import tempfile
 from pathlib import Path
 
 from dss.local.certificates import CertificateDirectory
-from dss.topology.authority import Subject
+from dss.pki.authority import Subject
 from dss.topology.nodes import NodeConfig
 
 TLS_EVERYWHERE = os.environ.get("TEST_TLS") == "1"

@@ -13,7 +13,7 @@ from typing import Final
 from dss.base.errors import ConfigProblem
 from dss.cli.processes import load_env_file
 from dss.local.certificates import CertificateDirectory
-from dss.topology.authority import Subject
+from dss.pki.authority import Subject
 from dss.topology.config import Settings, report
 from dss.topology.variables import PEER_LISTS
 

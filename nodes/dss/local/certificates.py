@@ -17,8 +17,8 @@ from pathlib import Path
 
 from dss.base.errors import ConfigProblem
 from dss.base.trust import read_pem
-from dss.topology import authority
-from dss.topology.authority import KeyPair, Subject
+from dss.pki import authority
+from dss.pki.authority import KeyPair, Subject
 
 
 class CertificateDirectory:

@@ -104,7 +104,7 @@ def up(options: UpOptions, environ: Mapping[str, str], out: TextIO) -> int:
 def _with_tls(nodes: Sequence[LocalNode], path: Path) -> tuple[LocalNode, ...]:
     """Issue or renew the nodes' certificates in `path`, and return the nodes set to use them."""
     from dss.local.certificates import CertificateDirectory
-    from dss.topology.authority import Subject
+    from dss.pki.authority import Subject
 
     directory = CertificateDirectory(path)
     try:

@@ -3,15 +3,11 @@
 from __future__ import annotations
 
 from datetime import datetime
-from typing import Final
 
 import msgspec
 
 from dss.base.levels import FEATURE_LEVEL
 from dss.topology.scopes import Rule
-
-ROLE_URI: Final = "urn:dss:role:"
-"""The prefix of the subject alternative name that limits a certificate to one node role."""
 
 
 class NodeSpec(msgspec.Struct, frozen=True):

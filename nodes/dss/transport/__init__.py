@@ -7,7 +7,7 @@
 * `wire.py`: the message types
 * `handshake.py`: mutual authentication with the cluster secret
 * `tls.py`, `certificates.py`: load, validate and reload the certificate files
-* `peer_access.py`: which node a certificate identifies, and what that node may send
+* `peer_access.py`: which requests a node may send to the nodes of another role
 * `renewal.py`: replaces the links when the certificates or the cluster secret change
 * `dialer.py`: resolves a peer's host name and connects to it
 * `accept.py`: a TCP listener with backpressure

@@ -21,8 +21,8 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from dss.base.errors import ConfigProblem
 from dss.base.trust import UNKNOWN_ISSUER, certificate_blocks, read_pem
+from dss.pki.names import Names, identity_problem
 from dss.topology.nodes import NodeConfig
-from dss.transport.peer_access import Names, identity_problem
 
 _USAGES: Final = {
     ExtendedKeyUsageOID.SERVER_AUTH: "serverAuth",

@@ -20,6 +20,7 @@ from typing import Any, Final
 from dss.base.errors import DssError
 from dss.base.limits import PEER_HANDSHAKES_MAX
 from dss.base.socket_reads import ReadRunner, parse_only
+from dss.pki.names import Names, identity_problem
 from dss.topology.nodes import NodeSpec
 from dss.transport.accept import (
     ACCEPT_RETRY_S,
@@ -33,7 +34,6 @@ from dss.transport.dialer import NO_TLS, TlsRefused, dial
 from dss.transport.dispatch import Dispatcher, RaftListener
 from dss.transport.handshake import Identity
 from dss.transport.link import Link, describe_error
-from dss.transport.peer_access import Names, identity_problem
 from dss.transport.ports import CacheList, CallHandler, Peer
 from dss.transport.renewal import Renewals
 from dss.transport.tls import Tls

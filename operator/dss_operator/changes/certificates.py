@@ -10,7 +10,7 @@ import contextlib
 from datetime import datetime
 from typing import Final, NamedTuple
 
-from dss.topology import authority
+from dss.pki import authority
 from dss.topology.kube.secrets import ROTATION
 from dss.topology.kube.tls import (
     BUNDLE,

@@ -18,7 +18,7 @@ from dss.base.trust import client_context
 from dss.cli.main import main
 from dss.local.certificates import CertificateDirectory
 from dss.observe.metrics import Registry
-from dss.topology import authority
+from dss.pki import authority
 from dss.topology.nodes import NodeSpec
 from dss.transport.tls import Tls
 

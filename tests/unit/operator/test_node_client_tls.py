@@ -7,7 +7,7 @@ import pytest
 from aiohttp import web
 from waiting import run
 
-from dss.topology import authority
+from dss.pki import authority
 from dss_operator import pem
 from dss_operator.node_client import HttpNodeClient, NodeError, Trust
 

@@ -10,7 +10,8 @@ from changes_lab import NEW, OLD, scenario
 from msgspec.structs import replace
 from tls_lab import TlsLab, serving, user_secret
 
-from dss.topology import authority, kube
+from dss.pki import authority
+from dss.topology import kube
 from dss_operator import pem
 
 ON = {"enabled": True, "caOverlap": "1m"}

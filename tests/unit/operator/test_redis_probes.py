@@ -12,7 +12,7 @@ from free_ports import free_port
 from memory_servers import redis_server, server_program
 from waiting import wait_until
 
-from dss.topology import authority
+from dss.pki import authority
 from dss.topology.kube import ClusterRef
 from dss.topology.kube.redis import PASSWORD_PATH, redis_stateful_set
 from dss.topology.kube.tls import ANCHORS, CERTIFICATE, KEY, REDIS_TLS_PORT, TLS_PATH

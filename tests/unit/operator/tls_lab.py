@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 
 from changes_lab import NEW, RELEASES, ChangesLab, Members
 
-from dss.topology import authority
+from dss.pki import authority
 from dss.topology.kube.names import tls_mode_of
 from dss.topology.kube.redis import mounts_identity
 from dss_operator import pem

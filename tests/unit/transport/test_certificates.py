@@ -15,9 +15,9 @@ from tls_files import subject, tls_config
 
 from dss.base.errors import ConfigProblem
 from dss.local.certificates import CertificateDirectory
-from dss.topology import authority
+from dss.pki import authority
+from dss.pki.names import identity_problem
 from dss.topology.nodes import NodeSpec
-from dss.transport.peer_access import identity_problem
 from dss.transport.tls import Tls
 
 ME = NodeSpec("lock-1", "127.0.0.1", 1, 2)

@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from dss.topology.nodes import ROLE_URI
+from dss.pki.names import ROLE_URI
 
 CA_LIFETIME: Final = timedelta(days=3_650)
 NODE_LIFETIME: Final = timedelta(days=365)
