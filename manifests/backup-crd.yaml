@@ -98,7 +98,8 @@ spec:
                         - rule: self.matches(r'^([a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*)?$')
                           message: 'spec.to.s3.secretName: expected lower-case letters, digits, ''-''
                             and ''.'', beginning and ending with a letter or digit'
-                        description: A Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+                        description: A Secret with AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and optionally
+                          AWS_SESSION_TOKEN. Empty means the pod's web identity (IAM role).
                         default: ''
                       caSecretName:
                         type: string
@@ -110,8 +111,8 @@ spec:
                         description: A Secret whose ca.crt verifies the server. Empty means public CAs.
                         default: ''
                     x-kubernetes-validations:
-                    - rule: (self.bucket == '') == (self.secretName == '')
-                      message: 'spec.to.s3: expected both bucket and secretName, or neither'
+                    - rule: self.bucket != '' || self.secretName == ''
+                      message: 'spec.to.s3: expected a bucket with secretName'
                     default:
                       bucket: ''
                       endpoint: ''
@@ -292,6 +293,9 @@ spec:
                   cacheError:
                     type: string
                     description: Why the backup lacks cache values. Absent if it has them all.
+                  retentionError:
+                    type: string
+                    description: Why older backups were not deleted. Absent if retention worked.
               lastFailure:
                 type: object
                 properties:

@@ -1999,7 +1999,8 @@ spec:
                         - rule: self.matches(r'^([a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*)?$')
                           message: 'spec.restoreFrom.s3.secretName: expected lower-case letters, digits,
                             ''-'' and ''.'', beginning and ending with a letter or digit'
-                        description: A Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+                        description: A Secret with AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and optionally
+                          AWS_SESSION_TOKEN. Empty means the pod's web identity (IAM role).
                         default: ''
                       caSecretName:
                         type: string
@@ -2011,8 +2012,8 @@ spec:
                         description: A Secret whose ca.crt verifies the server. Empty means public CAs.
                         default: ''
                     x-kubernetes-validations:
-                    - rule: (self.bucket == '') == (self.secretName == '')
-                      message: 'spec.restoreFrom.s3: expected both bucket and secretName, or neither'
+                    - rule: self.bucket != '' || self.secretName == ''
+                      message: 'spec.restoreFrom.s3: expected a bucket with secretName'
                     default:
                       bucket: ''
                       endpoint: ''

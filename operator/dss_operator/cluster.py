@@ -28,6 +28,7 @@ import msgspec
 from dss.base.errors import ConfigProblem
 from dss.remediation import Record
 from dss.topology.kube import ClusterRef, render_secrets, secret_names
+from dss.topology.kube.restore import predates_session_token
 from dss.topology.kube.secrets import ROTATION
 from dss.topology.kube.tls import bundle_name, tls_secret_names
 from dss.topology.nodes import TokenSpec
@@ -427,6 +428,9 @@ class ClusterReconciler:
             restarted_at=resource.annotations.get(RESTARTED_AT, ""),
             secret_rotation=resource.annotations.get(ROTATE_CLUSTER_SECRET, ""),
             redis_stage=current_stage(resource, observed),
+            restore_predates_token=predates_session_token(
+                (*observed.owned.values(), *observed.pods.values())
+            ),
             unavailable=max_unavailable(
                 self.name, with_current_members(resource.spec, observed), observed, wall
             ),

@@ -1869,7 +1869,7 @@ spec:
                         x-kubernetes-validations:
                         - rule: self.matches(r'^([a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*)?$')
                           message: 'spec.restoreFrom.s3.secretName: expected lower-case letters, digits, ''-'' and ''.'', beginning and ending with a letter or digit'
-                        description: A Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+                        description: A Secret with AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and optionally AWS_SESSION_TOKEN. Empty means the pod's web identity (IAM role).
                         default: ''
                       caSecretName:
                         type: string
@@ -1880,8 +1880,8 @@ spec:
                         description: A Secret whose ca.crt verifies the server. Empty means public CAs.
                         default: ''
                     x-kubernetes-validations:
-                    - rule: (self.bucket == '') == (self.secretName == '')
-                      message: 'spec.restoreFrom.s3: expected both bucket and secretName, or neither'
+                    - rule: self.bucket != '' || self.secretName == ''
+                      message: 'spec.restoreFrom.s3: expected a bucket with secretName'
                     default:
                       bucket: ''
                       endpoint: ''
@@ -2546,7 +2546,7 @@ spec:
                         x-kubernetes-validations:
                         - rule: self.matches(r'^([a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*)?$')
                           message: 'spec.to.s3.secretName: expected lower-case letters, digits, ''-'' and ''.'', beginning and ending with a letter or digit'
-                        description: A Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+                        description: A Secret with AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and optionally AWS_SESSION_TOKEN. Empty means the pod's web identity (IAM role).
                         default: ''
                       caSecretName:
                         type: string
@@ -2557,8 +2557,8 @@ spec:
                         description: A Secret whose ca.crt verifies the server. Empty means public CAs.
                         default: ''
                     x-kubernetes-validations:
-                    - rule: (self.bucket == '') == (self.secretName == '')
-                      message: 'spec.to.s3: expected both bucket and secretName, or neither'
+                    - rule: self.bucket != '' || self.secretName == ''
+                      message: 'spec.to.s3: expected a bucket with secretName'
                     default:
                       bucket: ''
                       endpoint: ''
@@ -2732,6 +2732,9 @@ spec:
                   cacheError:
                     type: string
                     description: Why the backup lacks cache values. Absent if it has them all.
+                  retentionError:
+                    type: string
+                    description: Why older backups were not deleted. Absent if retention worked.
               lastFailure:
                 type: object
                 properties:

@@ -69,6 +69,7 @@ def _status() -> Schema:
         "path": text("The backup's folder, for use as spec.restoreFrom.path of a DSSCluster."),
         "bytes": count("The backup's size in bytes."),
         "cacheError": text("Why the backup lacks cache values. Absent if it has them all."),
+        "retentionError": text("Why older backups were not deleted. Absent if retention worked."),
     }
     previous = {
         "path": success["path"],

@@ -29,7 +29,11 @@ class S3Spec(SpecSection, frozen=True, kw_only=True):
     ] = ""
     region: Annotated[str, Meta(max_length=64, description="The bucket's region.")] = ""
     secret_name: Annotated[
-        Name, Meta(description="A Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.")
+        Name,
+        Meta(
+            description="A Secret with AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and optionally "
+            "AWS_SESSION_TOKEN. Empty means the pod's web identity (IAM role)."
+        ),
     ] = ""
     ca_secret_name: Annotated[
         Name,

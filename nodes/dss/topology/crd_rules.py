@@ -100,8 +100,8 @@ def _resources(path: str) -> list[Schema]:
 
 def _bucket(path: str) -> Schema:
     return _rule(
-        "(self.bucket == '') == (self.secretName == '')",
-        f"spec.{path}: expected both bucket and secretName, or neither",
+        "self.bucket != '' || self.secretName == ''",
+        f"spec.{path}: expected a bucket with secretName",
     )
 
 

@@ -159,7 +159,7 @@ INVALID: list[tuple[dict[str, Any], str]] = [
     ({"restoreFrom": {"path": "a"}}, "spec.restoreFrom: expected the path of one backup"),
     ({"restoreFrom": {"claimName": "b", "path": "a/../b"}}, "restoreFrom.path: expected a path"),
     ({"restoreFrom": {"claimName": "B"}}, "spec.restoreFrom.claimName: expected lower-case"),
-    ({"restoreFrom": {"s3": {"bucket": "b"}}}, "spec.restoreFrom.s3: expected both bucket and"),
+    ({"restoreFrom": {"s3": {"secretName": "s"}}}, "spec.restoreFrom.s3: expected a bucket"),
     ({"restoreFrom": {"s3": {"bucket": "s3://b"}}}, "restoreFrom.s3.bucket: expected lower-case"),
     ({"restoreFrom": {"s3": {"secretName": "S"}}}, "restoreFrom.s3.secretName: expected lower"),
     ({"restoreFrom": {"s3": {"caSecretName": "S"}}}, "restoreFrom.s3.caSecretName: expected lower"),

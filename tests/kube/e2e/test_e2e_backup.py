@@ -125,7 +125,7 @@ def test_plugin__inspects_the_cluster_and_transfers_leadership(demo: Cluster) ->
     ("spec", "message"),
     [
         ({"to": {}}, "expected either claimName or s3.bucket"),
-        ({"to": {"s3": {"bucket": "b"}}}, "expected both bucket and secretName"),
+        ({"to": PVC | {"s3": {"secretName": "s"}}}, "expected a bucket with secretName"),
         ({"to": PVC, "schedule": "nightly"}, "expected five fields"),
     ],
 )

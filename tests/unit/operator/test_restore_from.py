@@ -14,6 +14,7 @@ from dss_operator.pod_problems import describe_pod
 
 CLAIM = {"claimName": "backups", "path": "ns/b/made"}
 BUCKET = {"s3": {"bucket": "bucket", "secretName": "keys"}, "path": "ns/b/made"}
+TOKEN = "AWS_SESSION_TOKEN"
 UNWATCHED = {"prometheus": {"enabled": False}, "grafana": {"enabled": False}}
 
 
@@ -110,6 +111,57 @@ def test_bucket_with_a_private_ca__backup_and_restore_mount_the_bundle() -> None
         job, node = lab.api.get("jobs", "b-backup-1")["spec"]["template"]["spec"], _pod(lab, "lock")
         secrets = bundle(job, job["containers"][0]), bundle(node, node["initContainers"][0])
         assert [(s["secretName"], s["optional"]) for s in secrets] == [("ca", False), ("ca", True)]
+
+    run(scenario())
+
+
+def _aws_variables(container: Object) -> Object:
+    """Return each AWS variable's value or, for a key of a Secret, whether the key is optional."""
+    return {
+        each["name"]: each.get("value") or each["valueFrom"]["secretKeyRef"]["optional"]
+        for each in container["env"]
+        if each["name"].startswith("AWS_")
+    }
+
+
+@pytest.mark.parametrize(
+    ("secret", "keys"),
+    [
+        ("keys", {"AWS_ACCESS_KEY_ID": False, "AWS_SECRET_ACCESS_KEY": False, TOKEN: True}),
+        ("", {}),
+    ],
+)
+def test_bucket__pods_get_the_secrets_keys_or_no_credentials(secret: str, keys: Object) -> None:
+    async def scenario() -> None:
+        place = BUCKET | {"s3": {"bucket": "bucket", "secretName": secret}}
+        lab = Lab(restoreFrom=place)
+        await lab.settle()
+        await BackupLab(lab, to=place).reconcile()
+        (backup,) = lab.api.get("jobs", "b-backup-1")["spec"]["template"]["spec"]["containers"]
+        assert _aws_variables(backup) == keys | {"AWS_EC2_METADATA_DISABLED": "true"}
+        (restore,) = _pod(lab, "queue")["initContainers"]
+        assert _aws_variables(restore) == dict.fromkeys(keys, True)
+
+    run(scenario())
+
+
+def test_restored_by_an_operator_without_session_tokens__upgrade_restarts_nothing(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def scenario() -> None:
+        lab = Lab(restoreFrom=BUCKET)
+        with monkeypatch.context() as earlier:
+            earlier.setattr("dss.topology.kube.restore.s3_session_token", lambda s3: [])
+            await lab.settle()
+        before = _pod(lab, "lock")
+        lab.process()
+        await lab.settle()
+        assert _pod(lab, "lock") == before
+        for role in ("lock", "queue"):  # as `kubectl delete --cascade=orphan` does
+            del lab.api.objects["statefulsets", "ns", f"demo-{role}"]
+        await lab.reconcile()
+        assert _pod(lab, "lock") == before
+        assert lab.api.evictions == []
 
     run(scenario())
 

@@ -19,6 +19,8 @@ from dss.topology.kube.tls import CA_FILE, bundle_volume, tls_mount
 from dss.topology.model import HTTP_PORT, DSSCluster
 
 BACKUP_LABEL: Final = "dss.io/backup"
+CONTAINER: Final = "backup"
+"""The name of the container that runs `dss backup`. A backup pod may have other containers."""
 MADE_FROM: Final = "dss.io/made-from"
 """The Job annotation that records the `uid/generation` of the Job's DSSBackup."""
 FOLDER: Final = "dss.io/folder"
@@ -104,20 +106,25 @@ def location(place: BackupLocation, path: str) -> str:
 def s3_environment(s3: S3Spec, *, optional: bool = False) -> list[Object]:
     """Return the environment variables for S3 access, or none if no bucket is set.
 
-    With `optional`, the pod starts even if the credentials Secret is missing.
+    With `optional`, the pod starts even if the credentials Secret is missing. Without a Secret, the
+    platform or a pod override must provide the variables of a web identity.
     """
     if not s3.bucket:
         return []
     plain = {"AWS_ENDPOINT_URL": s3.endpoint, "AWS_REGION": s3.region}
     if s3.ca_secret_name:
         plain["AWS_CA_BUNDLE"] = f"{_CA_PATH}/ca.crt"
-    return [
-        *({"name": name, "value": value} for name, value in plain.items() if value),
-        *(
-            _secret_env_var(key, s3.secret_name, key, optional=optional)
-            for key in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")
-        ),
-    ]
+    env: list[Object] = [{"name": name, "value": value} for name, value in plain.items() if value]
+    if s3.secret_name:
+        for key in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):
+            env.append(_secret_env_var(key, s3.secret_name, key, optional=optional))
+    return env
+
+
+def s3_session_token(s3: S3Spec) -> list[Object]:
+    """Return the variable for the Secret's optional session token, or none without a Secret."""
+    key = "AWS_SESSION_TOKEN"
+    return [_secret_env_var(key, s3.secret_name, key, optional=True)] if s3.secret_name else []
 
 
 def mount_s3_ca(s3: S3Spec, pod: Object, container: Object, *, optional: bool = False) -> None:
@@ -137,7 +144,8 @@ def _secret_env_var(variable: str, secret: str, key: str, *, optional: bool = Fa
     return {"name": variable, "valueFrom": {"secretKeyRef": source}}
 
 
-def _labels(backup: Backup) -> dict[str, str]:
+def backup_labels(backup: Backup) -> dict[str, str]:
+    """Return the labels of a DSSBackup's CronJob, Jobs and pods."""
     return {
         "app.kubernetes.io/name": "dss-backup",
         "app.kubernetes.io/managed-by": MANAGER,
@@ -145,22 +153,30 @@ def _labels(backup: Backup) -> dict[str, str]:
     }
 
 
-def _base_object(backup: Backup, kind: str, name: str) -> Object:
+def backup_owner(backup: Backup) -> Object:
+    """Return the owner reference that makes the DSSBackup an object's controller."""
     owner = ClusterRef(name=backup.name, namespace=backup.namespace, uid=backup.uid)
+    return owner_reference(owner) | {"kind": KIND}
+
+
+def _base_object(backup: Backup, kind: str, name: str) -> Object:
     metadata = {
         "name": name,
         "namespace": backup.namespace,
-        "labels": _labels(backup),
-        "ownerReferences": [owner_reference(owner) | {"kind": KIND}],
+        "labels": backup_labels(backup),
+        "ownerReferences": [backup_owner(backup)],
     }
     return {"apiVersion": "batch/v1", "kind": kind, "metadata": metadata}
 
 
 def _job(backup: Backup, cluster: DSSCluster) -> Object:
     notes = {MADE_FROM: backup.made_from, FOLDER: backup.folder}
-    pod = {"labels": cluster.pod.labels | _labels(backup), "annotations": cluster.pod.annotations}
+    pod = {
+        "labels": cluster.pod.labels | backup_labels(backup),
+        "annotations": cluster.pod.annotations,
+    }
     return {
-        "metadata": {"labels": _labels(backup), "annotations": notes},
+        "metadata": {"labels": backup_labels(backup), "annotations": notes},
         "spec": {
             "backoffLimit": RETRIES_MAX,
             "activeDeadlineSeconds": backup.spec.timeout_seconds,
@@ -201,16 +217,20 @@ def _container(backup: Backup, cluster: DSSCluster, ref: ClusterRef) -> Object:
         ]
     if cluster.auth.enabled:
         env.append(_secret_env_var("DSS_TOKEN", f"{cluster.name}-tokens", "operator"))
+    if spec.to.s3.bucket:
+        env += [*s3_environment(spec.to.s3), *s3_session_token(spec.to.s3)]
+        # The machine's instance role must never replace missing credentials.
+        env.append({"name": "AWS_EC2_METADATA_DISABLED", "value": "true"})
     keep = ["--keep", str(spec.keep)] if spec.keep else []
     # Kubernetes would replace $(NAME) with a variable's value, such as the token.
     prefixes = [f"--cache-prefix={each.replace('$', '$$')}" for each in spec.cache_prefixes]
     return {
-        "name": "backup",
+        "name": CONTAINER,
         "image": cluster.image,
         "imagePullPolicy": cluster.pod.image_pull_policy,
         "command": ["python", "-m", "dss.cli.kube.job"],
         "args": ["--to", location(spec.to, backup.folder), *keep, *prefixes],
-        "env": env + s3_environment(spec.to.s3),
+        "env": env,
         "resources": resources(
             spec.resources, {"cpu": "50m", "memory": "128Mi"}, {"cpu": "1", "memory": "1Gi"}
         ),

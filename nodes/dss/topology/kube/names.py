@@ -44,6 +44,8 @@ class ClusterRef(msgspec.Struct, frozen=True, kw_only=True):
         tls_only: True if every node requires TLS, so that none uses Redis's plaintext port.
         redis_predates_tls: True if an earlier operator created the Redis pod, without a mount for
             a certificate. Adding the mount restarts Redis, so it waits until TLS is turned on.
+        restore_predates_token: True if an earlier operator created the restore init containers,
+            without the S3 session token. Adding the variable would restart the nodes.
         redis_stage: how far the managed Redis has moved towards `spec.redis.replicas`.
     """
 
@@ -61,6 +63,7 @@ class ClusterRef(msgspec.Struct, frozen=True, kw_only=True):
     tls_only: bool = False
     redis_predates_tls: bool = False
     redis_stage: RedisStage = "single"
+    restore_predates_token: bool = False
 
     @property
     def redis_pods(self) -> int:

@@ -13,9 +13,16 @@ ready.
 from __future__ import annotations
 
 import copy
+from collections.abc import Iterable
 from typing import Final
 
-from dss.topology.kube.backup import CLAIM_PATH, location, mount_s3_ca, s3_environment
+from dss.topology.kube.backup import (
+    CLAIM_PATH,
+    location,
+    mount_s3_ca,
+    s3_environment,
+    s3_session_token,
+)
 from dss.topology.kube.monitoring import web_service
 from dss.topology.kube.names import ClusterRef, Object, manifest, resource_name, service_host
 from dss.topology.kube.nodes import NODE_UID, SECRET_PATH
@@ -48,18 +55,35 @@ def with_restore(objects: list[Object], cluster: DSSCluster, ref: ClusterRef) ->
     # restore".
     data = {"state": "done" if ref.served else "pending"}
     found = [manifest(ref, "v1", "ConfigMap", resource_name(ref, RESTORE), RESTORE, data=data)]
-    sets = {("StatefulSet", resource_name(ref, role)) for role in RESTORED_ROLES}
+    sets = {("StatefulSet", resource_name(ref, role)): role for role in RESTORED_ROLES}
     for obj in objects:
-        restored = (obj["kind"], obj["metadata"]["name"]) in sets
-        found.append(_with_init_container(obj, cluster, ref) if restored else obj)
+        role = sets.get((obj["kind"], obj["metadata"]["name"]))
+        found.append(_with_init_container(obj, cluster, ref, role) if role else obj)
     return found if ref.served else found + _courier(cluster, ref)
 
 
-def _with_init_container(nodes: Object, cluster: DSSCluster, ref: ClusterRef) -> Object:
+def predates_session_token(objects: Iterable[Object]) -> bool:
+    """Return True if live `objects` have restore init containers, but none with a session token.
+
+    The objects must include the pods, which outlive a StatefulSet that is being recreated.
+    """
+    specs = (obj.get("spec") or {} for obj in objects)
+    pods = (spec.get("template", {}).get("spec", spec) for spec in specs)
+    has_token = [
+        any(variable["name"] == "AWS_SESSION_TOKEN" for variable in container.get("env", ()))
+        for pod in pods
+        for container in pod.get("initContainers", ())
+        if container["name"] == RESTORE
+    ]
+    return bool(has_token) and not any(has_token)
+
+
+def _with_init_container(nodes: Object, cluster: DSSCluster, ref: ClusterRef, role: str) -> Object:
     """Return a copy of a lock or queue StatefulSet with the restore init container added."""
     nodes = copy.deepcopy(nodes)
     pod, place = nodes["spec"]["template"]["spec"], cluster.restore_from
-    node, name = pod["containers"][0], resource_name(ref, RESTORE)
+    node = next(each for each in pod["containers"] if each["name"] == role)
+    name = resource_name(ref, RESTORE)
     command = ["dss", "restore", "--from", location(place, place.path), "--node"]
     if place.claim_name:
         server = f"https://{service_host(ref, RESTORE)}" if ref.tls else f"http://{name}"
@@ -75,11 +99,12 @@ def _with_init_container(nodes: Object, cluster: DSSCluster, ref: ClusterRef) ->
             {"name": "RESTORE_STATE", "valueFrom": state},
             {"name": "TMPDIR", "value": _SCRATCH_PATH},
             *s3_environment(place.s3, optional=True),
+            *([] if ref.restore_predates_token else s3_session_token(place.s3)),
         ],
         "terminationMessagePolicy": "FallbackToLogsOnError",
         "volumeMounts": [*node["volumeMounts"], mount(RESTORE, _SCRATCH_PATH, read_only=False)],
     }
-    pod["initContainers"] = [container]
+    pod.setdefault("initContainers", []).append(container)
     pod["volumes"].append({"name": RESTORE, "emptyDir": {}})
     mount_s3_ca(place.s3, pod, container, optional=True)
     return nodes
