@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import re
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
 
@@ -101,6 +103,22 @@ class Operator:
         self.wait()
         wait_until("the old operator pod is gone", lambda: len(self.pods()) == 1)
         log(f"operator restarted with {' '.join(assignments)}")
+
+    @contextmanager
+    def downgraded(self, image: str, namespace: str) -> Iterator[None]:
+        """Run an earlier release for one namespace, and restore the current one afterwards.
+
+        An earlier release must not see the other clusters, because it would undo their Redis pairs.
+        """
+        self.set_env(WATCH_NAMESPACE=namespace)
+        try:
+            self.kubectl("-n", SYSTEM, "set", "image", f"deployment/{DEPLOYMENT}", f"*={image}")
+            self.wait()
+            wait_until("only the released operator runs", lambda: len(self.pods()) == 1)
+            yield
+        finally:
+            self.install()
+            self.set_env(WATCH_NAMESPACE="")
 
     def logs(self, *args: str) -> str:
         return self.kubectl("-n", SYSTEM, "logs", f"deployment/{DEPLOYMENT}", *args)

@@ -9,9 +9,10 @@ from e2e_clients import POD, clients, make_pod
 from e2e_dss import ROLES, Cluster, Ledger, small_spec
 from e2e_faults import full, require_env
 from e2e_kubectl import ROOT, KubectlFailed, condition, log
-from e2e_operator import DEPLOYMENT, NODE_IMAGE, SYSTEM
+from e2e_operator import NODE_IMAGE
 from waiting import wait_until
 
+from dss.base.levels import FEATURE_LEVEL
 from dss.topology.spec import REDIS_IMAGE
 
 pytestmark = pytest.mark.kube
@@ -74,11 +75,8 @@ def test_released_cluster__new_operator_restarts_nothing(kubectl, operator):
     image = require_env("E2E_RELEASED_OPERATOR_IMAGE", "a released operator is upgraded")
     images = {"image": NODE_IMAGE, "redis": {"image": REDIS_IMAGE}}
     crd = subprocess.check_output(["git", "show", f"{RELEASED}:manifests/crd.yaml"], cwd=ROOT)
-    kubectl("apply", "-f", "-", stdin=crd.decode())
-    kubectl("-n", SYSTEM, "set", "image", f"deployment/{DEPLOYMENT}", f"*={image}")
-    try:
-        operator.wait()
-        wait_until("only the released operator runs", lambda: len(operator.pods()) == 1)
+    with operator.downgraded(image, "dss-e2e-taken"):
+        kubectl("apply", "-f", "-", stdin=crd.decode())
         with cluster_with_data(kubectl, "taken", "limits.memory=16Gi", **images) as cluster:
             before = uids(cluster)
             with clients(cluster, "a new operator") as failures:
@@ -87,8 +85,6 @@ def test_released_cluster__new_operator_restarts_nothing(kubectl, operator):
                     "the new operator has reconciled", lambda: cluster.status().get("featureLevel")
                 )
             assert (uids(cluster), failures) == (before, [])
-    finally:
-        operator.install()
 
 
 @full
@@ -101,7 +97,7 @@ def test_released_cluster__upgrade_rollback_and_level_raise_keep_its_data(kubect
             # Below feature level 3, a cache node cannot hand over its keys before it stops.
             assert [each for each in failures if not each.startswith("cache")] == []
             assert {member["image"] for member in members(cluster)} == {image}
-            assert cluster.status()["featureLevel"] == (level_max or 3)
+            assert cluster.status()["featureLevel"] == (level_max or FEATURE_LEVEL)
         cluster.patch({"image": old})
         wait_until("refused", lambda: "be lowered" in cluster.condition("Progressing", "message"))
 
@@ -163,11 +159,12 @@ def test_scale_down_reversed__no_client_errors(live_cluster):
 
 
 @full
-def test_upgrade_at_level_3__no_client_errors(live_cluster):
+def test_feature_level_pinned__only_dss_nodes_restart_and_no_client_errors(live_cluster):
     before = uids(live_cluster)
-    with clients(live_cluster, "upgrade at feature level 3") as failures:
-        live_cluster.patch({"featureLevelMax": 3})
-    assert [name for name, _ in uids(live_cluster).items() & before.items()] == ["life-redis-1"]
+    with clients(live_cluster, f"featureLevelMax {FEATURE_LEVEL}") as failures:
+        live_cluster.patch({"featureLevelMax": FEATURE_LEVEL})
+    kept = {name for name, _ in uids(live_cluster).items() & before.items()}
+    assert kept == {"life-redis-1", "life-redis-2"}
     assert failures == []
 
 

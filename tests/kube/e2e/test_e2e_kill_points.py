@@ -72,6 +72,7 @@ def run_until_killed(kubectl: Kubectl, kubeconfig: Path, namespace: str, point: 
     Cluster(kubectl, "k", namespace).apply(small_spec(**UNSCHEDULABLE))
     environment = {
         "PATH": os.environ["PATH"],
+        "PYTHONPATH": os.pathsep.join(str(ROOT / folder) for folder in ("nodes", "operator")),
         "KUBECONFIG": str(kubeconfig),
         "WATCH_NAMESPACE": namespace,
         "POD_NAMESPACE": SYSTEM,

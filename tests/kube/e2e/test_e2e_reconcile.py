@@ -31,13 +31,15 @@ def edited(obj: Object) -> Object:
     label = {"metadata": {"labels": {"app.kubernetes.io/component": "edited"}}}
     changes: dict[str, Any] = {
         "StatefulSet": {"spec": {"persistentVolumeClaimRetentionPolicy": {"whenScaled": "Delete"}}},
-        "PodDisruptionBudget": {"spec": {"maxUnavailable": 3}},
         "NetworkPolicy": {"spec": {"ingress": []}},
         "ServiceAccount": {"automountServiceAccountToken": True},
     }
     if kind == "Service":
         ports = [port | {"targetPort": 1} for port in obj["spec"]["ports"]]
         return label | {"spec": {"ports": ports}}
+    if kind == "PodDisruptionBudget":
+        [bound] = obj["spec"].keys() & {"minAvailable", "maxUnavailable"}
+        return label | {"spec": {bound: 3}}
     if kind == "Ingress":
         rules = [rule | {"host": "edited.test"} for rule in obj["spec"]["rules"]]
         return label | {"spec": {"rules": rules}}

@@ -14,7 +14,7 @@ from e2e_clients import POD, make_pod
 from e2e_dss import Cluster, small_spec
 from e2e_faults import full, require_env
 from e2e_kubectl import condition, kubectl_command, log, pod_ready
-from e2e_operator import DEPLOYMENT, NODE_IMAGE, SYSTEM
+from e2e_operator import NODE_IMAGE
 from packaging.requirements import Requirement
 from waiting import wait_until
 
@@ -55,18 +55,11 @@ def released(kubectl, operator):
     kubectl.namespace(NAMESPACE)
     cluster = Cluster(kubectl, "shop", NAMESPACE)
     spec = small_spec(lock={}, queue={"partitions": 4}, cache={"capacityMiB": 16})
-    operator.set_env(WATCH_NAMESPACE=NAMESPACE)  # the old operator must not touch other pairs
-    try:
-        kubectl("-n", SYSTEM, "set", "image", f"deployment/{DEPLOYMENT}", f"*={operator_image}")
-        operator.wait()
-        wait_until("only the released operator runs", lambda: len(operator.pods()) == 1)
+    with operator.downgraded(operator_image, NAMESPACE):
         cluster.apply(spec | {"image": node_image, "tls": {"enabled": True}})
         cluster.wait_settled()
         yield cluster
-    finally:
         kubectl("uncordon", *machines(kubectl))
-        operator.install()
-        operator.set_env(WATCH_NAMESPACE="")
     if not os.environ.get("E2E_KEEP"):
         kubectl.delete_namespace(NAMESPACE, wait_s=0)
 
