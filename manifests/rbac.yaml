@@ -38,6 +38,7 @@ rules:
   - dssbackups
   verbs:
   - list
+  - patch
 - apiGroups:
   - dss.io
   resources:
@@ -51,6 +52,7 @@ rules:
   verbs:
   - list
   - create
+  - patch
   - delete
 - apiGroups:
   - batch
@@ -60,6 +62,7 @@ rules:
   - get
   - create
   - patch
+  - delete
 - apiGroups:
   - ''
   resources:

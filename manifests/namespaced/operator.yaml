@@ -39,6 +39,7 @@ rules:
   - dssbackups
   verbs:
   - list
+  - patch
 - apiGroups:
   - dss.io
   resources:
@@ -52,6 +53,7 @@ rules:
   verbs:
   - list
   - create
+  - patch
   - delete
 - apiGroups:
   - batch
@@ -61,6 +63,7 @@ rules:
   - get
   - create
   - patch
+  - delete
 - apiGroups:
   - ''
   resources:

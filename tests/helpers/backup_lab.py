@@ -31,6 +31,19 @@ class BackupLab:
         self.api.edit("dssbackups", self.name, lambda obj: obj["spec"].update(spec))
         return await self.reconcile(1)
 
+    def recreated(self, **spec: Any) -> BackupLab:
+        """Delete the DSSBackup as `--cascade=orphan` does, and return a new one of its name."""
+        uid = self.metadata["uid"]
+        for obj in self.api.objects.values():
+            if any(owner["uid"] == uid for owner in obj["metadata"].get("ownerReferences", ())):
+                obj["metadata"]["ownerReferences"] = []
+        self.api.remove("dssbackups", self.name)
+        return BackupLab(self.lab, self.name, **spec)
+
+    @property
+    def metadata(self) -> Object:
+        return self.api.get("dssbackups", self.name)["metadata"]
+
     @property
     def status(self) -> Object:
         return self.api.objects.get(("dssbackups", NS, self.name), {}).get("status", {})
@@ -45,12 +58,14 @@ class BackupLab:
         template = self.api.get("cronjobs", f"{self.name}-backup")["spec"]["jobTemplate"]
         return self._add("jobs", template["metadata"] | {"name": job}, spec=template["spec"])
 
-    def pod(self, job: str, phase: str, **state: Object) -> None:
+    def pod(self, job: str, phase: str, sidecar: Object | None = None, **state: Object) -> None:
+        """Set a Job's pod. `state` is that of the backup container, `sidecar` that of another."""
         live = self.api.get("jobs", job)
         owners = [{"uid": live["metadata"]["uid"], "controller": True}]
         meta = live["spec"]["template"]["metadata"] | {"name": job, "ownerReferences": owners}
-        status = {"phase": phase, "containerStatuses": [{"name": "backup", "state": state}]}
-        self._add("pods", meta, status=status)
+        containers = [{"name": "a-proxy", "state": sidecar}] if sidecar else []
+        containers.append({"name": "backup", "state": state})
+        self._add("pods", meta, status={"phase": phase, "containerStatuses": containers})
 
     def succeed(self, job: str, **result: Any) -> None:
         message = json.dumps({"name": "made", "bytes": 12} | result)

@@ -20,6 +20,7 @@
   - dssbackups
   verbs:
   - list
+  - patch
 - apiGroups:
   - dss.io
   resources:
@@ -33,6 +34,7 @@
   verbs:
   - list
   - create
+  - patch
   - delete
 - apiGroups:
   - batch
@@ -42,6 +44,7 @@
   - get
   - create
   - patch
+  - delete
 - apiGroups:
   - ''
   resources:

@@ -7,12 +7,15 @@ import contextlib
 import hashlib
 import ssl
 from collections.abc import Iterable, Iterator, Mapping
+from functools import partial
 from typing import Any, Final
 
+from botocore import UNSIGNED
 from botocore.config import Config
 from botocore.exceptions import BotoCoreError, ClientError, SSLError
 from botocore.session import Session
 
+from dss.backup.web_identity import ROLE, TOKEN_FILE, WebIdentity
 from dss.base.errors import ConfigProblem, Invalid, StorageFailed
 from dss.base.limits import BACKUP_IDLE_MS_MAX
 
@@ -23,14 +26,14 @@ _CONNECT_S: Final = 10
 def open_bucket(url: str, environ: Mapping[str, str]) -> Bucket:
     """Return the Location for an `s3://bucket/prefix` URL.
 
-    Credentials come only from `environ`. The instance metadata service is never queried.
+    Credentials come only from `environ`: access keys or, without those, a web identity. The
+    instance metadata service is never queried.
     """
     bucket, _, prefix = url.removeprefix("s3://").partition("/")
     if not bucket:
         raise Invalid(f"expected s3://bucket/prefix, got {url!r}")
     given = {name: text.strip() for name, text in environ.items() if text.strip()}
-    if missing := [name for name in _KEYS if name not in given]:
-        raise ConfigProblem(f"{url}: set {' and '.join(missing)}")
+    has_keys = _check_credentials(url, given) == _KEYS
     endpoint, ca_bundle = given.get("AWS_ENDPOINT_URL"), given.get("AWS_CA_BUNDLE")
     if ca_bundle:
         _check_ca_bundle(ca_bundle)
@@ -43,20 +46,40 @@ def open_bucket(url: str, environ: Mapping[str, str]) -> Bucket:
         request_checksum_calculation="when_required",
         response_checksum_validation="when_required",
     )
+    session = Session()
+    region = given.get("AWS_REGION") or given.get("AWS_DEFAULT_REGION", "us-east-1")
+    create_client = partial(session.create_client, region_name=region, verify=ca_bundle)
     try:
-        client = Session().create_client(
-            "s3",
-            region_name=given.get("AWS_REGION") or given.get("AWS_DEFAULT_REGION", "us-east-1"),
-            endpoint_url=endpoint,
-            aws_access_key_id=given[_KEYS[0]],
-            aws_secret_access_key=given[_KEYS[1]],
-            aws_session_token=given.get("AWS_SESSION_TOKEN"),
-            verify=ca_bundle,
-            config=config,
-        )
+        if has_keys:
+            session.set_credentials(*(given[key] for key in _KEYS), given.get("AWS_SESSION_TOKEN"))
+        else:
+            # As in Amazon's tools, AWS_ENDPOINT_URL also applies to STS. A token that is meant for
+            # another S3 server is therefore not sent to Amazon.
+            sts = create_client(
+                "sts",
+                endpoint_url=given.get("AWS_ENDPOINT_URL_STS", endpoint),
+                config=config.merge(Config(signature_version=UNSIGNED)),
+            )
+            # This replaces botocore's chain of providers, which ends at the metadata service.
+            session.register_component("credential_provider", WebIdentity(sts, given))
+        client = create_client("s3", endpoint_url=endpoint, config=config)
     except (BotoCoreError, ValueError) as error:
         raise ConfigProblem(f"{url}: {error}. Check AWS_ENDPOINT_URL and AWS_REGION") from error
     return Bucket(client, bucket, "".join(f"{word}/" for word in prefix.split("/") if word))
+
+
+def _check_credentials(url: str, given: Mapping[str, str]) -> tuple[str, str]:
+    """Return the pair of variables that provides the credentials, or raise ConfigProblem."""
+    for pair in (_KEYS, (ROLE, TOKEN_FILE)):
+        missing = [name for name in pair if name not in given]
+        if not missing:
+            return pair
+        if len(missing) == 1:
+            raise ConfigProblem(f"{url}: set {missing[0]}")
+    raise ConfigProblem(
+        f"{url}: no credentials: set {' and '.join(_KEYS)}, or {ROLE} and {TOKEN_FILE}. On "
+        "Kubernetes, set s3.secretName, or use a ServiceAccount that has an IAM role"
+    )
 
 
 def _check_ca_bundle(path: str) -> None:

@@ -56,6 +56,8 @@ def backup(args: argparse.Namespace) -> int:
         pruned = prune(location, manifest, args.keep) if args.keep else Pruned()
     except StorageFailed as error:
         message = f"{address} is complete, but older backups were not deleted: {error.message}"
+        if args.json:
+            print(_as_json(manifest, address, Pruned(), retention_error=error.message))
         raise CliError(message, code="retention_failed") from error
     if args.keep and not manifest.lock_disks:
         print(
@@ -196,7 +198,7 @@ def _summary(manifest: Manifest) -> str:
     ) + (f", cache keys {manifest.cache_keys:,}" if manifest.cache else "")
 
 
-def _as_json(manifest: Manifest, address: str, pruned: Pruned) -> str:
+def _as_json(manifest: Manifest, address: str, pruned: Pruned, retention_error: str = "") -> str:
     fields = ("cluster_id", "partitions", "feature_level", "queues", "messages", "cache_keys")
     return json.dumps(
         {
@@ -206,6 +208,7 @@ def _as_json(manifest: Manifest, address: str, pruned: Pruned) -> str:
             "created": f"{manifest.created:%Y-%m-%dT%H:%M:%SZ}",
             **{field: getattr(manifest, field) for field in fields},
             "cache_error": manifest.cache_error or None,
+            "retention_error": retention_error or None,
             "deleted": pruned.deleted,
             "previous_clusters": [
                 {"name": last.name, "messages": last.messages} for last in pruned.previous

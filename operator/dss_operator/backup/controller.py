@@ -21,9 +21,9 @@ from dss.base.errors import ConfigProblem
 from dss.topology.backup_crd import KIND, PLURAL, backup_of_resource
 from dss.topology.kube.backup import BACKUP_LABEL, Backup, backup_cron_job, backup_job
 from dss.topology.model import DSSCluster
-from dss_operator.backup import report
+from dss_operator.backup import adoption, report
 from dss_operator.backup.report import State
-from dss_operator.backup.runs import Run, run_of
+from dss_operator.backup.runs import STOP_DEADLINE_S, Run, run_of
 from dss_operator.cluster import Deps
 from dss_operator.compare import differences
 from dss_operator.events import MESSAGE_CHARS_MAX
@@ -54,6 +54,8 @@ class BackupController:
         self._unreadable: set[str] = set()
         self._idle_until: dict[tuple[str, int], float] = {}
         """The time of the next reconcile of each idle DSSBackup, by (UID, generation)."""
+        self._settled: set[str] = set()
+        """The UIDs of the finished one-off DSSBackups whose Jobs have all ended."""
 
     async def run(self) -> None:
         while True:
@@ -94,6 +96,7 @@ class BackupController:
         for meta in self._listed.get(namespace, ()):
             if meta["uid"] not in present:
                 self._deps.metrics.forget_backup(meta["namespace"], meta["name"])
+                self._settled.discard(meta["uid"])
         self._listed[namespace] = [obj["metadata"] for obj in found]
         return found
 
@@ -109,46 +112,97 @@ class BackupController:
             name=meta["name"], namespace=meta["namespace"], uid=meta["uid"],
             generation=meta["generation"], spec=spec,
         )  # fmt: skip
-        if report.is_finished(backup, status):
-            self._update_metrics(backup, status, None)
+        saved = (meta.get("annotations") or {}).get(adoption.LAST_SUCCESS, "")
+        status = adoption.with_saved_result(status, backup, saved)
+        if backup.uid in self._settled and report.is_finished(backup, obj.get("status") or {}):
             await self._write(obj, status, report.state_of(status))
+            await self._save_result(backup, status, saved)
             return False
+        self._settled.discard(backup.uid)
         cluster = await read_resource(self._kube, backup.namespace, spec.cluster)
         operator_id = f"{self._deps.settings.pod_namespace}/{self._deps.leadership.name}"
         if cluster is not None and cluster.status.get("operator") != operator_id:
             self._deps.metrics.forget_backup(backup.namespace, backup.name)
             return False  # the operator that manages a cluster also manages its backups
         runs: list[Run] = []
+        obstacle = None
         try:
-            runs = await self._runs(backup)
+            cron_job = await self._cron_job(backup)
+            runs = await self._runs(backup, cron_job)
             status = report.with_finished_runs(status, runs)
-            finished = report.is_finished(backup, status)
-            obstacle = None if finished else await self._converge(backup, cluster, runs)
+            if not report.is_finished(backup, status):
+                obstacle = await self._converge(backup, cluster, cron_job, runs)
         except ApiError as error:
             if error.status not in _REFUSALS:
                 raise
-            obstacle = State("Refused", error.message)
+            if not report.is_finished(backup, status):
+                obstacle = State("Refused", error.message)
         due = report.due_at(backup, status, meta["creationTimestamp"])
         overdue = due is not None and self._deps.wall() > due
         state = obstacle or report.choose_state(backup, status, runs, overdue=overdue)
         self._update_metrics(backup, status, due)
         await self._write(obj, status, state)
-        return state.reason == "Running" or any(not run.finished_at for run in runs)
+        await self._stop_lingering(backup, runs)
+        await self._save_result(backup, status, saved)
+        active = any(run.active for run in runs)
+        if report.is_finished(backup, status) and not active:
+            self._settled.add(backup.uid)
+        return state.reason == "Running" or active
 
-    async def _runs(self, backup: Backup) -> list[Run]:
+    async def _stop_lingering(self, backup: Backup, runs: list[Run]) -> None:
+        """Stop the Jobs and pods that outlive their backup container.
+
+        Call this only after the status is written, because deleting a Job also deletes its result.
+        Stopping only the pod of a successful backup would make the Job repeat the backup.
+        """
+        deadline = {"spec": {"activeDeadlineSeconds": STOP_DEADLINE_S}}
+        for run in runs:
+            for pod in run.lingering_pods:
+                await self._kube.merge(PODS, backup.namespace, pod, deadline)
+            if run.lingers:
+                await self._kube.delete(JOBS, backup.namespace, run.job, uid=run.uid)
+
+    async def _save_result(self, backup: Backup, status: Object, saved: str) -> None:
+        """Copy the last success to the DSSBackup's annotation, whose current value is `saved`."""
+        value = adoption.saved_result(backup, status)
+        if value in ("", saved):
+            return
+        patch = {"metadata": {"uid": backup.uid, "annotations": {adoption.LAST_SUCCESS: value}}}
+        try:
+            await self._kube.merge(BACKUPS, backup.namespace, backup.name, patch)
+        except ApiError as error:
+            log.warning("backup %s/%s: cannot annotate: %s", backup.namespace, backup.name, error)
+
+    async def _cron_job(self, backup: Backup) -> Object | None:
+        """Return the CronJob with a scheduled backup's name. Adopt it if it is an orphan."""
+        if not backup.spec.schedule:
+            return None
+        live = await self._kube.get(CRON_JOBS, backup.namespace, backup.cron_job_name)
+        if live is not None and adoption.is_orphan(live, backup):
+            return await self._adopt(CRON_JOBS, live, backup)
+        return live
+
+    async def _adopt(self, api: Api, live: Object, backup: Backup) -> Object:
+        name, patch = live["metadata"]["name"], adoption.adoption_patch(live, backup)
+        log.info("backup %s/%s: adopting %s %s", backup.namespace, backup.name, api.kind, name)
+        return await self._kube.merge(api, backup.namespace, name, patch)
+
+    async def _runs(self, backup: Backup, cron_job: Object | None) -> list[Run]:
         """Return the state of the backup's Jobs, and delete pending Jobs made from an older spec.
 
         A Job with a mistyped PVC name would otherwise stay pending until its deadline, and keep the
-        corrected Job from starting.
+        corrected Job from starting. Orphaned Jobs are adopted.
         """
         labels = f"{BACKUP_LABEL}={backup.name}"
         jobs = await self._kube.list(JOBS, backup.namespace, labels=labels)
         pods = await self._kube.list(PODS, backup.namespace, labels=labels) if jobs else []
         runs = []
         for job in jobs:
-            run = run_of(job, pods)
-            if not run.made_from.startswith(f"{backup.uid}/"):
+            if adoption.is_orphaned_job(job, backup):
+                await self._adopt(JOBS, job, backup)
+            elif not adoption.is_own_job(job, backup, cron_job):
                 continue
+            run = run_of(job, pods)
             if run.state == "waiting" and run.made_from != backup.made_from:
                 await self._kube.delete(JOBS, backup.namespace, run.job, uid=run.uid)
                 continue
@@ -169,16 +223,16 @@ class BackupController:
         return describe_event(events[0]) if events else ""
 
     async def _converge(
-        self, backup: Backup, cluster: Resource | None, runs: list[Run]
+        self, backup: Backup, cluster: Resource | None, live: Object | None, runs: list[Run]
     ) -> State | None:
         """Create or update the backup's Job or CronJob, and return None.
 
         If that is not possible, return why, as the reason and message of the Ready condition.
+        `live` is the existing CronJob.
         """
         spec, namespace, name = backup.spec, backup.namespace, backup.cron_job_name
-        live = await self._kube.get(CRON_JOBS, namespace, name) if spec.schedule else None
         if live is not None and owner_uid(live) != backup.uid:
-            return State("Refused", f"the CronJob {name} already exists and has another owner")
+            return adoption.name_conflict(live, backup)
         if cluster is None or not ever_ready(cluster):
             if live is not None and not live["spec"].get("suspend"):
                 await self._kube.merge(CRON_JOBS, namespace, name, {"spec": {"suspend": True}})
@@ -200,6 +254,12 @@ class BackupController:
             run.finished_at and run.made_from != backup.made_from for run in runs
         ):
             job = backup_job(backup, await self._with_running_image(namespace, cluster.spec))
+            for other in await self._kube.list(JOBS, namespace, name=job["metadata"]["name"]):
+                meta = other["metadata"]
+                if all(run.uid != meta["uid"] for run in runs):
+                    return adoption.name_conflict(other, backup)
+                # An adopted Job has failed. It is named after the previous DSSBackup's generation.
+                await self._kube.delete(JOBS, namespace, meta["name"], uid=meta["uid"])
             await self._kube.create(JOBS, namespace, job)
         return None
 
@@ -246,9 +306,9 @@ class BackupController:
         note = report.previous_clusters_note(status)
         if note and note != report.previous_clusters_note(previous):
             await self._emit(kind | identity, State("PreviousCluster", note), warning=True)
-        note = report.missing_cache_note(status)
-        if note and status[report.SUCCESS] != previous.get(report.SUCCESS):
-            await self._emit(kind | identity, State("CacheNotSaved", note), warning=True)
+        if status.get(report.SUCCESS) != previous.get(report.SUCCESS):
+            for warning in report.warnings(status):
+                await self._emit(kind | identity, warning, warning=True)
 
     async def _emit(self, about: Object, state: State, *, warning: bool) -> None:
         log.info("backup %s/%s: %s: %s", about["namespace"], about["name"], *state)

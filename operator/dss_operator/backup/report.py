@@ -19,6 +19,11 @@ PREVIOUS: Final = "previousClusters"
 GOOD: Final = ("Succeeded", "Scheduled")
 """The condition reasons for which a DSSBackup's Ready condition is True."""
 ALARMING: Final = ("Stalled", "Failed", "Overdue", "Refused", "NoCluster")
+_WARNINGS: Final = (
+    ("cacheError", "CacheNotSaved", "the backup lacks cache values, such as revocations"),
+    ("retentionError", "RetentionFailed", "older backups were not deleted"),
+)
+"""The status field, Event reason and summary of each problem that a successful backup can have."""
 
 
 class State(NamedTuple):
@@ -48,6 +53,8 @@ def with_finished_runs(status: Object, runs: Sequence[Run]) -> Object:
         key = SUCCESS if run.state == "succeeded" else FAILURE
         if run.finished_at <= status.get(key, {}).get("at", ""):
             continue
+        if _is_recorded(run, status) and not run.path:
+            continue  # the Job ended after its backup did, and its pod is gone
         status[key] = {"at": run.finished_at, "job": run.job}
         if key == FAILURE:
             # A Job that exceeds its deadline loses its pods, so reuse the last known problem.
@@ -55,19 +62,36 @@ def with_finished_runs(status: Object, runs: Sequence[Run]) -> Object:
             problem = run.problem or (previous.message if previous.reason == "Stalled" else "")
             status[key]["message"] = ": ".join(filter(None, (run.end_reason, problem)))
         elif run.path:
-            status[key] |= {"path": run.path, "bytes": run.size_bytes}
-            if run.cache_error:
-                status[key]["cacheError"] = run.cache_error
-            status.pop(PREVIOUS, None)
+            details = {
+                "path": run.path,
+                "bytes": run.size_bytes,
+                "cacheError": run.cache_error,
+                "retentionError": run.retention_error,
+            }
+            status[key] |= {name: value for name, value in details.items() if value}
+            if status.get(FAILURE, {}).get("job") == run.job:
+                del status[FAILURE]  # an earlier operator judged the Job by its conditions
             if run.previous_clusters:
                 status[PREVIOUS] = run.previous_clusters
+            elif not run.retention_error:  # only retention finds the previous clusters
+                status.pop(PREVIOUS, None)
     return status
 
 
-def missing_cache_note(status: Object) -> str:
-    """Return a warning if the last successful backup lacks cache values, or else ""."""
-    error = status.get(SUCCESS, {}).get("cacheError")
-    return f"the backup lacks cache values, such as revocations: {error}" if error else ""
+def _is_recorded(run: Run, status: Object) -> bool:
+    """Return True if the last successful backup is from this Job, not an older one of its name."""
+    success = status.get(SUCCESS, {})
+    return success.get("job") == run.job and bool(success["at"] >= run.created_at)
+
+
+def warnings(status: Object) -> list[State]:
+    """Return the reason and message of each warning about the last successful backup."""
+    success = status.get(SUCCESS, {})
+    return [
+        State(reason, f"{summary}: {success[key]}")
+        for key, reason, summary in _WARNINGS
+        if key in success
+    ]
 
 
 def previous_clusters_note(status: Object) -> str:
@@ -102,10 +126,12 @@ def choose_state(backup: Backup, status: Object, runs: Sequence[Run], *, overdue
     """
     spec, success, failure = backup.spec, status.get(SUCCESS, {}), status.get(FAILURE, {})
     message = f"backed up to {success.get('path', backup.folder)}"
-    notes = (message, missing_cache_note(status), previous_clusters_note(status))
+    notes = (message, *(each.message for each in warnings(status)), previous_clusters_note(status))
     succeeded = State("Succeeded", "; ".join(filter(None, notes)))
     if success and not spec.schedule:
         return succeeded
+    if is_finished(backup, status):
+        return state_of(status)
     active = [run for run in runs if not run.finished_at]
     if problem := next((run.problem for run in active if run.problem), ""):
         return State("Stalled", problem)

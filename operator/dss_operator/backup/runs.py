@@ -1,17 +1,28 @@
-"""Derives the result of a backup Job from its status and its pods. No I/O."""
+"""Derives the result of a backup Job from its status and its pods. No I/O.
+
+The backup container decides the result. The Job's conditions are not enough, because a sidecar that
+never exits keeps its pod running, and Kubernetes then neither completes nor retries the Job.
+"""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from typing import Final, Literal
 
 import msgspec
 
-from dss.topology.kube.backup import FOLDER, MADE_FROM
+from dss.topology.kube.backup import CONTAINER, FOLDER, MADE_FROM
 from dss_operator.pod_problems import describe_pod
 from dss_operator.state import Object, owner_uid
 
 MESSAGE_CHARS_MAX: Final = 600
+STOP_DEADLINE_S: Final = 1
+"""The `activeDeadlineSeconds` that stops a pod now, but keeps its status and logs."""
+_RETENTION_FAILED: Final = re.compile(
+    r"/(?P<name>[^/ ]+) is complete, but older backups were not deleted: (?P<cause>.+)"
+)
+"""Matches the error with which older node images exit after storing a backup."""
 
 
 class Run(msgspec.Struct, kw_only=True):
@@ -20,9 +31,16 @@ class Run(msgspec.Struct, kw_only=True):
     job: str
     uid: str
     made_from: str
+    created_at: str
     state: Literal["waiting", "running", "succeeded", "failed"] = "waiting"
     finished_at: str = ""
-    """When the Job finished (RFC 3339), or "" while it is active."""
+    """When the backup succeeded or the Job failed (RFC 3339), or "" until then."""
+    active: bool = True
+    """True until Kubernetes marks the Job as complete or failed."""
+    lingers: bool = False
+    """True if the backup succeeded, but the Job would keep running or would retry."""
+    lingering_pods: list[str] = []
+    """The pods whose backup container failed, but whose sidecars keep the Job from retrying."""
     problem: str = ""
     """The problem that the Job's pods report, or ""."""
     end_reason: str = ""
@@ -32,6 +50,8 @@ class Run(msgspec.Struct, kw_only=True):
     size_bytes: int = 0
     cache_error: str = ""
     """Why the backup lacks cache values, or ""."""
+    retention_error: str = ""
+    """Why older backups were not deleted, or ""."""
     previous_clusters: list[Object] = []
     """The last backup of each earlier cluster of this name, for `status.previousClusters`."""
 
@@ -46,8 +66,10 @@ class _Line(msgspec.Struct):
 
     name: str = ""
     bytes: int = 0
+    code: str = ""
     message: str = ""
     cache_error: str | None = None
+    retention_error: str | None = None
     previous_clusters: list[_Previous] = []
 
 
@@ -55,49 +77,79 @@ def run_of(job: Object, pods: Sequence[Object]) -> Run:
     """Derive a Job's state and result. Pods that belong to other Jobs are ignored."""
     meta = job["metadata"]
     notes = meta.get("annotations") or {}
-    run = Run(job=meta["name"], uid=meta["uid"], made_from=notes.get(MADE_FROM, ""))
+    run = Run(
+        job=meta["name"], uid=meta["uid"], made_from=notes.get(MADE_FROM, ""),
+        created_at=meta["creationTimestamp"],
+    )  # fmt: skip
     own = [pod for pod in pods if owner_uid(pod) == run.uid]
     for pod in sorted(own, key=lambda pod: pod["metadata"]["creationTimestamp"]):
-        ended, status = _ended(pod), pod.get("status") or {}
-        line = _last_line(ended.get("message", ""))
-        if status.get("phase") in ("Running", "Succeeded"):
-            run.state = "running"
-        if ended.get("exitCode") == 0 and line.name:
-            run.path, run.size_bytes = f"{notes.get(FOLDER)}/{line.name}", line.bytes
-            run.cache_error = line.cache_error or ""
-            run.previous_clusters = [
-                {"path": f"{notes.get(FOLDER)}/{last.name}", "messages": last.messages}
-                for last in line.previous_clusters
-            ]
-        elif status.get("message"):  # the kubelet evicted the pod
-            run.problem = status["message"]
-        elif ended.get("reason") == "OOMKilled":
-            run.problem = "OOMKilled: raise spec.resources.limits.memory of the DSSBackup"
-        elif ended.get("exitCode"):
-            run.problem = f"{line.message} (exit code {ended['exitCode']}, {ended.get('reason')})"
-        else:
-            run.problem = describe_pod(pod)[0] or run.problem
+        _add_attempt(run, pod, notes.get(FOLDER, ""))
     run.problem = run.problem.strip()[:MESSAGE_CHARS_MAX]
     for condition in (job.get("status") or {}).get("conditions") or []:
         if condition["status"] == "True" and condition["type"] in ("Complete", "Failed"):
-            run.state = "succeeded" if condition["type"] == "Complete" else "failed"
-            run.finished_at, run.end_reason = (
-                condition["lastTransitionTime"],
-                condition.get("reason", ""),
-            )
+            run.active, run.lingers, run.lingering_pods = False, False, []
+            run.end_reason = condition.get("reason", "")
+            run.finished_at = run.finished_at or condition["lastTransitionTime"]
+            if run.state != "succeeded":
+                run.state = "succeeded" if condition["type"] == "Complete" else "failed"
     return run
 
 
-def _ended(pod: Object) -> Object:
-    for container in (pod.get("status") or {}).get("containerStatuses") or []:
-        if container["name"] == "backup":
-            return (container.get("state") or {}).get("terminated") or {}
-    return {}
+def _add_attempt(run: Run, pod: Object, folder: str) -> None:
+    """Update `run` with the outcome of one pod. Call this for the oldest pod first."""
+    meta, status = pod["metadata"], pod.get("status") or {}
+    exits = {
+        container["name"]: (container.get("state") or {}).get("terminated") or {}
+        for container in status.get("containerStatuses") or []
+    }
+    ended = exits.get(CONTAINER, {})
+    line = _last_line(ended.get("message", ""))
+    if ended.get("exitCode") == 0 or line.name:
+        _add_success(run, line, folder)
+        # The kubelet's clock may be behind the API server's.
+        run.finished_at = max(ended.get("finishedAt") or "", meta["creationTimestamp"])
+        run.lingers = status.get("phase") == "Failed" or any(
+            each.get("exitCode") != 0 for each in exits.values()
+        )
+    elif run.state != "succeeded":
+        if status.get("phase") in ("Running", "Succeeded"):
+            run.state = "running"
+        run.problem = _problem(pod, ended, line) or run.problem
+        stopping = pod.get("spec", {}).get("activeDeadlineSeconds") == STOP_DEADLINE_S
+        if ended and not all(exits.values()) and status.get("phase") != "Failed" and not stopping:
+            run.lingering_pods.append(meta["name"])
+
+
+def _add_success(run: Run, line: _Line, folder: str) -> None:
+    run.state = "succeeded"
+    run.path, run.size_bytes = f"{folder}/{line.name}" if line.name else "", line.bytes
+    run.cache_error = line.cache_error or ""
+    run.retention_error = (line.retention_error or "")[:MESSAGE_CHARS_MAX]
+    run.previous_clusters = [
+        {"path": f"{folder}/{last.name}", "messages": last.messages}
+        for last in line.previous_clusters
+    ]
+
+
+def _problem(pod: Object, ended: Object, line: _Line) -> str:
+    """Return why an attempt failed or cannot start, or "". `ended` is its container's exit."""
+    status = pod.get("status") or {}
+    # The kubelet explains an eviction. It also reports the deadline that stopped the sidecars.
+    if status.get("message") and status.get("reason") != "DeadlineExceeded":
+        return str(status["message"])
+    if ended.get("reason") == "OOMKilled":
+        return "OOMKilled: raise spec.resources.limits.memory of the DSSBackup"
+    if ended:
+        return f"{line.message} (exit code {ended.get('exitCode')}, {ended.get('reason')})"
+    return describe_pod(pod)[0]
 
 
 def _last_line(text: str) -> _Line:
     line = text.strip().rpartition("\n")[2]
     try:
-        return msgspec.json.decode(line, type=_Line)
+        parsed = msgspec.json.decode(line, type=_Line)
     except msgspec.DecodeError:
         return _Line(message=line)
+    if parsed.code == "retention_failed" and (match := _RETENTION_FAILED.search(parsed.message)):
+        return _Line(name=match["name"], retention_error=match["cause"])
+    return parsed

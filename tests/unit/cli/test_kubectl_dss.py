@@ -115,6 +115,7 @@ def test_backup__uses_the_destination_of_the_schedule(
     kubectl: FakeKubectl, state: str, code: int
 ) -> None:
     spec = {"cluster": "demo", "to": {"claimName": "c"}, "resources": {}, "timeoutSeconds": 60}
+    spec["podTemplate"] = {"spec": {"serviceAccountName": "backups"}}
     kubectl.backups = [{"metadata": {"name": "n"}, "spec": spec | {"schedule": "@daily"}}]
     kubectl.state = state
     assert main(["backup", "--wait=0.000001"]) == code

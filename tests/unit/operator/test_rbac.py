@@ -14,6 +14,8 @@ from dss_operator.crd_protection import protect_crd
 
 WATCHES = {("watch", "dssclusters"), ("list", "dssclusters"), ("watch", "statefulsets")}
 """The permissions that only kopf uses (see test_http.py). The operator also lists StatefulSets."""
+ADMISSION = {("delete", "cronjobs")}
+"""OwnerReferencesPermissionEnforcement requires this permission to change an object's owner."""
 RIGHTS = {(verb, grant.resource) for grant in GRANTS for verb in grant.verbs}
 OPTIONAL = {(verb, grant.resource) for grant in GRANTS if grant.optional for verb in grant.verbs}
 
@@ -54,11 +56,13 @@ async def _lifecycle(lab: Lab) -> None:
 
 
 async def _backups(lab: Lab) -> None:
-    """Run a scheduled backup, and a one-off backup whose PVC name is corrected."""
+    """Run a scheduled backup, and a one-off backup that is corrected and then recreated."""
     await BackupLab(lab, "nightly", schedule="@daily").reconcile()
     once = BackupLab(lab, "once")
     await once.reconcile()
     await once.change(to={"claimName": "other"})
+    once.succeed("once-backup-2")
+    await once.recreated(to={"claimName": "other"}).reconcile()
 
 
 async def _unschedulable_pod(lab: Lab) -> None:
@@ -106,7 +110,7 @@ def test_full_lifecycle_with_the_granted_permissions__none_is_missing_or_unused(
         assert lab.condition("Ready") == ("True", "Serving")
         assert lab.condition("Degraded") == ("False", "AsDeclared")
         assert lab.api.used <= RIGHTS
-        assert RIGHTS - WATCHES - OPTIONAL - lab.api.used == set()
+        assert RIGHTS - WATCHES - ADMISSION - OPTIONAL - lab.api.used == set()
 
     run(scenario())
 

@@ -20,25 +20,30 @@ RESULT: Final = Path("/dev/termination-log")
 keeps only 4 KiB of it, so the result omits the list of deleted backups.
 """
 PREVIOUS_CLUSTERS_MAX: Final = 10
-CACHE_ERROR_CHARS_MAX: Final = 300
+ERROR_CHARS_MAX: Final = 300
 
 
 def main(*options: str) -> int:
+    """Run `dss backup`, and return 0 if it stored a backup, even if retention then failed.
+
+    Any other exit code would make the Job retry, and store more backups that it cannot delete.
+    """
     with contextlib.redirect_stdout(io.StringIO()) as stdout:
         code = dss(["backup", *options, "--json"])
     print(stdout.getvalue(), end="")
-    if code == 0:
-        backup_info = json.loads(stdout.getvalue())
-        previous = backup_info["previous_clusters"][:PREVIOUS_CLUSTERS_MAX]
-        result = {
-            "name": backup_info["name"],
-            "bytes": backup_info["bytes"],
-            "previous_clusters": previous,
-        }
-        if error := backup_info.get("cache_error"):
-            result["cache_error"] = error[:CACHE_ERROR_CHARS_MAX]
-        RESULT.write_text(json.dumps(result))
-    return code
+    if not stdout.getvalue().strip():
+        return code
+    backup_info = json.loads(stdout.getvalue())
+    result = {
+        "name": backup_info["name"],
+        "bytes": backup_info["bytes"],
+        "previous_clusters": backup_info["previous_clusters"][:PREVIOUS_CLUSTERS_MAX],
+    }
+    for key in ("cache_error", "retention_error"):
+        if error := backup_info[key]:
+            result[key] = error[:ERROR_CHARS_MAX]
+    RESULT.write_text(json.dumps(result))
+    return 0
 
 
 if __name__ == "__main__":

@@ -43,10 +43,13 @@ _DELETABLE_VERBS: Final = (*_PERMANENT_VERBS, "delete")
 GRANTS: Final = (
     Grant("dss.io", "dssclusters", ("get", "list", "watch"), "read the desired state"),
     Grant("dss.io", "dssclusters/status", ("patch",), "report a cluster's status"),
-    Grant("dss.io", "dssbackups", ("list",), "read the requested backups"),
+    Grant("dss.io", "dssbackups", ("list", "patch"), "read backups; annotate their last result"),
     Grant("dss.io", "dssbackups/status", ("patch",), "report backup results"),
-    Grant("batch", "jobs", ("list", "create", "delete"), "run backups; delete stuck ones"),
-    Grant("batch", "cronjobs", ("get", "create", "patch"), "run scheduled backups"),
+    Grant("batch", "jobs", _DELETABLE_VERBS, "run backups; adopt orphans; delete stuck ones"),
+    Grant(
+        "batch", "cronjobs", ("get", "create", "patch", "delete"),
+        "run scheduled backups; adopt orphans, for which some API servers require `delete`",
+    ),
     Grant("", "serviceaccounts", _PERMANENT_VERBS, "the pods' identity"),
     Grant("", "configmaps", _DELETABLE_VERBS, "peer lists, CA bundles, monitoring files"),
     Grant("", "services", _DELETABLE_VERBS, "pod DNS names and client endpoints"),
@@ -58,7 +61,8 @@ GRANTS: Final = (
     Grant("", "secrets", ("get", "create", "patch", "delete"), "credentials, read by name"),
     Grant(
         "", "pods", ("get", "list", "create", "patch", "delete"),
-        "check health; update labels; restart unready pods; run trial pods for new images",
+        "check health; update labels; restart unready pods; run trial pods for new images; "
+        "stop the sidecars of failed backups",
     ),
     Grant("", "pods/eviction", ("create",), "restarts within the disruption budgets"),
     Grant(
