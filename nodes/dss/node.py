@@ -53,6 +53,7 @@ from dss.core.raft.settings import RaftSettings
 from dss.observe import logs, resources
 from dss.observe.metrics import ProcessMonitor, Registry
 from dss.observe.traffic import Traffic
+from dss.services import member_metrics
 from dss.services.cache.agreement import make_peer_list
 from dss.services.cache_restore import CacheRestore
 from dss.services.peer_lists import PeerLists
@@ -248,6 +249,7 @@ class Node:
             problems=self._problems,
         )
         node_status.register_metrics(self.registry, self._problems)
+        member_metrics.register(self.registry, self._nodes, self._peer_lists, links)
         if self._plaintext is not None:
             self._services.append(self._plaintext.tls)
             tls_status.register_metrics(self.registry, self._plaintext, links)
@@ -351,7 +353,7 @@ class Node:
                 links.learn(peers)
                 self._cache.set_nodes([peer.id for peer in peers])
 
-        self._services += self._peer_lists.watch(reload_cache_nodes)
+        self._services += self._peer_lists.watch(links, reload_cache_nodes)
         if config.cluster_secret_file:
             self._services.append(
                 WatchedFile("CLUSTER_SECRET", config.cluster_secret_file, reload_secret)

@@ -90,6 +90,9 @@ def test_pair_loses_its_only_complete_server__status_gives_a_command_that_works(
     nodes.wait_for_problems("store_alone")
     assert "without a standby" in nodes.dss("status", 1)
     assert "state: alone" in nodes.dss("store status")
+    for server, up in ((first, 0), (second, 1)):
+        series = f'dss_cache_store_server_up{{server="{server.address}"}}'
+        assert metric(nodes.url("cache-1"), series) == up
 
     second.stop(lose_disk=True)
     first.start()

@@ -18,6 +18,7 @@ from dss.consensus import metrics as raft_metrics
 from dss.core.queueing.views import STATES
 from dss.observe.metrics import ProcessMonitor, Registry
 from dss.observe.traffic import StreamMetrics
+from dss.services import member_metrics
 from dss.services.cache import metrics as cache_metrics
 from dss.services.locks.service import register_metrics as register_lock_metrics
 from dss.services.queues import metrics as queue_metrics
@@ -77,11 +78,12 @@ def node_metrics() -> dict[str, list[Metric]]:
     }
 
 
-def _register_common(registry: Registry, _: object) -> None:
+def _register_common(registry: Registry, mock: Any) -> None:
     ProcessMonitor(registry, version="", node_id="", role="")
     latency_histogram(registry, "", "", 200)
     StreamMetrics(registry)
     node_status.register_metrics(registry, list)
+    member_metrics.register(registry, mock, mock, mock)
 
 
 def _registered(register: Callable[[Registry, Any], object]) -> list[Metric]:

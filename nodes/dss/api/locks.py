@@ -23,7 +23,7 @@ from dss.api.permissions import ANY_TOKEN
 from dss.api.problem import is_disconnected, path_name, result_response
 from dss.api.routes import Route
 from dss.api.stream import session_handler
-from dss.base.errors import DssError, Invalid
+from dss.base.errors import DssError, Invalid, Unavailable
 from dss.base.limits import LABEL_CHARS_MAX
 from dss.core.locks.commands import (
     Acquire,
@@ -64,6 +64,10 @@ expired session or a lock timeout.
 """
 DISCONNECT_POLL_INTERVAL_S: Final = 1.0
 """How often a handler that waits for a lock checks whether its client is still connected."""
+CLIENT_CLOSED_REQUEST: Final = 499
+"""The status, known from nginx, that the metrics show for a wait that its client abandoned. No
+client receives it. A 503 would count as a server error.
+"""
 
 
 def idempotency_key(request: web.Request) -> str:
@@ -133,6 +137,8 @@ class _Handlers:
         result = await pending
         if not disconnected and is_disconnected(request):
             self._service.disconnects.on_http_disconnect(command, pending, bool(key))
+        if disconnected and result[0] == Unavailable.status:
+            return web.Response(status=CLIENT_CLOSED_REQUEST)
         return result_response(*lock_scopes.redact(result, caller_of(request)))
 
     # --- sessions -----------------------------------------------------------------------

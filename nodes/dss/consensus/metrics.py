@@ -5,9 +5,15 @@ from __future__ import annotations
 from typing import Final
 
 from dss.consensus.host import Host
+from dss.core.raft.raft import Raft
 from dss.observe.metrics import Registry
 
 FSYNC_BUCKETS: Final = (0.0001, 0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.05, 0.2, 1.0)
+
+
+def _has_leader(raft: Raft) -> bool:
+    # A learner has no election timeout, so it would remember a dead leader forever.
+    return raft.leader is not None and (raft.role != "learner" or raft.has_live_leader())
 
 
 def register(registry: Registry, host: Host) -> None:
@@ -54,7 +60,7 @@ def register(registry: Registry, host: Host) -> None:
     registry.gauge(
         "dss_raft_has_leader",
         "1 if this node knows the leader of the group.",
-        lambda: {(str(gid),): int(host.leader_of(gid) is not None) for gid in engine.groups},
+        lambda: {(str(gid),): int(_has_leader(group.raft)) for gid, group in engine.groups.items()},
         ("group",),
     )
     registry.gauge(
@@ -75,6 +81,12 @@ def register(registry: Registry, host: Host) -> None:
             for outcome in ("started", "won", "lost", "split", "pre_votes")
         },
         ("outcome",),
+    )
+    registry.counter_callback(
+        "dss_raft_unplanned_elections_total",
+        "Elections that this node started without a leadership transfer, per group.",
+        lambda: per_group("unplanned_elections"),
+        ("group",),
     )
     for name, help_text, read in (
         ("dss_raft_cycles_total", "Engine cycles.", lambda: engine.cycles),
@@ -125,6 +137,11 @@ def register(registry: Registry, host: Host) -> None:
             "dss_raft_mismatched_incarnations_total",
             "Responses dropped because the sender is not a member, or has lost its disk.",
             lambda: engine.mismatched_incarnations,
+        ),
+        (
+            "dss_raft_replaced_disk_responses_total",
+            "Responses dropped because the sender is a member that has lost its disk.",
+            lambda: engine.replaced_disk_responses,
         ),
     ):
         registry.counter_callback(name, help_text, read)

@@ -141,6 +141,7 @@ class Engine:
         self.cycles = 0
         self.cycles_finished = 0
         self.mismatched_incarnations = 0
+        self.replaced_disk_responses = 0
         self._warned: dict[tuple[int, str], str] = {}
 
     # --- groups -------------------------------------------------------------------------
@@ -299,6 +300,7 @@ class Engine:
 
     def _drop_from_non_member(self, group: Group, peer: str, incarnation: str) -> None:
         self.mismatched_incarnations += 1
+        self.replaced_disk_responses += peer in group.members
         if self._warned.get((group.gid, peer)) != incarnation:
             self._warned[(group.gid, peer)] = incarnation
             known = group.members.get(peer)

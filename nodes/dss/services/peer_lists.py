@@ -27,8 +27,10 @@ class PeerLists:
     def __init__(self, config: NodeConfig) -> None:
         self._config = config
         self._lists: dict[str, Peers] = {name: getattr(config, name.lower()) for name in PEER_LISTS}
+        self.joining: set[str] = set()
+        """The nodes of this node's role that a reload added, and that have not connected since."""
 
-    def watch(self, cache_changed: Callable[[Peers], None]) -> list[WatchedFile]:
+    def watch(self, links: Transport, cache_changed: Callable[[Peers], None]) -> list[WatchedFile]:
         """Return a watcher for each peer list that was read from a file.
 
         `cache_changed` is called with the new list whenever the cache peers change.
@@ -38,11 +40,20 @@ class PeerLists:
             peers = parse_watched(name, path, text)
             if peers == self._lists[name]:
                 return False
+            if PEER_LISTS[name] == self._config.role:
+                established = {peer.id for peer in self._lists[name]} - self.joining
+                added = {peer.id for peer in peers} - established - {self._config.node_id}
+                self.joining = {node_id for node_id in added if links.peer(node_id) is None}
             self._lists[name] = peers
             if name == "CACHE_PEERS":
                 cache_changed(peers)
             return True
 
+        def on_link(node_id: str, up: bool, reason: str) -> None:
+            if up:
+                self.joining.discard(node_id)
+
+        links.on_link(on_link)
         paths = {name: getattr(self._config, f"{name.lower()}_file") for name in PEER_LISTS}
         return [
             WatchedFile(n, path, partial(on_change, n, path)) for n, path in paths.items() if path

@@ -1,6 +1,7 @@
 """The lock routes and the stream on a real aiohttp server, over a fake consensus."""
 
 import asyncio
+import re
 from hashlib import sha256
 
 import aiohttp
@@ -421,6 +422,24 @@ async def test_http_client_disconnects_while_waiting__its_wait_is_cancelled(cons
         consensus.now_ms = 1
         waiting.cancel()
     await until(lambda: not consensus.lock_machine.waiting)
+
+
+@scenario
+async def test_keyed_wait_is_abandoned__is_not_recorded_as_a_server_error(consensus, http, app):
+    async def failed_statuses():
+        async with http.get("/metrics") as response:
+            return set(re.findall(r'acquire",status="([45]..)"', await response.text()))
+
+    consensus.lock_machine.level = 2
+    one, two = await session_of(http), await session_of(http)
+    await post(http, "/v1/locks/a/acquire", {"session": one})
+    async with aiohttp.ClientSession(http._base_url) as other:
+        body = {"session": two, "wait_ms": 30_000}
+        waiting = asyncio.create_task(keyed(other, "/v1/locks/a/acquire", body, "k1"))
+        await until(lambda: consensus.lock_machine.waiting)
+        consensus.now_ms = 1
+        waiting.cancel()
+    assert await until(failed_statuses, 30) == {"499"}
 
 
 @scenario

@@ -291,6 +291,7 @@ def test_other_incarnation_or_non_member__its_responses_are_dropped(caplog):
     assert leader.leads
     assert leader.group.raft.term == term
     assert leader.engine.mismatched_incarnations == 6
+    assert leader.engine.replaced_disk_responses == 3
     assert caplog.text.count("its disk was lost") == caplog.text.count("z is not a member") == 1
 
 

@@ -2,10 +2,11 @@
 
 import asyncio
 import json
+from functools import partial
 
 import aiohttp
 import pytest
-from raft_world import specs
+from raft_world import make_links, specs
 from waiting import until
 
 from dss.node import Node
@@ -107,3 +108,33 @@ def test_new_cluster_secret__is_reloaded_unless_invalid(cache_node, caplog):
 
     assert cache_node(scenario) == 0
     assert "n" * 32 not in caplog.text
+
+
+def test_member_metrics__name_missing_members_and_mark_added_ones_until_they_connect(cache_node):
+    async def scenario(node, http, etc):
+        def shows(*lines):
+            return set(lines) <= set(node.registry.render().decode().splitlines())
+
+        assert shows(
+            'dss_member_up{member="cache-1"} 1.0',
+            'dss_member_up{member="lock-1"} 0.0',
+            'dss_member_joining{member="lock-1"} 0.0',
+        )
+        nodes = [node.config.me, *specs("cache-2", "cache-3")]
+        for count in (2, 3):
+            mounted(etc, "CACHE_PEERS", peers(*nodes[:count]))
+            joining = [f'dss_member_joining{{member="{n.id}"}} 1.0' for n in nodes[1:count]]
+            await until(partial(shows, *joining))
+        links = make_links("cache-2", nodes, cluster=node.config.cluster_id, role="cache")
+        await links.start()
+        try:
+            await until(partial(shows, 'dss_member_up{member="cache-2"} 1.0'))
+        finally:
+            await links.stop()
+        await until(partial(shows, 'dss_member_up{member="cache-2"} 0.0'))
+        assert shows('dss_member_joining{member="cache-2"} 0.0', joining[1])
+        mounted(etc, "CACHE_PEERS", peers(node.config.me))
+        await until(lambda: b'member="cache-3"' not in node.registry.render())
+        node._stop.set()
+
+    assert cache_node(scenario) == 0

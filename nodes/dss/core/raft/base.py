@@ -40,7 +40,7 @@ class RaftBase:
         "_out", "_retrying", "_rng", "_state_saved", "_tick_due", "_timeout_ms", "_votes",
         "applied_index", "commit_index", "counters", "group", "leader", "log", "membership",
         "node_id", "now_ms", "quiescent", "removed_at", "role", "settings", "synced_index", "term",
-        "trace", "unwritten", "voted_for",
+        "trace", "unplanned_elections", "unwritten", "voted_for",
     )  # fmt: skip
 
     def __init__(
@@ -74,6 +74,7 @@ class RaftBase:
         # node leads the term or this node's log is too far behind to win a quorum; or `split`, if
         # the term ends in neither way.
         self.counters = {"started": 0, "won": 0, "lost": 0, "split": 0, "pre_votes": 0}
+        self.unplanned_elections = 0  # The started elections that no leadership transfer caused.
         self._campaign_term = 0  # The term of this node's undecided election, or 0.
         self._rng = rng
         self.now_ms = now_ms

@@ -60,6 +60,7 @@ class Elections(RaftBase):
             self._transition(PRE_CANDIDATE, None, reason)
         else:
             self.counters["started"] += 1
+            self.unplanned_elections += not transfer
             self._transition(CANDIDATE, None, reason, self.term + 1)
             self._campaign_term = self.term
             self._ack_index = -1

@@ -68,6 +68,11 @@ def register_store(registry: Registry, monitor: StoreMonitor) -> None:
         pair = monitor.status().pair
         return {(state,): int(state == pair.state) for state in get_args(PairState) if pair}
 
+    def servers_up() -> dict[tuple[str, ...], float]:
+        pair = monitor.status().pair
+        servers = pair.servers if pair else []
+        return {(server.name,): int(server.role != "unreachable") for server in servers}
+
     for field, help_text in (
         ("reachable", "1 if the backing store serves this node's requests."),
         ("used_bytes", "Size of the backing store; 0 if unknown."),
@@ -82,4 +87,10 @@ def register_store(registry: Registry, monitor: StoreMonitor) -> None:
     )
     registry.gauge(
         "dss_cache_store_pair_state", "1 for the state of the Redis pair.", pair_states, ("state",)
+    )
+    registry.gauge(
+        "dss_cache_store_server_up",
+        "1 if this server of the Redis pair responds to the node.",
+        servers_up,
+        ("server",),
     )

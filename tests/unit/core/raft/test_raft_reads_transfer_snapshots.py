@@ -124,6 +124,7 @@ def test_transfer__target_leads_at_once_despite_stickiness():
     assert cluster["n3"].raft.role == "leader"
     assert old.raft.role == "follower"
     assert cluster["n3"].raft.counters["pre_votes"] == 0
+    assert (old.raft.unplanned_elections, cluster["n3"].raft.unplanned_elections) == (1, 0)
 
 
 def test_transfer__catches_a_lagging_target_up_first_and_refuses_proposals():
