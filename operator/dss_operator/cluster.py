@@ -43,7 +43,7 @@ from dss_operator.changes.stages import next_stages, refresh_mounted_files, rend
 from dss_operator.changes.tls import reconcile_tls, trust_of
 from dss_operator.changes.tokens import UserTokens, supports_viewers
 from dss_operator.events import Event, EventRecorder
-from dss_operator.kube import ApiError, Kube, LeaseNotHeld
+from dss_operator.kube import CLUSTERS, ApiError, Kube, LeaseNotHeld
 from dss_operator.last_applied import Stage, with_current_members
 from dss_operator.lease import Leadership
 from dss_operator.members import pods_by_member, trimmed, volatile_members
@@ -86,8 +86,8 @@ FOLLOW_UP_MAX_S: Final = 120.0
 
 After that, it reconciles only at the slower periodic resync interval.
 """
-BACKOFF_FIRST_S: Final = 1.0
-BACKOFF_MAX_S: Final = 30.0
+BACKOFFS_S: Final = (2.0, 4.0, 8.0, 16.0, 30.0)
+"""The delay after each consecutive failed reconcile. The last one repeats."""
 
 
 class Deps(msgspec.Struct, frozen=True, kw_only=True):
@@ -123,8 +123,11 @@ class ClusterReconciler:
         An event with the same metadata changed only the status, and is ignored.
         """
         self.failures = 0
-        self.next_reconcile = 0.0
-        self._reconciled_at = float("-inf")
+        self.deleted = False
+        """True if the latest watch event reported the DSSCluster's deletion."""
+        self._requested_at = 0.0
+        self._not_before = float("-inf")
+        """The end of the minimum interval, or of the backoff after a failure."""
         self._next_sample = 0.0
         self._reset()
 
@@ -167,6 +170,18 @@ class ClusterReconciler:
     def wake(self) -> None:
         self._wake.set()
 
+    @property
+    def next_reconcile(self) -> float:
+        """The `clock` time of the next reconcile.
+
+        Watch events, samples and timers can only request a time. None of them can shorten the
+        minimum interval or a backoff.
+        """
+        return max(self._requested_at, self._not_before)
+
+    def _request_reconcile(self, at: float) -> None:
+        self._requested_at = min(self._requested_at, at)
+
     # --- the loop ---
 
     async def run(self) -> None:
@@ -184,10 +199,7 @@ class ClusterReconciler:
         if await self._wait_for_wake(min(self.next_reconcile, self._next_sample) - clock()):
             await asyncio.sleep(DEBOUNCE_S)
             self._wake.clear()
-            if not self.failures:  # events must not shorten a backoff
-                self.next_reconcile = min(
-                    self.next_reconcile, self._reconciled_at + RECONCILE_INTERVAL_MIN_S
-                )
+            self._request_reconcile(clock())
         if clock() >= self.next_reconcile:
             async with self._deps.reconcile_slots:
                 if not await self.reconcile():
@@ -214,7 +226,7 @@ class ClusterReconciler:
         Errors are logged and counted, not raised.
         """
         deps, started = self._deps, self._deps.clock()
-        self._reconciled_at = started
+        self._not_before = started + RECONCILE_INTERVAL_MIN_S
         result = "ok"
         try:
             alive = await self._reconcile_resource()
@@ -230,31 +242,31 @@ class ClusterReconciler:
         self.failures = 0 if result == "ok" else self.failures + 1
         deps.metrics.reconciles.labels(result).inc()
         deps.metrics.reconcile_seconds.observe(deps.clock() - started)
-        self.next_reconcile = self._next_reconcile_at()
+        if self.failures:
+            backoff_s = BACKOFFS_S[min(self.failures, len(BACKOFFS_S)) - 1]
+            self._requested_at = deps.clock() + backoff_s * random.uniform(0.75, 1.25)  # noqa: S311
+            self._not_before = max(self._not_before, self._requested_at)
+        else:
+            self._requested_at = self._next_scheduled_at()
         return alive
 
-    def _next_reconcile_at(self) -> float:
-        """Return the time of the next reconcile, moved earlier if a status write is pending."""
-        return min(self._next_scheduled_at(), self._status_writer.due)
-
     def _next_scheduled_at(self) -> float:
-        """Return the time of the next retry, follow-up reconcile or periodic resync."""
+        """Return the time of the next follow-up, postponed status write or periodic resync."""
         now = self._deps.clock()
-        if self.failures:
-            wait_s = min(BACKOFF_FIRST_S * 2.0 ** (self.failures - 1), BACKOFF_MAX_S)
-            return now + wait_s * random.uniform(0.75, 1.25)  # noqa: S311
-        in_progress = (text for _, text in self._changes.in_progress)
-        pending_work = (*self._outcome.pending_work, *self._replacer.messages, *in_progress)
-        if pending_work != self._pending_work:
-            self._pending_work, self._pending_since = pending_work, now
-        if (pending_work and now < self._pending_since + FOLLOW_UP_MAX_S) or self._roller.busy:
-            return now + FOLLOW_UP_S
         # Clusters in one namespace resync together, so that they share LIST calls. Different
         # namespaces are staggered.
         every = self._deps.settings.resync_s
         phase = every * (zlib.crc32(self.namespace.encode()) % 997) / 997
         at = ((now - phase) // every + 1) * every + phase
-        return max(min(at, self._pod_problems.due), now + RECONCILE_INTERVAL_MIN_S)
+        if self._resource is None:
+            return at
+        in_progress = (text for _, text in self._changes.in_progress)
+        pending_work = (*self._outcome.pending_work, *self._replacer.messages, *in_progress)
+        if pending_work != self._pending_work:
+            self._pending_work, self._pending_since = pending_work, now
+        if (pending_work and now < self._pending_since + FOLLOW_UP_MAX_S) or self._roller.busy:
+            at = now + FOLLOW_UP_S
+        return min(at, self._pod_problems.due, self._status_writer.due)
 
     # --- reconciling ---
 
@@ -262,21 +274,23 @@ class ClusterReconciler:
         deps = self._deps
         resource = await read_resource(deps.kube, self.namespace, self.name)
         if resource is None:
-            return False
+            # A proxy, or an API server that does not serve the CRD yet, also responds with 404. A
+            # LIST then fails too, whereas it succeeds after a real deletion.
+            exists = not self.deleted and await deps.kube.list(
+                CLUSTERS, self.namespace, name=self.name
+            )
+            self._release()
+            return bool(exists)
         if resource.uid != self._uid:
             self._uid = resource.uid
             self._reset()
             self._remediator.load(resource.status)
         elif self._status_writer.overwritten(resource):
             self._remediator.load(resource.status, merge=True)
-        if await self._ownership.other_owner(resource):
-            self._resource, self._ownership_recorded = None, False
-            self._secrets.clear()  # the other operator may replace the Secrets
-            self._rendered_secrets.clear()
+        if resource.deleting or await self._ownership.other_owner(resource):
+            self._release()
             return True
         self._resource = resource
-        if resource.deleting:
-            return True
         self._outcome.interrupted = True  # cleared when this reconcile completes
         self._resource = resource = await self._record_ownership(resource)
         tls = resource.spec is not None and resource.spec.tls.enabled
@@ -295,6 +309,13 @@ class ClusterReconciler:
         await self._write_status()
         self._observed = trimmed(observed)
         return True
+
+    def _release(self) -> None:
+        """Stop polling and reporting on a cluster that is deleted, or is another operator's."""
+        self._resource, self._observed, self._ownership_recorded = None, None, False
+        self._secrets.clear()  # the other operator may replace the Secrets
+        self._rendered_secrets.clear()
+        self._deps.metrics.forget(self.namespace, self.name)
 
     @property
     def _operator_id(self) -> str:
@@ -528,7 +549,7 @@ class ClusterReconciler:
     async def sample(self) -> None:
         """Poll the members, act on any stuck Raft election, and write the status if it changed."""
         resource, observed = self._resource, self._observed
-        if resource is None or observed is None or resource.deleting:
+        if resource is None or observed is None:
             return
         try:
             await self._poll(observed)
@@ -542,7 +563,7 @@ class ClusterReconciler:
         except ApiError as error:
             if error.status != HTTPStatus.CONFLICT:
                 log.warning("%s/%s: %s", self.namespace, self.name, error)
-            self.next_reconcile = self._deps.clock()  # the cached resource may be stale
+            self._request_reconcile(self._deps.clock())  # the cached resource may be stale
         except Exception:
             log.exception("%s/%s: sampling failed", self.namespace, self.name)
 

@@ -98,11 +98,12 @@ async def cluster_changed(
 ) -> None:
     if _Process.runtime is None or namespace is None or name is None:
         return
+    deleted = event["type"] == "DELETED"
     fingerprint = (
-        event["type"] == "DELETED", meta.get("uid"), meta.get("generation"),
+        deleted, meta.get("uid"), meta.get("generation"),
         dict(meta.get("annotations") or {}), meta.get("deletionTimestamp"),
     )  # fmt: skip
-    _Process.runtime.changed(namespace, name, fingerprint)
+    _Process.runtime.changed(namespace, name, fingerprint, deleted=deleted)
 
 
 @kopf.on.event("apps", "v1", "statefulsets", labels={CLUSTER_LABEL: kopf.PRESENT})  # type: ignore[arg-type]

@@ -33,6 +33,8 @@ RETRY_FIRST_S: Final = 0.2
 RETRY_AFTER_S_MAX: Final = 5.0
 LIST_LIMIT: Final = 500
 """The page size of a LIST, which bounds the memory that one response needs."""
+LIST_PAGES_MAX: Final = 50
+"""The most pages of one LIST, so that a server that always promises more cannot hold the caller."""
 APPLY: Final = "application/apply-patch+yaml"
 MERGE: Final = "application/merge-patch+json"
 EXIT_KILLED: Final = 137
@@ -70,7 +72,7 @@ LEASES: Final = Api("coordination.k8s.io/v1", "Lease", "leases")
 
 
 class ApiError(Exception):
-    """A failed API call. `status` is the HTTP status, or 0 if no response arrived."""
+    """A failed API call. `status` is the HTTP status, or 0 without a usable response."""
 
     def __init__(self, status: int, reason: str, message: str, body: Object | None = None) -> None:
         super().__init__(f"{status} {reason}: {message}" if status else message)
@@ -203,7 +205,7 @@ class Kube:
         if name or fields:
             query["fieldSelector"] = fields or f"metadata.name={name}"
         items: list[Object] = []
-        while True:
+        for _ in range(LIST_PAGES_MAX):
             page = await self.request("list", api, api.path(namespace), query=query)
             for item in page.get("items") or []:
                 items.append({"apiVersion": api.api_version, "kind": api.kind, **item})
@@ -211,6 +213,7 @@ class Kube:
             if not token:
                 return items
             query["continue"] = token
+        raise ApiError(0, "Malformed", f"the list of {api.plural} exceeds {LIST_PAGES_MAX} pages")
 
     async def crd_installed(self) -> bool:
         """Return True if the DSSCluster CRD is installed and visible in API discovery.
@@ -362,14 +365,15 @@ class Kube:
         self._maybe_exit(2 * number - 1)
         headers = {"Accept": "application/json", "Content-Type": content_type}
         try:
-            response = await self._transport.send(method, url, headers, body, timeout_s)
+            async with asyncio.timeout(timeout_s):  # a token refresh can hang too
+                response = await self._transport.send(method, url, headers, body, timeout_s)
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
             self.on_call(verb, api.plural, 0)
             text = str(error) or type(error).__name__
             raise ApiError(0, "Unreachable", f"{method} {url}: {text}") from error
         self._maybe_exit(2 * number)
         self.on_call(verb, api.plural, response.status)
-        return _parsed(method, url, response)
+        return _parsed(verb, url, response)
 
     def _maybe_exit(self, point: int) -> None:
         if point == self._exit_at_call:
@@ -386,18 +390,26 @@ _METHODS: Final = {
 }
 
 
-def _parsed(method: str, url: str, response: Response) -> Object:
+def _parsed(verb: str, url: str, response: Response) -> Object:
+    """Return the body of a successful response, or raise ApiError.
+
+    A success status with a foreign body, such as a proxy's login page, is an error too. If it
+    counted as an empty list, the operator would conclude that objects or machines are gone.
+    """
+    call = f"{_METHODS[verb]} {url.partition('?')[0]}"
     try:
         body = json.loads(response.body) if response.body else {}
-    except ValueError:
+    except (ValueError, RecursionError):
         body = {}
     if not isinstance(body, dict):
         body = {}
     if response.status < 400:
-        return body
+        if body.keys() & ({"items"} if verb == "list" else {"kind", "metadata"}):
+            return body
+        problem = f"the response ({response.status}) is not from Kubernetes: check any proxy"
+        raise ApiError(0, "Malformed", f"{call}: {problem}")
     seconds = response.headers.get("Retry-After", "")
-    if seconds.isdigit():
-        body["retry_after_s"] = int(seconds)
+    body["retry_after_s"] = float(seconds) if seconds.isdecimal() else 0.0
     reason = str(body.get("reason") or response.status)
     message = str(body.get("message") or response.body[:200].decode(errors="replace"))
-    raise ApiError(response.status, reason, f"{method} {url.partition('?')[0]}: {message}", body)
+    raise ApiError(response.status, reason, f"{call}: {message}", body)

@@ -10,6 +10,8 @@ import hashlib
 import logging
 import secrets
 import time
+from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Final
 
 from prometheus_client import start_http_server
@@ -17,7 +19,7 @@ from prometheus_client import start_http_server
 from dss_operator.backup.controller import BackupController
 from dss_operator.cluster import ClusterReconciler, Deps
 from dss_operator.crd_protection import protect_crd
-from dss_operator.kube import ApiError, Kube, Transport
+from dss_operator.kube import Kube, Transport
 from dss_operator.lease import Leadership
 from dss_operator.metrics import Metrics
 from dss_operator.node_client import HttpNodeClient, NodeClient
@@ -29,6 +31,8 @@ log = logging.getLogger(__name__)
 
 CRD_POLL_INTERVAL_S: Final = 2.0
 """The interval between checks for the CRD, while it is not installed yet."""
+RESTART_DELAY_S: Final = 5.0
+"""The delay before a task that raised an unexpected exception starts again."""
 SECRET_BYTES: Final = 32
 """The random bytes in each generated secret, which give 43 characters of base64url."""
 
@@ -42,6 +46,16 @@ def lease_name(namespaces: tuple[str, ...]) -> str:
         scope = hashlib.sha256(",".join(namespaces).encode()).hexdigest()[:12]
         return f"{FIELD_MANAGER}.{scope}"
     return ".".join((FIELD_MANAGER, *namespaces))
+
+
+async def supervise(name: str, run: Callable[[], Awaitable[None]]) -> None:
+    """Call `run` until it returns, so that no unexpected exception can end one of the loops."""
+    while True:
+        try:
+            return await run()
+        except Exception:
+            log.exception("task %s failed, and restarts in %g s", name, RESTART_DELAY_S)
+        await asyncio.sleep(RESTART_DELAY_S)
 
 
 class Runtime:
@@ -94,7 +108,7 @@ class Runtime:
                 if await self.kube.crd_installed():
                     return
                 problem = "the CRD dssclusters.dss.io is not installed"
-            except ApiError as error:
+            except Exception as error:  # such as an ApiError, or a malformed discovery document
                 problem = str(error)
             if not logged:
                 log.warning("waiting: %s", problem)
@@ -106,15 +120,19 @@ class Runtime:
             host = self.settings.bind_host.strip("[]")
             start_http_server(self.settings.metrics_port, host, registry=self.metrics.registry)
         self.metrics.holder.set_function(lambda: float(self.leadership.held))
-        self._background_tasks = [
-            asyncio.create_task(self.leadership.run(), name="lease"),
-            asyncio.create_task(BackupController(self._deps).run(), name="backups"),
-        ]
+        loops: dict[str, Callable[[], Awaitable[None]]] = {
+            "lease": self.leadership.run,
+            "backups": BackupController(self._deps).run,
+        }
         if not self.settings.watch_namespaces:
-            protection = protect_crd(self.kube, self.leadership)
-            self._background_tasks.append(asyncio.create_task(protection, name="keep"))
+            loops["keep"] = partial(protect_crd, self.kube, self.leadership)
+        self._background_tasks = [
+            asyncio.create_task(supervise(name, run), name=name) for name, run in loops.items()
+        ]
 
-    def changed(self, namespace: str, name: str, fingerprint: object) -> None:
+    def changed(
+        self, namespace: str, name: str, fingerprint: object, *, deleted: bool = False
+    ) -> None:
         """Handle a DSSCluster watch event by waking the cluster's reconciler.
 
         `fingerprint` holds the resource's UID, generation, annotations and deletion state. If it is
@@ -124,7 +142,8 @@ class Runtime:
         if cluster is not None and cluster.fingerprint == fingerprint:
             return
         self.wake(namespace, name)
-        self._clusters[namespace, name].fingerprint = fingerprint
+        cluster = self._clusters[namespace, name]
+        cluster.fingerprint, cluster.deleted = fingerprint, deleted
 
     def wake(self, namespace: str, name: str, *, known_only: bool = False) -> None:
         """Request a reconcile of a cluster, and start the cluster's reconcile task if it has none.
@@ -146,7 +165,7 @@ class Runtime:
     async def _run(self, key: tuple[str, str], cluster: ClusterReconciler) -> None:
         self.metrics.clusters.inc()
         try:
-            await cluster.run()
+            await supervise("/".join(key), cluster.run)
         finally:
             self.metrics.clusters.dec()
             if self._clusters.get(key) is cluster:

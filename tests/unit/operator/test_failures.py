@@ -167,7 +167,7 @@ def test_api_server_outage__backs_off_then_recovers() -> None:
         for _ in range(8):
             await lab.reconcile()
             waits.append(lab.cluster.next_reconcile - lab.clock.now)
-        assert waits[0] < 2
+        assert waits[0] < 3
         assert 20 < waits[-1] <= 40
         lab.api.fault_by = lambda call: None
         lab.api.remove("services", "demo-lock")

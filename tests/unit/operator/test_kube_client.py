@@ -111,7 +111,8 @@ def test_retry_after__is_respected_up_to_a_bound() -> None:
 
         async def send(self, *args: Any) -> Response:
             self.count += 1
-            return Response(429 if self.count < 3 else 200, {"Retry-After": "60"}, b"{}")
+            body = b'{"kind": "Status"}'
+            return Response(429 if self.count < 3 else 200, {"Retry-After": "60"}, body)
 
         async def close(self) -> None: ...
 
@@ -153,10 +154,17 @@ def test_crd_installed__when_the_group_is_listed_and_has_the_kind(
         async def send(self, method: str, path: str, *args: Any) -> Response:
             if path == "/apis":
                 return Response(
-                    200, {}, json.dumps({"groups": [{"name": n} for n in groups]}).encode()
+                    200,
+                    {},
+                    json.dumps(
+                        {"kind": "APIGroupList", "groups": [{"name": n} for n in groups]}
+                    ).encode(),
                 )
             assert path == "/apis/dss.io/v1alpha1"
-            found = {"resources": [{"name": name} for name in kinds or []]}
+            found = {
+                "kind": "APIResourceList",
+                "resources": [{"name": name} for name in kinds or []],
+            }
             return Response(404 if kinds is None else 200, {}, json.dumps(found).encode())
 
         async def close(self) -> None: ...

@@ -312,7 +312,7 @@ def test_kind_forbidden_in_one_namespace__is_still_listed_in_the_others() -> Non
     async def scenario() -> None:
         lab = Lab()
         lab.api.fault_by = lambda call: (
-            {"code": 403 if call.query["namespace"] == "closed" else 200}
+            {"code": 403 if call.query["namespace"] == "closed" else 200, "items": []}
             if call.plural == "servicemonitors"
             else None
         )
