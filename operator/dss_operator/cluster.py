@@ -9,7 +9,7 @@ The task alternates between two activities:
 
 The task survives every error, because each reconcile starts again from the observed state. It ends
 when the DSSCluster is deleted. This module only connects the steps: the rules are in plan.py,
-status.py and `dss.remediation`.
+status/ and `dss.remediation`.
 """
 
 from __future__ import annotations
@@ -46,6 +46,7 @@ from dss_operator.events import Event, EventRecorder
 from dss_operator.kube import CLUSTERS, ApiError, Kube, LeaseNotHeld
 from dss_operator.last_applied import Stage, with_current_members
 from dss_operator.lease import Leadership
+from dss_operator.machine_tracker import MachineTracker
 from dss_operator.members import pods_by_member, trimmed, volatile_members
 from dss_operator.metrics import Metrics
 from dss_operator.node_client import MemberStatus, NodeClient
@@ -55,6 +56,7 @@ from dss_operator.plan import decoded_secret, desired_state, mounted_secrets, pl
 from dss_operator.pod_problems import PodProblems
 from dss_operator.poller import StatusPoller
 from dss_operator.pvcs import describe_expansions, plan_expansions
+from dss_operator.redis_pair import SECOND
 from dss_operator.remediator import Remediator, Target, policy_of, sample_interval_s
 from dss_operator.replacer import MemberReplacer
 from dss_operator.roller import PodRoller, max_unavailable
@@ -71,6 +73,7 @@ from dss_operator.state import (
     owner_uid,
 )
 from dss_operator.status import StatusInputs, compute, ever_ready, transitions
+from dss_operator.status.gauges import set_gauges
 from dss_operator.status_writer import StatusWriter
 
 log = logging.getLogger(__name__)
@@ -157,6 +160,7 @@ class ClusterReconciler:
         self._roller = PodRoller(deps.kube, deps.clock)
         self._replacer = MemberReplacer(self._nodes, self._emit)
         self._healer = Healer(deps.kube)
+        self._machines = MachineTracker(self.name)
         self._user_tokens = UserTokens(deps.kube, self._nodes)
         self._changes = Findings()
         self._pod_problems = PodProblems(deps.kube, self._nodes, deps.clock)
@@ -266,7 +270,7 @@ class ClusterReconciler:
             self._pending_work, self._pending_since = pending_work, now
         if (pending_work and now < self._pending_since + FOLLOW_UP_MAX_S) or self._roller.busy:
             at = now + FOLLOW_UP_S
-        return min(at, self._pod_problems.due, self._status_writer.due)
+        return min(at, self._pod_problems.due, self._machines.due, self._status_writer.due)
 
     # --- reconciling ---
 
@@ -351,6 +355,8 @@ class ClusterReconciler:
         ref = msgspec.structs.replace(tls.ref, redis_stage=await redis.next_stage())
         if ref.redis_stage != tls.ref.redis_stage:  # the observed Redis template is obsolete
             findings.withdrawn.add(f"{self.name}-redis")
+        if {ref.redis_stage, tls.ref.redis_stage} & {"pairing", "shrinking"}:
+            findings.in_transit.add(SECOND)
         context = msgspec.structs.replace(context, ref=ref)
         if context.ever_ready and not resource.paused and not findings.members_changed:
             await self._healer.heal(context)
@@ -558,6 +564,7 @@ class ClusterReconciler:
                 policy = policy_of(resource.spec)
                 await self._remediator.act(policy, busy, self._deps.wall(), self._target)
             await self._write_status()
+            self._request_reconcile(self._machines.due)
         except LeaseNotHeld:
             return
         except ApiError as error:
@@ -643,22 +650,21 @@ class ClusterReconciler:
         """
         resource = self._resource
         assert resource is not None
-        status = self._compute(resource)
-        metrics = self._deps.metrics
-        metrics.ready.labels(self.namespace, self.name).set(_is_ready(status))
-        if ever_ready(resource):
-            lock_nodes = status["lock"]["replicas"]
-            metrics.lock_nodes.labels(self.namespace, self.name).set(lock_nodes)
+        inputs = self._status_inputs(resource)
+        now = datetime.fromtimestamp(self._deps.wall(), UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+        status = compute(inputs, now) | {"operator": self._operator_id}
+        set_gauges(self._deps.metrics, inputs, status)
         updated = await self._status_writer.write(resource, status, immediate=immediate)
         if updated is None:
             return
         self._resource = updated
         await self._recorder.emit(resource, transitions(resource.status, status))
 
-    def _compute(self, resource: Resource) -> dict[str, Any]:
+    def _status_inputs(self, resource: Resource) -> StatusInputs:
         assert self._observed is not None
+        self._machines.update(self._observed, self._observed_at, self._poller.statuses)
         mode, refused = self._test_mode(resource)
-        status_inputs = StatusInputs(
+        return StatusInputs(
             resource=resource,
             observed=self._observed,
             statuses=self._poller.statuses,
@@ -674,13 +680,12 @@ class ClusterReconciler:
             failing=self._pod_problems.failing,
             oom_killed=self._pod_problems.oom_killed,
             changes=self._changes,
+            placement=self._machines.placement,
+            unresponsive=self._machines.unresponsive,
             test_mode=mode,
             test_mode_refused=refused,
             record_error=self._remediator.record_error,
         )
-        now = datetime.fromtimestamp(self._deps.wall(), UTC)
-        status = compute(status_inputs, now.strftime("%Y-%m-%dT%H:%M:%SZ"))
-        return status | {"operator": self._operator_id}
 
     async def _emit(self, events: list[Event]) -> None:
         if self._resource is not None and events:
@@ -689,7 +694,3 @@ class ClusterReconciler:
     def _count(self, action: str, reason: str) -> None:
         labels = (self.namespace, self.name, action, reason)
         self._deps.metrics.decisions.labels(*labels).inc()
-
-
-def _is_ready(status: Mapping[str, Any]) -> bool:
-    return any(c["type"] == "Ready" and c["status"] == "True" for c in status["conditions"])

@@ -32,6 +32,7 @@ class Leadership:
 
     Args:
         clock: returns monotonic time in seconds.
+        on_standby: called whenever another replica is found to hold the Lease.
     """
 
     def __init__(
@@ -43,6 +44,7 @@ class Leadership:
         identity: str,
         lease_s: float,
         clock: Callable[[], float],
+        on_standby: Callable[[], None] = lambda: None,
     ) -> None:
         self._kube = kube
         self.namespace = namespace
@@ -50,6 +52,7 @@ class Leadership:
         self._identity = identity
         self._lease_s = lease_s
         self._clock = clock
+        self._on_standby = on_standby
         self._held_until = float("-inf")
         self._seen: tuple[str, str] = ("", "")
         self._seen_at = clock()
@@ -102,6 +105,7 @@ class Leadership:
                 await self._kube.replace(LEASES, self.namespace, self.name, body)
             else:
                 self._log_waiting(lease)
+                self._on_standby()
                 return False
         except ApiError as error:
             if error.status == HTTPStatus.CONFLICT:  # another replica wrote first

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Final
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
@@ -61,6 +62,22 @@ class Metrics:
             "Lock nodes of a cluster that has been Ready, including unavailable ones.",
             ["namespace", "cluster"], registry=self.registry,
         )  # fmt: skip
+        self.member_ready = Gauge(
+            "dss_operator_member_ready",
+            "1 if a member of a cluster that has been Ready is ready, and 0 if it is unready, "
+            "Pending or missing. Members that are joining or leaving are omitted.",
+            ["namespace", "cluster", "node"], registry=self.registry,
+        )  # fmt: skip
+        self.machine_unresponsive = Gauge(
+            "dss_operator_machine_unresponsive",
+            "1 while a machine with members of the cluster does not respond.",
+            ["namespace", "cluster", "machine"], registry=self.registry,
+        )  # fmt: skip
+        self.shared_machine = Gauge(
+            "dss_operator_shared_machine",
+            "1 while the loss of one machine would stop a replicated component.",
+            ["namespace", "cluster", "component", "machine"], registry=self.registry,
+        )  # fmt: skip
         self.backup_success = Gauge(
             "dss_operator_backup_last_success_timestamp_seconds",
             "Unix time at which a DSSBackup last completed successfully.",
@@ -71,13 +88,44 @@ class Metrics:
             "Unix time after which a scheduled DSSBackup is overdue.",
             ["namespace", "cluster", "backup"], registry=self.registry,
         )  # fmt: skip
+        self._cluster_gauges = (
+            self.stuck, self.ready, self.lock_nodes, self.member_ready, self.machine_unresponsive,
+            self.shared_machine,
+        )  # fmt: skip
+        self._series: dict[tuple[str, str], dict[Gauge, set[tuple[str, ...]]]] = {}
+        """The further label values that `replace` last set, by (namespace, cluster) and gauge."""
 
     def on_call(self, verb: str, plural: str, status: int) -> None:
         self.calls.labels(verb, plural, str(status)).inc()
 
+    def replace(
+        self, gauge: Gauge, key: tuple[str, str], values: Mapping[tuple[str, ...], float]
+    ) -> None:
+        """Set a cluster's time series of a gauge, and remove its other ones.
+
+        A series that stays is never absent, because a scrape in between would reset an alert.
+
+        Args:
+            key: the namespace and name of the cluster.
+            values: the value of each series, by its further label values.
+        """
+        series = self._series.setdefault(key, {})
+        for labels in series.get(gauge, set()) - values.keys():
+            gauge.remove(*key, *labels)
+        for labels, value in values.items():
+            gauge.labels(*key, *labels).set(value)
+        series[gauge] = set(values)
+
+    def forget_all(self) -> None:
+        """Remove the gauges of all clusters and backups, because another replica reports them."""
+        self._series.clear()
+        for gauge in (*self._cluster_gauges, self.backup_success, self.backup_due):
+            gauge.clear()
+
     def forget(self, namespace: str, cluster: str) -> None:
-        """Remove the time series of a deleted cluster."""
-        for gauge in (self.stuck, self.ready, self.lock_nodes):
+        """Remove the time series of a cluster that is deleted, or is another operator's."""
+        self._series.pop((namespace, cluster), None)
+        for gauge in self._cluster_gauges:
             gauge.remove_by_labels({"namespace": namespace, "cluster": cluster})
         self.decisions.remove_by_labels({"namespace": namespace, "cluster": cluster})
 

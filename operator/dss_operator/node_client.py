@@ -42,6 +42,11 @@ class MemberStatus(msgspec.Struct, frozen=True, kw_only=True):
     pair: PairStatus | None = None
     """A cache node's view of the managed Redis pair."""
 
+    @property
+    def is_silent(self) -> bool:
+        """True if the poll got no response at all, not even an HTTP or TLS error."""
+        return self.reason.startswith("does not answer")
+
 
 class Trust(NamedTuple):
     """Which of a cluster's pods speak TLS, and how to verify them."""

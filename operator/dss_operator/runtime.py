@@ -79,6 +79,7 @@ class Runtime:
             identity=settings.pod_id,
             lease_s=settings.lease_s,
             clock=time.monotonic,
+            on_standby=self.metrics.forget_all,
         )
         self._own_nodes = HttpNodeClient() if nodes is None else None
         self._deps = Deps(

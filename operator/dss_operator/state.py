@@ -1,6 +1,6 @@
 """The data passed between the steps of a reconcile.
 
-observe.py reads the DSSCluster and its live Kubernetes objects. From those, status.py computes the
+observe.py reads the DSSCluster and its live Kubernetes objects. From those, status/ computes the
 status, and plan.py computes the writes to make (`Action`). apply.py executes the writes.
 """
 

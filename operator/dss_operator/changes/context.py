@@ -25,6 +25,8 @@ class Findings(msgspec.Struct, kw_only=True):
     refused: list[str] = []
     degraded: list[tuple[str, str]] = []
     """The problems found, as (reason, message) for the Degraded condition."""
+    lost_machines: set[str] = set()
+    """The machines that a MachineLost message names as not responding."""
     hints: dict[str, str] = {}
     """Advice for the administrator on each unschedulable pod, by pod name."""
     layout: dict[str, int] = {}

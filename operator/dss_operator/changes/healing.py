@@ -15,10 +15,10 @@ from typing import Final
 from dss.topology.model import ROLES
 from dss_operator.changes.context import ReconcileContext, member_ids
 from dss_operator.changes.machines import (
-    OUT_OF_SERVICE,
     Machine,
     machine_named,
     machine_of_volume,
+    taint_advice,
 )
 from dss_operator.changes.scaling import MEMBERSHIP_LEVEL
 from dss_operator.events import Event
@@ -62,7 +62,7 @@ class Healer:
                 # follows the new pod, and must not be deleted.
                 machine = await machine_named(self._kube, pod["spec"]["nodeName"])
                 if machine.state != "up":
-                    context.findings.degraded.append(("MachineLost", _unconfirmed(pod, machine)))
+                    _report_unconfirmed(context, pod, machine)
                 continue
             machine = await machine_of_volume(self._kube, pvc)
             if machine.state == "gone":
@@ -70,7 +70,7 @@ class Healer:
                 self._gone_since[uid] = before.get(uid, context.now)
                 await self._replace(context, component, pod, pvc, machine)
             elif machine.state == "down":
-                context.findings.degraded.append(("MachineLost", _unconfirmed(pod, machine)))
+                _report_unconfirmed(context, pod, machine)
             else:
                 context.findings.hints[pod["metadata"]["name"]] = _scheduling_hint(pod, machine)
 
@@ -118,14 +118,14 @@ def _stuck_since(pod: Object) -> float | None:
     return datetime.fromisoformat(since).timestamp() if since else None
 
 
-def _unconfirmed(pod: Object, machine: Machine) -> str:
+def _report_unconfirmed(context: ReconcileContext, pod: Object, machine: Machine) -> None:
     text = f"{pod['metadata']['name']} waits for {machine.name}"
     if machine.state == "gone":
-        return f"{text}, which is deleted or out of service: Kubernetes will remove the pod"
-    return (
-        f"{text}, which does not respond. The volume is kept. If the machine is off and will not "
-        f"come back: kubectl taint node {machine.name} {OUT_OF_SERVICE}=nodeshutdown:NoExecute"
-    )
+        text += ", which is deleted or out of service: Kubernetes will remove the pod"
+    else:
+        text += f", which does not respond. The volume is kept. {taint_advice(machine.name)}"
+        context.findings.lost_machines.add(machine.name)
+    context.findings.degraded.append(("MachineLost", text))
 
 
 def _scheduling_hint(pod: Object, machine: Machine) -> str:

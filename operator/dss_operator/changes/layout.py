@@ -4,7 +4,7 @@ If the stored data lists a different number of nodes than the spec, the cluster 
 stored number, and is then scaled to the spec as usual (scaling.py).
 
 The queue partition count and the replication factor cannot change. Their stored values are recorded
-in the resource's status, and status.py reports if the spec differs from them. Once these two values
+in the resource's status, and Degraded reports if the spec differs from them. Once these two values
 are recorded, the comparison is not repeated.
 """
 

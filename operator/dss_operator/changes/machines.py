@@ -33,6 +33,13 @@ class Machine(NamedTuple):
 UNKNOWN: Final = Machine("unknown")
 
 
+def taint_advice(machine: str) -> str:
+    return (
+        "If the machine is off and will not come back: "
+        f"kubectl taint node {machine} {OUT_OF_SERVICE}=nodeshutdown:NoExecute"
+    )
+
+
 async def machine_of_volume(kube: Kube, pvc: Object) -> Machine:
     """Return the Kubernetes Node whose local disk holds a PVC's volume.
 

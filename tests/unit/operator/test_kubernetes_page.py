@@ -28,9 +28,10 @@ def _missing(words: set[str], page: str = PAGE) -> list[str]:
 
 
 def test_page__has_every_reason_of_a_condition() -> None:
-    status = "operator/dss_operator/status.py"
-    reasons = _found(r'Verdict\(\s*"\w+",\s*"(\w+)"', status)
-    reasons |= _found(r'reason = "([A-Z]\w+)"', status)
+    status = [str(file) for file in (ROOT / "operator/dss_operator/status").glob("*.py")]
+    reasons = _found(r'Verdict\(\s*"\w+",\s*"(\w+)"', *status)
+    reasons |= _found(r'reason = "([A-Z]\w+)"', *status)
+    reasons |= _found(r'[\[( ]"([A-Z]\w+)"[:,\]]', "operator/dss_operator/status/degraded.py")
     reasons |= _found(r'return \(?\s*"([A-Z]\w+)",\s', "nodes/dss/remediation/diagnose.py")
     reasons |= _found(r'self\._result\("\w+", "(\w+)"', "nodes/dss/remediation/diagnose.py")
     assert {"Serving", "NotSupported", "FieldConflict", "Unreachable", "HasLeader"} <= reasons

@@ -104,7 +104,8 @@ def test_statefulset_lost_and_recreation_refused__reported() -> None:
         lab.api.remove("statefulsets", "demo-lock")
         lab.api.fault_by = lambda call: 422 if call.name == "demo-lock" else None
         await _run_rounds(lab)
-        assert lab.condition("Degraded") == ("True", "ApplyRefused")
+        assert lab.condition("Degraded") == ("True", "MembersNotReady")
+        assert lab.condition("Progressing") == ("False", "ApplyRefused")
 
     run(scenario())
 
