@@ -2,8 +2,24 @@
 
 from __future__ import annotations
 
+from dss.topology.kube import secret_names
+from dss.topology.kube.tls import authority_name
 from dss_operator.events import Event
-from dss_operator.state import Action, Key
+from dss_operator.plan import mounted_secrets
+from dss_operator.pvcs import is_bound
+from dss_operator.state import Action, Key, Observed
+
+
+def secrets_in_use(cluster: str, observed: Observed) -> set[str]:
+    """Return the generated Secrets whose values pods or clients may already have.
+
+    Volumes without any StatefulSet are left from a previous cluster, which may have used them all.
+    """
+    names = set(secret_names(cluster))
+    has_sets = any(kind == "StatefulSet" for kind, _ in observed.owned)
+    if not has_sets and any(map(is_bound, observed.pvcs.values())):
+        return names | {authority_name(cluster)}
+    return names & mounted_secrets(observed)
 
 
 def events_for_actions(
@@ -47,9 +63,9 @@ def events_for_actions(
         events.append(
             Event(
                 "Warning", "SecretReplaced",
-                f"Secret {name} was lost while no operator was running, and has new values. "
-                "Clients need the new tokens, and pods keep the old values until they restart "
-                "(annotation dss.io/restartedAt)",
+                f"Secret {name} was missing although the cluster has pods or volumes, and has new "
+                "values. Clients need the new tokens or CA, and running pods keep the old values "
+                "until they restart (annotation dss.io/restartedAt)",
             )
         )  # fmt: skip
     return events

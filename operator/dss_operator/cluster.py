@@ -29,11 +29,11 @@ from dss.base.errors import ConfigProblem
 from dss.remediation import Record
 from dss.topology.kube import ClusterRef, render_secrets, secret_names
 from dss.topology.kube.restore import predates_session_token
-from dss.topology.kube.secrets import ROTATION
+from dss.topology.kube.secrets import ROTATION, with_reclaim_policy
 from dss.topology.kube.tls import bundle_name, tls_secret_names
 from dss.topology.nodes import TokenSpec
 from dss.topology.variables import TEST_MODES
-from dss_operator.action_events import events_for_actions
+from dss_operator.action_events import events_for_actions, secrets_in_use
 from dss_operator.apply import Applier, Outcome
 from dss_operator.changes.context import Findings, ReconcileContext
 from dss_operator.changes.healing import Healer
@@ -52,7 +52,7 @@ from dss_operator.metrics import Metrics
 from dss_operator.node_client import MemberStatus, NodeClient
 from dss_operator.observe import Observer, read_resource
 from dss_operator.ownership import Ownership
-from dss_operator.plan import decoded_secret, desired_state, mounted_secrets, plan
+from dss_operator.plan import decoded_secret, desired_state, plan
 from dss_operator.pod_problems import PodProblems
 from dss_operator.poller import StatusPoller
 from dss_operator.pvcs import describe_expansions, plan_expansions
@@ -370,6 +370,7 @@ class ClusterReconciler:
             self._resource = msgspec.structs.replace(resource, spec_error=str(problem))
             self._outcome = Outcome()
             return
+        rendered = [with_reclaim_policy(context.spec, ref, obj) for obj in rendered]
         desired = desired_state(rendered, observed, forming=not context.ever_ready)
         findings.refused += desired.unsupported
         findings.in_progress += [
@@ -400,8 +401,8 @@ class ClusterReconciler:
         done, observed, findings = outcome.done, context.observed, context.findings
         for action in done:
             self._deps.metrics.actions.labels(action.verb, action.kind).inc()
-        # Secrets that pods mount but whose values are unknown were lost, and get new values.
-        lost = (mounted_secrets(observed) & set(secret_names(self.name))) - self._secrets.keys()
+        # Secrets that were in use but whose values are unknown were lost, and get new values.
+        lost = secrets_in_use(self.name, observed) - self._secrets.keys()
         replaced_secrets = {("Secret", name) for name in lost}
         created = {(a.kind, a.name) for a in done if a.verb == "create"}
         inputs = (

@@ -22,7 +22,7 @@ from dss.topology.kube import MANAGED_KINDS, OPTIONAL_KINDS, secret_names
 from dss.topology.kube.names import tls_mode_of
 from dss.topology.kube.tls import bundle_name, tls_secret_names
 from dss_operator.kube import CLUSTERS, PODS, PVCS, SECRETS, Api, ApiError, Kube
-from dss_operator.state import CLUSTER_LABEL, Object, Observed, Resource, key_of
+from dss_operator.state import CLUSTER_LABEL, Object, Observed, Resource, key_of, retained_by
 
 BATCH_CLUSTERS_MAX: Final = 25
 """The most clusters in one LIST. This bounds the response size and the selector's length."""
@@ -71,15 +71,18 @@ def parse_resource(obj: Object) -> Resource:
 
 
 def _belongs(secret: Object, cluster: str) -> bool:
-    """Return True if a Secret is labelled with `cluster`, or has an owner reference to it.
+    """Return True if a Secret is labelled with `cluster`, or is owned or retained by it.
 
-    Either is enough, because overlooking a Secret is harmful: the operator would treat it as
+    One sign is enough, because overlooking a Secret is harmful: the operator would treat it as
     missing, and could overwrite it with newly generated values.
     """
     meta = secret["metadata"]
     owners = meta.get("ownerReferences") or []
     by_owner = any((o["kind"], o["name"]) == (CLUSTERS.kind, cluster) for o in owners)
-    return by_owner or (meta.get("labels") or {}).get(CLUSTER_LABEL) == cluster
+    return by_owner or cluster in (
+        retained_by(secret),
+        (meta.get("labels") or {}).get(CLUSTER_LABEL),
+    )
 
 
 def uses_tls(objects: Iterable[Object]) -> bool:

@@ -14,6 +14,7 @@ from typing import Final
 
 import msgspec
 
+from dss.topology.kube.names import INSTANCE_LABEL
 from dss_operator.compare import Difference, differences, format_differences
 from dss_operator.last_applied import (
     LastApplied,
@@ -22,7 +23,7 @@ from dss_operator.last_applied import (
     with_preserved_fields,
 )
 from dss_operator.pvcs import plan_pvcs
-from dss_operator.state import Action, Object, Observed, key_of, owner_uid
+from dss_operator.state import Action, Object, Observed, key_of, owner_uid, retained_by
 
 DIGEST_CHARS: Final = 16
 
@@ -151,7 +152,8 @@ def plan(desired: Sequence[Object], observed: Observed, uid: str) -> list[Action
     kept |= {("Secret", name) for name in mounted_secrets(observed)}
     for key in sorted(observed.owned.keys() - kept):
         live = observed.owned[key]
-        if owner_uid(live) == uid and not _terminating(live):
+        is_ours = owner_uid(live) == uid or (retained_by(live) and not owner_uid(live))
+        if is_ours and not _terminating(live):
             kind, name = key
             actions.append(Action(verb="prune", kind=kind, name=name, uid=live["metadata"]["uid"]))
     return actions + plan_pvcs(desired, observed)
@@ -171,7 +173,7 @@ def _plan_object(obj: Object, observed: Observed, uid: str) -> Action | None:
         return Action(verb="wait", kind=kind, name=name, detail="it is being deleted")
     diffs = differences(obj, live)
     if not diffs:
-        return None
+        return _plan_retention(live, uid) if retained_by(obj) else None
     immutable = [difference for difference in diffs if _requires_recreate(kind, difference, live)]
     if immutable:
         detail = _fields(immutable)
@@ -187,6 +189,20 @@ def _plan_object(obj: Object, observed: Observed, uid: str) -> Action | None:
 
 def _terminating(live: Object) -> bool:
     return bool(live["metadata"].get("deletionTimestamp"))
+
+
+def _plan_retention(live: Object, uid: str) -> Action | None:
+    """Plan to remove an owner reference or instance label that endangers a retained Secret.
+
+    Server-side apply leaves them if another field manager, such as a restore tool, has set them.
+    """
+    meta = live["metadata"]
+    owners = meta.get("ownerReferences") or []
+    others = [owner for owner in owners if owner["uid"] != uid]
+    if others == owners and INSTANCE_LABEL not in meta["labels"]:
+        return None
+    patch = {"metadata": {"labels": {INSTANCE_LABEL: None}, "ownerReferences": others or None}}
+    return Action(verb="unlabel", kind="Secret", name=meta["name"], obj=patch)
 
 
 def _requires_recreate(kind: str, difference: Difference, live: Object) -> bool:

@@ -44,6 +44,11 @@ def owner_uid(obj: Object) -> str:
     return ""
 
 
+def retained_by(obj: Object) -> str:
+    """Return the name of the cluster that keeps this Secret beyond its own deletion, or ""."""
+    return str((obj["metadata"].get("annotations") or {}).get(names.RETAINED, ""))
+
+
 class Resource(msgspec.Struct, frozen=True, kw_only=True):
     """A DSSCluster resource, as read at the start of a reconcile."""
 
@@ -89,7 +94,8 @@ Verb = Literal[
 * `recreate`: delete an object whose immutable fields differ, so that it is created again
 * `prune`: delete an owned object that is no longer desired
 * `wait`: leave the object alone until a later reconcile
-* `discard`, `unlabel`, `grow`: delete a pending PVC, remove its instance label, or expand it
+* `discard`, `grow`: delete a pending PVC, or expand a PVC
+* `unlabel`: remove the instance label from a PVC, or that label and the owner from a Secret
 """
 
 

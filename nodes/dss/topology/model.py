@@ -99,8 +99,8 @@ class DSSCluster(SpecSection, frozen=True, kw_only=True):
     reclaim: Annotated[
         Literal["Retain", "Delete"],
         Meta(
-            description="Whether the PVCs are deleted with the cluster. Delete also applies when "
-            "a single StatefulSet is deleted or disabled."
+            description="Whether the PVCs and generated Secrets are deleted with the cluster. "
+            "Delete also applies when a single StatefulSet is deleted or disabled."
         ),
     ] = "Retain"
     restore_from: Annotated[

@@ -41,7 +41,8 @@ def test_demo__all_objects_exist_with_labels_and_owner(demo: Cluster) -> None:
     for key, obj in owned.items():
         labels, owners = obj["metadata"]["labels"], obj["metadata"].get("ownerReferences", [])
         assert labels["app.kubernetes.io/managed-by"] == "dss-operator", key
-        assert [(o["uid"], o.get("controller")) for o in owners] == [(uid, True)], key
+        expected = [] if key[0] == "Secret" else [(uid, True)]  # Secrets are retained
+        assert [(o["uid"], o.get("controller")) for o in owners] == expected, key
 
 
 @pytest.mark.smoke

@@ -50,9 +50,8 @@ def test_deleted__objects_are_removed_and_volumes_are_kept_for_reuse(gone: Clust
     assert len(kept) >= 3
     gone.close()
     gone.delete()
-    wait_until("nothing is left", lambda: not left(gone))
+    wait_until("only Secrets are left", lambda: all(n.startswith("secret/") for n in left(gone)))
     assert volumes(gone) == kept, "spec.reclaim is Retain by default"
-    # The recreated cluster has new tokens and a new cluster secret, but the old volumes.
     again = Cluster(gone.kubectl, gone.name, gone.namespace)
     again.apply(small_spec(reclaim="Delete"))
     again.wait()

@@ -179,7 +179,7 @@ def test_object_edited__reverted_in_one_reconcile(plural: str, name: str, change
         live = lab.api.get(plural, name)
         assert {k: v for k, v in live.items() if k != "metadata"} == before
         assert live["metadata"]["labels"] == labels
-        assert live["metadata"]["ownerReferences"][0]["name"] == "demo"
+        assert plural == "secrets" or live["metadata"]["ownerReferences"][0]["name"] == "demo"
         assert lab.condition("Degraded")[1] != "FieldConflict"
         await lab.settle()
         lab.api.forget_calls()
@@ -220,7 +220,7 @@ def test_secret_no_longer_desired__pruned() -> None:
 
 def test_resource_deleted__task_ends_and_nothing_comes_back() -> None:
     async def scenario() -> None:
-        lab = Lab()
+        lab = Lab(reclaim="Delete")
         await lab.formed()
         lab.api.remove("dssclusters", "demo")
         assert not await lab.reconcile()
@@ -404,7 +404,7 @@ def test_secret_lost_its_label_or_owner_while_no_operator_ran__keeps_its_values(
     change: Any,
 ) -> None:
     async def scenario() -> None:
-        lab = Lab()
+        lab = Lab(reclaim="Delete")
         await lab.formed()
         before = lab.api.get("secrets", "demo-tokens")["data"]
         lab.api.edit("secrets", "demo-tokens", change)

@@ -20,6 +20,8 @@ CLAIMED: Final = "dss.io/claimed"
 
 The API server fills in defaults, so the PVC's spec does not show what was requested.
 """
+RETAINED: Final = "dss.io/retained"
+"""The annotation with the cluster's name that replaces the owner reference of a retained Secret."""
 TLS_MODE: Final = "dss.io/tls"
 """The pod annotation that tells whether the pod speaks TLS: `allow` or `require`, or absent."""
 REDIS_SERVERS: Final = ("redis-1", "redis-2")

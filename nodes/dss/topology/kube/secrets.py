@@ -13,7 +13,7 @@ from typing import Final
 
 import msgspec
 
-from dss.topology.kube.names import ClusterRef, Object, manifest
+from dss.topology.kube.names import INSTANCE_LABEL, RETAINED, ClusterRef, Object, manifest
 from dss.topology.kube.nodes import memory_urls
 from dss.topology.model import DSSCluster
 from dss.topology.nodes import TokenSpec
@@ -73,6 +73,20 @@ def render_secrets(
             "admin-password": existing_or_new("grafana", "admin-password"),
         }
     return [_secret(ref, kind, data) for kind, data in values.items()]
+
+
+def with_reclaim_policy(cluster: DSSCluster, ref: ClusterRef, obj: Object) -> Object:
+    """Make a rendered Secret outlive the DSSCluster if the PVCs do. Return other objects unchanged.
+
+    A retained Secret has no owner. Like a PVC, it also lacks the instance label, on account of
+    which Argo CD would prune an object without an owner.
+    """
+    if obj["kind"] != "Secret" or cluster.reclaim != "Retain":
+        return obj
+    meta = {key: value for key, value in obj["metadata"].items() if key != "ownerReferences"}
+    meta["labels"] = {key: value for key, value in meta["labels"].items() if key != INSTANCE_LABEL}
+    meta["annotations"] = meta.get("annotations", {}) | {RETAINED: ref.name}
+    return obj | {"metadata": meta}
 
 
 def _cluster_secret(
