@@ -96,7 +96,7 @@ def operator_metrics() -> list[Metric]:
     """Return the operator's metrics."""
     metrics = Metrics()
     found = []
-    for collector in (each for each in vars(metrics).values() if each is not metrics.registry):
+    for collector in (each for each in vars(metrics).values() if hasattr(each, "describe")):
         (family,) = collector.describe()
         name = f"{family.name}_total" if family.type == "counter" else family.name
         found.append(Metric(name, family.type, collector._labelnames, family.documentation))

@@ -122,7 +122,7 @@ async def test_single_backup__follows_its_cluster_and_jobs():
         ({}, 10**7, "Degraded/Overdue"),
         ({"suspend": True}, 1, "Suspended/Suspended"),
         ({"cluster": "other"}, 1, "Degraded/NoCluster"),
-        ({"to": {}}, 1, "Degraded/Refused"),
+        ({"keep": "many"}, 1, "Degraded/Refused"),
     ],
 )
 @scenario

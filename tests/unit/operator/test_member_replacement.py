@@ -135,7 +135,7 @@ def test_two_lock_nodes_of_five__left_to_an_administrator() -> None:
         await lab.formed()
         await _lose(lab, "lock-4", "lock-5")
         assert lab.nodes.changes == []
-        assert lab.message("Degraded").endswith("dss members replace")
+        assert "run: dss members replace. Also" in lab.message("Degraded")
 
     run(scenario())
 
