@@ -110,7 +110,7 @@ async def test_single_backup__follows_its_cluster_and_jobs():
     backup.api.edit("dssbackups", "b", lambda obj: obj["spec"].update(keep=1))
     assert backup_health(backup).startswith("Progressing/Waiting for the operator")
     await backup.reconcile()
-    backup.succeed("b-backup-2", cache_error="no primary")
+    backup.succeed("b-backup-2", retention_error="denied")
     await backup.reconcile()
     assert backup_health(backup).startswith("Healthy/Succeeded")
 
