@@ -1824,7 +1824,7 @@ spec:
                 enum:
                 - Delete
                 - Retain
-                description: Whether the PVCs are deleted with the cluster. Delete also applies when a single StatefulSet is deleted or disabled.
+                description: Whether the PVCs and generated Secrets are deleted with the cluster. Delete also applies when a single StatefulSet is deleted or disabled.
                 default: Retain
               restoreFrom:
                 type: object

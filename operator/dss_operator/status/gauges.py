@@ -23,8 +23,8 @@ def set_gauges(metrics: Metrics, inputs: StatusInputs, status: Mapping[str, Any]
     key = (resource.namespace, resource.name)
     ready = any(c["type"] == "Ready" and c["status"] == "True" for c in status["conditions"])
     metrics.ready.labels(*key).set(ready)
-    shared = {(each.component, each.machine): True for each in shared_machines(inputs)}
-    metrics.replace(metrics.shared_machine, key, shared)
+    shared = shared_machines(inputs)
+    metrics.replace(metrics.shared_machine, key, {(s.component, s.machine): True for s in shared})
     machines = {*inputs.unresponsive, *inputs.changes.lost_machines}
     metrics.replace(metrics.machine_unresponsive, key, {(each,): True for each in machines})
     if ever_ready(resource):
