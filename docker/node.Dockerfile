@@ -22,8 +22,9 @@ RUN touch README.md \
  && /opt/dss/bin/python -m compileall -q /opt/dss/lib
 
 FROM python:3.11-slim-bookworm
-# A fixed number, so that volumes keep their owner from one image to the next.
-RUN mkdir -p /data && chown 10001:10001 /data
+# A fixed number, so that volumes keep their owner from one image to the next. Any other user
+# that the runtime assigns is in group 0.
+RUN mkdir -p /data && chown 10001:0 /data && chmod 775 /data
 COPY --from=build /opt/dss /opt/dss
 COPY docker/healthcheck.py /opt/dss/healthcheck.py
 ENV PATH=/opt/dss/bin:$PATH \

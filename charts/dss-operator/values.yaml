@@ -64,6 +64,14 @@ podLabels: {}
 # Annotations for the operator's pod.
 podAnnotations: {}
 
+# The security context of the operator's pod. The default sets no user ID, so that a policy can
+# assign one. The image runs under any.
+podSecurityContext:
+  runAsNonRoot: true
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile:
+    type: RuntimeDefault
+
 monitoring:
   # Create ServiceMonitors for the operator and the nodes of all its clusters. Requires the
   # Prometheus Operator.

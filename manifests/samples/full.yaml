@@ -15,18 +15,30 @@ spec:
       max: 2000
     storage:
       size: 1Gi
+      storageClassName: ''
     resources:
       requests: {}
       limits: {}
+    service:
+      type: ''
+      annotations: {}
+      loadBalancerSourceRanges: []
+    podTemplate: {}
   queue:
     replicas: 3
     replicationFactor: 3
     partitions: 32
     storage:
       size: 2Gi
+      storageClassName: ''
     resources:
       requests: {}
       limits: {}
+    service:
+      type: ''
+      annotations: {}
+      loadBalancerSourceRanges: []
+    podTemplate: {}
   cache:
     replicas: 2
     capacityMiB: 256
@@ -35,14 +47,21 @@ spec:
     write: through
     storage:
       size: 256Mi
+      storageClassName: ''
     resources:
       requests: {}
       limits: {}
+    service:
+      type: ''
+      annotations: {}
+      loadBalancerSourceRanges: []
+    podTemplate: {}
   redis:
     enabled: true
     image: redis:7.2.15-bookworm
     storage:
       size: 1Gi
+      storageClassName: ''
     resources:
       requests: {}
       limits: {}
@@ -53,21 +72,33 @@ spec:
     caSecretName: ''
     maxmemoryMiB: 256
     maxmemoryPolicy: noeviction
+    podTemplate: {}
   monitoring:
     prometheus:
       enabled: true
       image: prom/prometheus:v2.53.3
       storage:
         size: 2Gi
+        storageClassName: ''
       resources:
         requests: {}
         limits: {}
+      service:
+        type: ''
+        annotations: {}
+        loadBalancerSourceRanges: []
+      podTemplate: {}
     grafana:
       enabled: true
       image: grafana/grafana:12.4.15
       resources:
         requests: {}
         limits: {}
+      service:
+        type: ''
+        annotations: {}
+        loadBalancerSourceRanges: []
+      podTemplate: {}
     serviceMonitor: false
   ingress:
     enabled: true
@@ -113,6 +144,7 @@ spec:
     storageClassName: ''
     labels: {}
     annotations: {}
+    userIds: ''
   paused: false
   reclaim: Retain
   restoreFrom:
@@ -124,3 +156,5 @@ spec:
       secretName: ''
       caSecretName: ''
     path: ''
+  podTemplate: {}
+  policies: {}

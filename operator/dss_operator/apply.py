@@ -9,12 +9,14 @@ deliberate: it reports a conflict and leaves the field alone. Later reconciles k
 force. Such an apply fails with a 409 and changes nothing, until the other manager releases the
 field.
 
-The object that an apply returns is compared with the desired object again. If a mutating webhook
-has changed it, the operator reports the difference instead of writing the object endlessly.
+The object that a write returns is compared with the desired object again. A difference comes from a
+mutating admission webhook. The operator accepts it, and does not write the object again until the
+desired or the live object changes. Only a change to one of `ESSENTIAL_FIELDS` is reported.
 """
 
 from __future__ import annotations
 
+import logging
 import re
 from collections.abc import Callable, Iterable, Sequence
 from http import HTTPStatus
@@ -22,11 +24,25 @@ from typing import Final
 
 import msgspec
 
-from dss_operator.compare import Difference, differences, removal_patch
+from dss_operator.compare import (
+    Difference,
+    content_digest,
+    differences,
+    format_differences,
+    is_managed,
+    removal_patch,
+)
 from dss_operator.kube import ApiError, Kube
 from dss_operator.observe import api_of
 from dss_operator.state import CLUSTER_LABEL, FIELD_MANAGER, Action, Key, Object, owner_uid
 
+log = logging.getLogger(__name__)
+
+ESSENTIAL_FIELDS: Final = (
+    ("data",), ("spec", "ports"), ("spec", "replicas"), ("spec", "selector"),
+    ("spec", "updateStrategy"),
+)  # fmt: skip
+"""The fields on which the members' addresses, credentials and ordered restarts depend."""
 CONFLICT_WINDOW_S: Final = 600.0
 """A change that another field manager repeats this soon after it was reverted is a conflict."""
 UNKNOWN_MANAGER: Final = "another manager"
@@ -110,6 +126,8 @@ class Applier:
     def __init__(self, kube: Kube, clock: Callable[[], float]) -> None:
         self._kube = kube
         self._conflicts = ConflictTracker(clock)
+        self._admitted: dict[Key, tuple[str, str]] = {}
+        """For each object that admission changed: the digests of its desired and live forms."""
 
     async def execute(
         self, actions: Sequence[Action], namespace: str, uid: str, outcome: Outcome
@@ -142,10 +160,8 @@ class Applier:
             outcome.defer(action, action.detail)
         elif action.verb == "create":
             await self._create(action, namespace, uid, outcome)
-        elif action.verb == "apply":
-            await self._apply(action, outcome)
-        elif action.verb == "strip":
-            await self._strip(action, outcome)
+        elif action.verb in ("apply", "strip"):
+            await self._write(action, outcome)
         elif action.verb in ("unlabel", "grow"):
             await self._kube.merge(api, namespace, name, action.obj)
             outcome.done.append(action)
@@ -181,32 +197,45 @@ class Applier:
             if problem:
                 outcome.refused.append(f"{action.kind} {action.name}: {problem}")
                 return
-        await self._apply(action, outcome)
+        await self._write(action, outcome)
 
-    async def _strip(self, action: Action, outcome: Outcome) -> None:
-        """Remove the fields of a live object that are not in the desired object.
+    async def _write(self, action: Action, outcome: Outcome) -> None:
+        """Apply an object, and remove the undeclared fields that other field managers added.
 
-        Server-side apply removes only fields that the operator itself set earlier. Fields that
-        another field manager added are removed with a merge patch. If that manager adds them again,
-        they are left in place and reported as a conflict.
+        Server-side apply removes only fields that the operator itself set earlier, so the others
+        are removed with a merge patch. If their manager adds them again, they are left in place and
+        reported as a conflict.
         """
         key = (action.kind, action.name)
-        added = [
-            Conflict(kind=action.kind, name=action.name, manager=UNKNOWN_MANAGER, field=field)
-            for field in action.extras
-        ]
-        if self._conflicts.is_recurring(key, added):
-            self._conflicts.record(key, added)
-            outcome.conflicts.extend(added)
+        if self._admitted.get(key) == (content_digest(action.obj), action.observed):
             return
-        live = await self._apply(action, outcome, record_result=False)
+        if self._report_recurring(action, action.extras, outcome):
+            return
+        live = await self._apply(action, outcome)
         if live is None:
             return
-        extras = [each for each in differences(action.obj, live) if each.extra]
+        extras = _added_by_others(action.obj, live)
+        if extras and self._report_recurring(action, map(str, extras), outcome):
+            if content_digest(live) != action.observed:
+                outcome.done.append(action)
+            return
         if extras:
-            self._conflicts.record(key, added)
             live = await self._remove_extras(action, live, extras)
+            if live is None:
+                outcome.done.append(action)
+                return
+            removed = set(extras) - set(differences(action.obj, live))
+            self._conflicts.record(key, _additions(action, map(str, removed)))
         self._record_result(action, live, outcome)
+
+    def _report_recurring(self, action: Action, fields: Iterable[str], outcome: Outcome) -> bool:
+        """Report the added fields that were removed recently. Return True if there are any."""
+        key = (action.kind, action.name)
+        added = _additions(action, fields)
+        recurring = [each for each in added if self._conflicts.is_recurring(key, [each])]
+        self._conflicts.record(key, recurring)
+        outcome.conflicts.extend(recurring)
+        return bool(recurring)
 
     async def _remove_extras(
         self, action: Action, live: Object, extras: Sequence[Difference]
@@ -226,9 +255,7 @@ class Applier:
                 raise
             return None
 
-    async def _apply(
-        self, action: Action, outcome: Outcome, *, record_result: bool = True
-    ) -> Object | None:
+    async def _apply(self, action: Action, outcome: Outcome) -> Object | None:
         """Server-side apply an object, and return the live result.
 
         Return None if another field manager keeps overwriting one of the object's fields.
@@ -247,28 +274,62 @@ class Applier:
                 outcome.conflicts.extend(others)
                 return None
             live = await self._kube.apply(api, action.obj, force=True)
-        if record_result:
-            self._record_result(action, live, outcome)
         return live
 
-    def _record_result(self, action: Action, live: Object | None, outcome: Outcome) -> None:
-        """Record a Kubernetes write as done, or as refused if it did not yield the desired object.
+    def _record_result(self, action: Action, live: Object, outcome: Outcome) -> None:
+        """Record a write as done, or as refused if admission changed an essential field.
 
-        `live` is the object that the write returned. If it differs from the desired object, a
-        webhook or the API server is rewriting it, so a retry would not help. Extra fields in `live`
-        are ignored, because the next reconcile removes them. They do count if this write was itself
-        meant to remove them (a `strip` action).
+        `live` is the object that the write returned. Any remaining difference from the desired
+        object was made at admission, so another write would not remove it.
         """
-        remaining = differences(action.obj, live) if live is not None else []
-        changed = [str(each) for each in remaining if action.verb == "strip" or not each.extra]
-        if changed:
-            fields = ", ".join(changed[:5])
+        remaining = differences(action.obj, live)
+        essential = [
+            each
+            for each in remaining
+            if any(each.path[: len(field)] == field for field in ESSENTIAL_FIELDS)
+            and (not each.extra or "selector" in each.path)
+        ]
+        if essential:
             outcome.refused.append(
                 f"{action.kind} {action.name}: an admission webhook or the API server changes "
-                f"{fields} of the applied object"
+                f"{format_differences(essential)} of the applied object; exempt it from the webhook"
             )
-        else:
+            return
+        key, digest = (action.kind, action.name), content_digest(live)
+        self._admitted.pop(key, None)
+        if remaining:
+            self._admitted[key] = (content_digest(action.obj), digest)
+            log.info(
+                "%s/%s: accepting the admission changes to %s of this %s",
+                live["metadata"]["namespace"], action.name, format_differences(remaining),
+                action.kind,
+            )  # fmt: skip
+        if digest != action.observed:
             outcome.done.append(action)
+
+
+def _additions(action: Action, fields: Iterable[str]) -> list[Conflict]:
+    return [
+        Conflict(kind=action.kind, name=action.name, manager=UNKNOWN_MANAGER, field=field)
+        for field in fields
+    ]
+
+
+def _added_by_others(desired: Object, live: Object) -> list[Difference]:
+    """Return the undeclared fields of `live` that have a field manager.
+
+    The API server assigns the managers before admission, so a webhook's additions have none.
+    """
+    others = [
+        entry.get("fieldsV1") or {}
+        for entry in live["metadata"].get("managedFields") or []
+        if (entry.get("manager"), entry.get("operation")) != (FIELD_MANAGER, "Apply")
+    ]
+    return [
+        each
+        for each in differences(desired, live)
+        if each.extra and any(is_managed(fields, each.path) for fields in others)
+    ]
 
 
 def ownership_problem(existing: Object, uid: str) -> str:

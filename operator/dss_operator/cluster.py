@@ -276,7 +276,8 @@ class ClusterReconciler:
 
     async def _reconcile_resource(self) -> bool:
         deps = self._deps
-        resource = await read_resource(deps.kube, self.namespace, self.name)
+        overrides = deps.settings.allow_pod_overrides
+        resource = await read_resource(deps.kube, *self._key, allow_overrides=overrides)
         if resource is None:
             # A proxy, or an API server that does not serve the CRD yet, also responds with 404. A
             # LIST then fails too, whereas it succeeds after a real deletion.
@@ -303,7 +304,7 @@ class ClusterReconciler:
         ref = ClusterRef(name=self.name, namespace=self.namespace, uid=resource.uid)
         self._nodes.use_trust(trust_of(observed, ref))
         self._remember_secrets(observed)
-        if resource.spec is None:
+        if resource.spec_error:
             self._outcome = Outcome()
         else:
             await self._converge(resource, observed)

@@ -7,7 +7,9 @@ key, a container or a selector label, also count as differences and are marked `
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Sequence
+from itertools import takewhile
 from typing import Any, Final
 
 import msgspec
@@ -68,6 +70,31 @@ def differences(declared: dict[str, Any], live: dict[str, Any]) -> list[Differen
     diffs: list[Difference] = []
     _compare_maps(declared, live, (), diffs)
     return diffs
+
+
+def content_digest(obj: dict[str, Any]) -> str:
+    """Return a digest of an object, without the fields that change when only its status does."""
+    content = {key: value for key, value in obj.items() if key not in IGNORED}
+    content["metadata"] = {
+        key: value
+        for key, value in obj["metadata"].items()
+        if key not in IGNORED and key != "resourceVersion"
+    }
+    return hashlib.sha256(msgspec.json.encode(content, order="sorted")).hexdigest()
+
+
+def is_managed(fields: dict[str, Any], path: Path) -> bool:
+    """Return True if a field manager's `fieldsV1` may contain the field at `path`.
+
+    List items are not told apart, so a manager of any part of a list counts for the whole list.
+    """
+    for part in takewhile(lambda part: isinstance(part, str), path):
+        if f"f:{part}" not in fields:
+            return False
+        fields = fields[f"f:{part}"]
+        if not fields:  # the manager owns this value as a whole
+            break
+    return True
 
 
 def _empty(value: Any) -> bool:

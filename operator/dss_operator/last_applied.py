@@ -18,7 +18,7 @@ from typing import Any, Final, get_args
 
 import msgspec
 
-from dss.topology.kube.names import RedisStage
+from dss.topology.kube.names import CLAIMED, RedisStage
 from dss.topology.kube.redis import get_maxmemory, set_maxmemory
 from dss.topology.model import ROLES, DSSCluster
 from dss_operator.compare import differences, format_differences
@@ -237,6 +237,13 @@ def _keep_pvc_templates(obj: Object, live: Object, observed: Observed, refused: 
     specs = [[{"spec": pvc["spec"]} for pvc in pvcs] for pvcs in (requested, current)]
     diffs = differences({"items": specs[0]}, {"items": specs[1]})
     name = obj["metadata"]["name"]
+    claimed = [
+        [_labels_and_annotations(pvc)[1].get(CLAIMED) for pvc in pvcs]
+        for pvcs in (requested, current)
+    ]
+    if diffs and claimed[0] == claimed[1]:  # the request is the same, and admission changed it
+        obj["spec"]["volumeClaimTemplates"] = current
+        return
     if diffs and not any(is_bound(pvc) for pvc in pvcs_of(observed, name)):
         return
     if [each.path[-1] for each in diffs] == ["storage"] and size_of(requested[0]) > size_of(

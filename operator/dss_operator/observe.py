@@ -20,6 +20,7 @@ from dss.base.errors import ConfigProblem
 from dss.topology.crd import cluster_of_resource
 from dss.topology.kube import MANAGED_KINDS, OPTIONAL_KINDS, secret_names
 from dss.topology.kube.names import tls_mode_of
+from dss.topology.kube.override_checks import cluster_template_problems
 from dss.topology.kube.tls import bundle_name, tls_secret_names
 from dss_operator.kube import CLUSTERS, PODS, PVCS, SECRETS, Api, ApiError, Kube
 from dss_operator.state import CLUSTER_LABEL, Object, Observed, Resource, key_of, retained_by
@@ -42,17 +43,20 @@ def api_of(kind: str) -> Api:
     return {"Secret": SECRETS, PVCS.kind: PVCS, **MANAGED, **OPTIONAL}[kind]
 
 
-async def read_resource(kube: Kube, namespace: str, name: str) -> Resource | None:
+async def read_resource(
+    kube: Kube, namespace: str, name: str, *, allow_overrides: bool
+) -> Resource | None:
     """Read and parse a DSSCluster. Return None if it does not exist."""
     obj = await kube.get(CLUSTERS, namespace, name)
-    return None if obj is None else parse_resource(obj)
+    return None if obj is None else parse_resource(obj, allow_overrides=allow_overrides)
 
 
-def parse_resource(obj: Object) -> Resource:
+def parse_resource(obj: Object, *, allow_overrides: bool = True) -> Resource:
     meta = obj["metadata"]
     spec, spec_error, created = None, "", meta.get("creationTimestamp")
     try:
         spec = cluster_of_resource(obj)
+        spec_error = "; ".join(cluster_template_problems(spec, allow_overrides=allow_overrides)[:5])
     except ConfigProblem as problem:
         spec_error = str(problem)
     return Resource(

@@ -15,7 +15,7 @@ from typing import Final
 import msgspec
 
 from dss.topology.kube.names import INSTANCE_LABEL
-from dss_operator.compare import Difference, differences, format_differences
+from dss_operator.compare import Difference, content_digest, differences, format_differences
 from dss_operator.last_applied import (
     LastApplied,
     last_applied_from_set,
@@ -181,10 +181,15 @@ def _plan_object(obj: Object, observed: Observed, uid: str) -> Action | None:
             verb="recreate", kind=kind, name=name, uid=live["metadata"]["uid"], detail=detail
         )
     missing = [difference for difference in diffs if not difference.extra]
-    if missing:
-        return Action(verb="apply", kind=kind, name=name, obj=obj, detail=_fields(missing))
-    extras = tuple(str(difference) for difference in diffs)
-    return Action(verb="strip", kind=kind, name=name, obj=obj, detail=_fields(diffs), extras=extras)
+    return Action(
+        verb="apply" if missing else "strip",
+        kind=kind,
+        name=name,
+        obj=obj,
+        detail=_fields(missing or diffs),
+        extras=() if missing else tuple(map(str, diffs)),
+        observed=content_digest(live),
+    )
 
 
 def _terminating(live: Object) -> bool:

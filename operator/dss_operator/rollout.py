@@ -30,7 +30,10 @@ REVISION: Final = "controller-revision-hash"
 """The pod label that names the revision of the template that the pod was created from."""
 STUCK_AFTER_S: Final = 30.0
 """A pod that has been unready for this long counts as stuck, and no longer as starting."""
-_PLACEMENT: Final = ("nodeSelector", "affinity", "tolerations", "priorityClassName")
+_PLACEMENT: Final = (
+    "nodeSelector", "affinity", "tolerations", "priorityClassName", "topologySpreadConstraints",
+    "schedulerName", "runtimeClassName",
+)  # fmt: skip
 
 
 class Restart(msgspec.Struct, frozen=True, kw_only=True):
@@ -41,7 +44,7 @@ class Restart(msgspec.Struct, frozen=True, kw_only=True):
     version: str
     """The pod's resourceVersion when the restart was planned."""
     idle: bool
-    """True if none of the pod's containers has started.
+    """True if the pod's own container has not started.
 
     An idle pod is simply deleted. Any other pod is evicted within its disruption budget, so that a
     concurrent node drain cannot take down a second member.
@@ -384,12 +387,13 @@ def is_needed_for_quorum(member: str, statuses: Mapping[str, MemberStatus]) -> b
 
 
 def is_idle(pod: Object) -> bool:
-    """Return True if none of the pod's containers has started and passed its startup probe."""
+    """Return True if the pod's own container has not passed its startup probe."""
     status = pod.get("status") or {}
     states = status.get("containerStatuses")
     if not states:
         return bool(status.get("phase") == "Pending")
-    return not any(each.get("started") for each in states)
+    own = [each for each in states if each["name"] in (*ROLES, *SUPPORT_SERVICES)]
+    return not any(each.get("started") for each in own or states)
 
 
 def _restart(state: MemberState, *, idle: bool, skips_budget: bool = False) -> Restart:

@@ -49,6 +49,9 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     default, so that an annotation cannot force a production cluster into a split vote.
     """
 
+    allow_pod_overrides: bool = True
+    """Whether a `podTemplate` may set more than labels, annotations and placement."""
+
     resync_s: float = 30.0
     """The seconds between periodic reconciles.
 
@@ -154,6 +157,7 @@ VARIABLES: Final[Mapping[str, tuple[str, Callable[[str], Any]]]] = {
     "POD_ID": ("pod_id", _text),
     "POD_IP": ("pod_ip", _text),
     "ALLOW_TEST_MODE": ("allow_test_mode", _flag),
+    "ALLOW_POD_OVERRIDES": ("allow_pod_overrides", _flag),
     "TICK_S": ("resync_s", _number(1, 3_600)),
     "SAMPLE_S": ("sample_s", _number(0.5, 60)),
     "LEASE_S": ("lease_s", _number(3, 300)),

@@ -59,9 +59,10 @@ class Resource(msgspec.Struct, frozen=True, kw_only=True):
     resource_version: str
     annotations: dict[str, str]
     spec: DSSCluster | None
-    """The parsed spec, or None if it is invalid. `spec_error` then has the reason."""
+    """The parsed spec, or None if it cannot be parsed."""
     status: dict[str, Any]
     spec_error: str = ""
+    """Why the spec must not be applied, or "". Elections are still monitored if it was parsed."""
     deleting: bool = False
     created: float = 0.0
     """The creation time, in Unix seconds."""
@@ -115,3 +116,5 @@ class Action(msgspec.Struct, frozen=True, kw_only=True):
     """Text for messages: the fields that differ, the new size, or the reason to wait."""
     extras: tuple[str, ...] = ()
     """The paths of the undeclared fields that a strip action removes."""
+    observed: str = ""
+    """A digest of the live object for which the action was planned (apply, strip)."""

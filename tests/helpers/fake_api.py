@@ -88,6 +88,8 @@ class FakeApi:
         self.now: Callable[[], datetime] = lambda: datetime(2026, 1, 1, tzinfo=UTC)
         self.graceful: set[str] = set()
         """The pods that keep terminating after an eviction, until the next `run_sets`."""
+        self.admit: Callable[[Object, bool], None] = lambda obj, created: None
+        """A mutating admission webhook. The fields that it adds get no manager."""
         self._uids = 0
 
     # --- inspecting the state ---
@@ -302,6 +304,10 @@ class FakeApi:
             created, result = self._serve(call, headers, copy.deepcopy(body or {}))
         except Refusal as refusal:
             return Response(refusal.status, {}, json.dumps(refusal.body).encode())
+        if call.verb == "patch" and not call.sub:
+            owners = self.owners.get((call.plural, call.query["namespace"], call.name), {})
+            managed = [_managed_fields(manager, paths) for manager, paths in owners.items()]
+            result = result | {"metadata": result["metadata"] | {"managedFields": managed}}
         return Response(201 if created else 200, {}, json.dumps(result).encode())
 
     def _authorise(self, call: Call, headers: dict[str, str]) -> None:
@@ -487,8 +493,9 @@ class FakeApi:
             before = _leaves(live or {})
             changed = {path for path, value in _leaves(obj).items() if before.get(path) != value}
             for paths in owners.values():
-                paths -= changed
+                paths -= changed | (before.keys() - _leaves(obj).keys())
             owners.setdefault(manager, set()).update(changed)
+        self.admit(obj, live is None)
         if live is not None and obj == live:
             return live
         if live is not None and obj.get("spec") != live.get("spec"):
@@ -502,6 +509,17 @@ class FakeApi:
     def _bump(self, obj: Object) -> None:
         self.version += 1
         obj["metadata"]["resourceVersion"] = str(self.version)
+
+
+def _managed_fields(manager: str, paths: set[Path]) -> Object:
+    """Return a manager's entry in `managedFields`. Only the responses to patches include these."""
+    fields: Object = {}
+    for path in paths:
+        inner = fields
+        for part in path:
+            inner = inner.setdefault(f"k:{part}" if part.startswith("[") else f"f:{part}", {})
+    name, _, applied = manager.partition("!")
+    return {"manager": name, "operation": "Apply" if applied else "Update", "fieldsV1": fields}
 
 
 def _controller(live: Object) -> Object:

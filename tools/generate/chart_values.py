@@ -54,6 +54,7 @@ SETTINGS: Final[Schema] = {
     "LOG_LEVEL": {"enum": ["DEBUG", "INFO", "WARNING", "ERROR"]},
     "LOG_FORMAT": {"enum": ["text", "json"]},
     "ALLOW_TEST_MODE": {"enum": [0, 1]},
+    "ALLOW_POD_OVERRIDES": {"enum": [0, 1]},
 }
 """The schemas of the operator's environment variables that users may set as Helm values. The chart
 sets all other variables itself.
@@ -145,6 +146,11 @@ def chart_values(container: Schema, pod: Schema, settings: dict[str, str]) -> tu
         Value(
             path="podAnnotations", default={}, schema=_TEXTS,
             description="Annotations for the operator's pod.",
+        ),
+        Value(
+            path="podSecurityContext", default=pod["securityContext"], schema=_OBJECT,
+            description="The security context of the operator's pod. The default sets no user ID, "
+            "so that a policy can assign one. The image runs under any.",
         ),
         Value(
             path="monitoring.serviceMonitor", default=False, schema=_BOOLEAN,

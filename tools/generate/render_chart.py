@@ -133,7 +133,7 @@ def _operator() -> str:
     pod = deployment["spec"]["template"]
     pod["metadata"]["labels"]["$more"] = "$.Values.podLabels"
     pod["metadata"]["annotations"] = "$.Values.podAnnotations"
-    pod["spec"] |= _placement()
+    pod["spec"] |= _pod_values()
     (container,) = pod["spec"]["containers"]
     own = [each for each in container["env"] if each["name"] not in (*SETTINGS, "WATCH_NAMESPACE")]
     container |= _image() | {
@@ -147,9 +147,10 @@ def _image() -> Object:
     return {"image": _IMAGE, "imagePullPolicy": "{{ .Values.image.pullPolicy }}"}
 
 
-def _placement() -> Object:
+def _pod_values() -> Object:
     names = ("imagePullSecrets", "nodeSelector", "tolerations", "affinity", "priorityClassName")
-    return {name: f"$.Values.{name}" for name in names}
+    values = {name: f"$.Values.{name}" for name in names}
+    return values | {"securityContext": "$.Values.podSecurityContext"}
 
 
 _TEST_PROGRAM: Final = f"""\
@@ -186,7 +187,7 @@ def _test() -> str:
             "helm.sh/hook-delete-policy": "before-hook-creation,hook-succeeded",
         },
     }
-    body = {"metadata": metadata, "spec": spec | _placement()}
+    body = {"metadata": metadata, "spec": spec | _pod_values()}
     return template({"apiVersion": "v1", "kind": "Pod", **body})
 
 

@@ -17,6 +17,7 @@ _RESCHEDULE: Final = "[restart](../operations/kubernetes.md#moving-a-member)"
 _SCALE: Final = "[scale](../operations/kubernetes.md#scale)"
 _UPGRADE: Final = "[upgrade](../operations/kubernetes.md#upgrade)"
 _EXPAND: Final = "[expand](../operations/kubernetes.md#larger-volumes)"
+_OVERRIDE: Final = "[restart](../operations/kubernetes.md#pod-overrides)"
 _IMMUTABLE: Final = "immutable"
 _IMMUTABLE_ONCE_READY: Final = "immutable once ready"
 _RECREATED: Final = "live; volumes are kept"
@@ -52,6 +53,8 @@ CHANGE_EFFECTS: Final = {
     "pod.affinity": _RESCHEDULE,
     "pod.labels": _LIVE,
     "pod.annotations": _LIVE,
+    "podTemplate": _OVERRIDE,
+    "policies": _LIVE,
     "paused": _LIVE,
     "reclaim": _LIVE,
     "restoreFrom": _IMMUTABLE,
@@ -62,7 +65,7 @@ The longest matching path applies. For a field that a CEL transition rule restri
 derived from the CRD's schema instead.
 """
 
-_COMPONENT_FIELD: Final = re.compile(r"(.+)\.(storage\.size|resources\.\w+)")
+_COMPONENT_FIELD: Final = re.compile(r"(.+)\.((?:storage|resources|service)\.\w+|podTemplate)")
 """Matches the DSSCluster spec fields that several components have, such as `storage.size`. The
 reference page lists each only once.
 """
@@ -78,7 +81,9 @@ _HEAD: Final = """\
 The DSSCluster resource has the API version `dss.io/v1alpha1` and the short name `dss`.
 For instructions, see the [Kubernetes guide](../operations/kubernetes.md).
 The API server rejects unknown fields and invalid values, and its message says what it
-expected. A cluster's name has up to 40 characters of a-z, 0-9 and `-`, and starts with a letter.
+expected. The operator checks the content of a `podTemplate`, and reports errors in the
+`Progressing` condition. A cluster's name has up to 40 characters of a-z, 0-9 and `-`, and starts
+with a letter.
 
 ## spec
 
@@ -90,11 +95,12 @@ at a time.
 |---|---|---|---|---|
 """
 _COMPONENTS_HEAD: Final = """
-### Storage and resources
+### Components
 
 In the table below, `<component>` stands for `lock`, `queue`, `cache`, `redis`,
-`monitoring.prometheus` or `monitoring.grafana` (which has no volume). Sizes are whole numbers with
-Mi, Gi or Ti. Empty `requests` or `limits` use the operator's defaults.
+`monitoring.prometheus` or `monitoring.grafana`. Grafana has no `storage`, and Redis has no
+`service`. Sizes are whole numbers with Mi, Gi or Ti. Empty `requests` or `limits` use the
+operator's defaults.
 
 | field | description | type | default | on change |
 |---|---|---|---|---|
@@ -191,6 +197,10 @@ def _effect(path: str, root: Schema) -> str:
         return _IMMUTABLE
     if path.endswith(".storage.size"):
         return _EXPAND
+    if ".service." in path:
+        return _LIVE
+    if path.endswith(".podTemplate"):
+        return _OVERRIDE
     for rule in root["x-kubernetes-validations"]:
         if rule.get("fieldPath") == f".spec.{path}" and " == oldSelf." in rule["rule"]:
             return _IMMUTABLE_ONCE_READY

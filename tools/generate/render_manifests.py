@@ -19,7 +19,6 @@ from dss.topology.render_prometheus import HEADER
 NAMESPACE: Final = "dss-system"
 NAME: Final = "dss-operator"
 OPERATOR_IMAGE: Final = f"dss-operator:{__version__}"
-OPERATOR_UID: Final = 10_001
 HEALTH_PORT: Final = 8_081
 _ROLES: Final = "rbac.authorization.k8s.io/v1"
 
@@ -188,7 +187,7 @@ def _deployment(watch: Object) -> Object:
         "serviceAccountName": NAME,
         "automountServiceAccountToken": True,
         "enableServiceLinks": False,
-        "securityContext": pods.security_context(OPERATOR_UID, OPERATOR_UID),
+        "securityContext": pods.security_context(None),  # the image has a numeric user
         "terminationGracePeriodSeconds": 30,
         "tolerations": [
             {

@@ -57,6 +57,26 @@ spec:
           message: 'spec.monitoring.prometheus.storage.size cannot shrink: volumes only grow; put the old value back'
           reason: FieldValueForbidden
           fieldPath: .spec.monitoring.prometheus.storage.size
+        - rule: self.spec.lock.storage.storageClassName == oldSelf.spec.lock.storage.storageClassName || !(has(oldSelf.status) && has(oldSelf.status.conditions) && oldSelf.status.conditions.exists(c, c.type == 'Ready' && c.reason != 'Forming'))
+          message: 'spec.lock.storage.storageClassName cannot change: volumes are bound to their class; put the old value back'
+          reason: FieldValueForbidden
+          fieldPath: .spec.lock.storage.storageClassName
+        - rule: self.spec.queue.storage.storageClassName == oldSelf.spec.queue.storage.storageClassName || !(has(oldSelf.status) && has(oldSelf.status.conditions) && oldSelf.status.conditions.exists(c, c.type == 'Ready' && c.reason != 'Forming'))
+          message: 'spec.queue.storage.storageClassName cannot change: volumes are bound to their class; put the old value back'
+          reason: FieldValueForbidden
+          fieldPath: .spec.queue.storage.storageClassName
+        - rule: self.spec.cache.storage.storageClassName == oldSelf.spec.cache.storage.storageClassName || !(has(oldSelf.status) && has(oldSelf.status.conditions) && oldSelf.status.conditions.exists(c, c.type == 'Ready' && c.reason != 'Forming'))
+          message: 'spec.cache.storage.storageClassName cannot change: volumes are bound to their class; put the old value back'
+          reason: FieldValueForbidden
+          fieldPath: .spec.cache.storage.storageClassName
+        - rule: self.spec.redis.storage.storageClassName == oldSelf.spec.redis.storage.storageClassName || !(has(oldSelf.status) && has(oldSelf.status.conditions) && oldSelf.status.conditions.exists(c, c.type == 'Ready' && c.reason != 'Forming'))
+          message: 'spec.redis.storage.storageClassName cannot change: volumes are bound to their class; put the old value back'
+          reason: FieldValueForbidden
+          fieldPath: .spec.redis.storage.storageClassName
+        - rule: self.spec.monitoring.prometheus.storage.storageClassName == oldSelf.spec.monitoring.prometheus.storage.storageClassName || !(has(oldSelf.status) && has(oldSelf.status.conditions) && oldSelf.status.conditions.exists(c, c.type == 'Ready' && c.reason != 'Forming')) || !oldSelf.spec.monitoring.prometheus.enabled
+          message: 'spec.monitoring.prometheus.storage.storageClassName cannot change: volumes are bound to their class; put the old value back'
+          reason: FieldValueForbidden
+          fieldPath: .spec.monitoring.prometheus.storage.storageClassName
         properties:
           apiVersion:
             type: string
@@ -137,8 +157,17 @@ spec:
                           message: 'spec.lock.storage.size: expected at least 128Mi'
                         description: The size of each pod's volume, at least 128Mi. It can only grow.
                         default: 1Gi
+                      storageClassName:
+                        type: string
+                        maxLength: 253
+                        x-kubernetes-validations:
+                        - rule: self.matches(r'^([a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*)?$')
+                          message: 'spec.lock.storage.storageClassName: expected lower-case letters, digits, ''-'' and ''.'', beginning and ending with a letter or digit'
+                        description: The StorageClass. Empty means pod.storageClassName.
+                        default: ''
                     default:
                       size: 1Gi
+                      storageClassName: ''
                   resources:
                     type: object
                     description: Container resources. Empty requests or limits use the operator's defaults.
@@ -175,6 +204,50 @@ spec:
                     default:
                       requests: {}
                       limits: {}
+                  service:
+                    type: object
+                    description: The Service to which clients connect.
+                    properties:
+                      type:
+                        type: string
+                        enum:
+                        - ''
+                        - ClusterIP
+                        - LoadBalancer
+                        - NodePort
+                        description: The Service's type. Empty means ClusterIP. Any other type opens the port to all addresses in the NetworkPolicy.
+                        default: ''
+                      annotations:
+                        type: object
+                        maxProperties: 64
+                        additionalProperties:
+                          type: string
+                          maxLength: 4096
+                        description: The Service's annotations, such as a load balancer's.
+                        default: {}
+                      loadBalancerSourceRanges:
+                        type: array
+                        x-kubernetes-list-type: atomic
+                        maxItems: 64
+                        items:
+                          type: string
+                          maxLength: 43
+                        description: The CIDR ranges that a LoadBalancer accepts.
+                        default: []
+                    x-kubernetes-validations:
+                    - rule: self.annotations.all(k, k.matches('^([a-z0-9]([-a-z0-9.]*[a-z0-9])?/)?[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?$') && !k.startsWith('dss.io/'))
+                      message: 'spec.lock.service: expected annotations like example.com/name, and none under dss.io/'
+                    - rule: size(self.loadBalancerSourceRanges) == 0 || (self.type == 'LoadBalancer' && self.loadBalancerSourceRanges.all(r, isCIDR(r)))
+                      message: 'spec.lock.service: expected loadBalancerSourceRanges like 10.0.0.0/8, and only with type: LoadBalancer'
+                    default:
+                      type: ''
+                      annotations: {}
+                      loadBalancerSourceRanges: []
+                  podTemplate:
+                    type: object
+                    description: A partial pod template, which is merged into the operator's. The container name main stands for the pod's own container.
+                    x-kubernetes-preserve-unknown-fields: true
+                    default: {}
                 x-kubernetes-validations:
                 - rule: self.replicas % 2 == 1
                   message: 'spec.lock.replicas: expected an odd number: an even number adds no fault tolerance'
@@ -193,9 +266,15 @@ spec:
                     max: 2000
                   storage:
                     size: 1Gi
+                    storageClassName: ''
                   resources:
                     requests: {}
                     limits: {}
+                  service:
+                    type: ''
+                    annotations: {}
+                    loadBalancerSourceRanges: []
+                  podTemplate: {}
               queue:
                 type: object
                 description: The queue nodes. Each partition is a Raft group on replicationFactor nodes.
@@ -236,8 +315,17 @@ spec:
                           message: 'spec.queue.storage.size: expected at least 128Mi'
                         description: The size of each pod's volume, at least 128Mi. It can only grow.
                         default: 2Gi
+                      storageClassName:
+                        type: string
+                        maxLength: 253
+                        x-kubernetes-validations:
+                        - rule: self.matches(r'^([a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*)?$')
+                          message: 'spec.queue.storage.storageClassName: expected lower-case letters, digits, ''-'' and ''.'', beginning and ending with a letter or digit'
+                        description: The StorageClass. Empty means pod.storageClassName.
+                        default: ''
                     default:
                       size: 2Gi
+                      storageClassName: ''
                   resources:
                     type: object
                     description: Container resources. Empty requests or limits use the operator's defaults.
@@ -274,6 +362,50 @@ spec:
                     default:
                       requests: {}
                       limits: {}
+                  service:
+                    type: object
+                    description: The Service to which clients connect.
+                    properties:
+                      type:
+                        type: string
+                        enum:
+                        - ''
+                        - ClusterIP
+                        - LoadBalancer
+                        - NodePort
+                        description: The Service's type. Empty means ClusterIP. Any other type opens the port to all addresses in the NetworkPolicy.
+                        default: ''
+                      annotations:
+                        type: object
+                        maxProperties: 64
+                        additionalProperties:
+                          type: string
+                          maxLength: 4096
+                        description: The Service's annotations, such as a load balancer's.
+                        default: {}
+                      loadBalancerSourceRanges:
+                        type: array
+                        x-kubernetes-list-type: atomic
+                        maxItems: 64
+                        items:
+                          type: string
+                          maxLength: 43
+                        description: The CIDR ranges that a LoadBalancer accepts.
+                        default: []
+                    x-kubernetes-validations:
+                    - rule: self.annotations.all(k, k.matches('^([a-z0-9]([-a-z0-9.]*[a-z0-9])?/)?[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?$') && !k.startsWith('dss.io/'))
+                      message: 'spec.queue.service: expected annotations like example.com/name, and none under dss.io/'
+                    - rule: size(self.loadBalancerSourceRanges) == 0 || (self.type == 'LoadBalancer' && self.loadBalancerSourceRanges.all(r, isCIDR(r)))
+                      message: 'spec.queue.service: expected loadBalancerSourceRanges like 10.0.0.0/8, and only with type: LoadBalancer'
+                    default:
+                      type: ''
+                      annotations: {}
+                      loadBalancerSourceRanges: []
+                  podTemplate:
+                    type: object
+                    description: A partial pod template, which is merged into the operator's. The container name main stands for the pod's own container.
+                    x-kubernetes-preserve-unknown-fields: true
+                    default: {}
                 x-kubernetes-validations:
                 - rule: self.replicationFactor <= self.replicas
                   message: 'spec.queue.replicationFactor: expected at most queue.replicas: each replica of a partition needs its own node'
@@ -292,9 +424,15 @@ spec:
                   partitions: 32
                   storage:
                     size: 2Gi
+                    storageClassName: ''
                   resources:
                     requests: {}
                     limits: {}
+                  service:
+                    type: ''
+                    annotations: {}
+                    loadBalancerSourceRanges: []
+                  podTemplate: {}
               cache:
                 type: object
                 description: The cache nodes, which hold coherent copies of the values in the backing store (Redis).
@@ -346,8 +484,17 @@ spec:
                           message: 'spec.cache.storage.size: expected at least 128Mi'
                         description: The size of each pod's volume, at least 128Mi. It can only grow.
                         default: 256Mi
+                      storageClassName:
+                        type: string
+                        maxLength: 253
+                        x-kubernetes-validations:
+                        - rule: self.matches(r'^([a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*)?$')
+                          message: 'spec.cache.storage.storageClassName: expected lower-case letters, digits, ''-'' and ''.'', beginning and ending with a letter or digit'
+                        description: The StorageClass. Empty means pod.storageClassName.
+                        default: ''
                     default:
                       size: 256Mi
+                      storageClassName: ''
                   resources:
                     type: object
                     description: Container resources. Empty requests or limits use the operator's defaults.
@@ -384,6 +531,50 @@ spec:
                     default:
                       requests: {}
                       limits: {}
+                  service:
+                    type: object
+                    description: The Service to which clients connect.
+                    properties:
+                      type:
+                        type: string
+                        enum:
+                        - ''
+                        - ClusterIP
+                        - LoadBalancer
+                        - NodePort
+                        description: The Service's type. Empty means ClusterIP. Any other type opens the port to all addresses in the NetworkPolicy.
+                        default: ''
+                      annotations:
+                        type: object
+                        maxProperties: 64
+                        additionalProperties:
+                          type: string
+                          maxLength: 4096
+                        description: The Service's annotations, such as a load balancer's.
+                        default: {}
+                      loadBalancerSourceRanges:
+                        type: array
+                        x-kubernetes-list-type: atomic
+                        maxItems: 64
+                        items:
+                          type: string
+                          maxLength: 43
+                        description: The CIDR ranges that a LoadBalancer accepts.
+                        default: []
+                    x-kubernetes-validations:
+                    - rule: self.annotations.all(k, k.matches('^([a-z0-9]([-a-z0-9.]*[a-z0-9])?/)?[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?$') && !k.startsWith('dss.io/'))
+                      message: 'spec.cache.service: expected annotations like example.com/name, and none under dss.io/'
+                    - rule: size(self.loadBalancerSourceRanges) == 0 || (self.type == 'LoadBalancer' && self.loadBalancerSourceRanges.all(r, isCIDR(r)))
+                      message: 'spec.cache.service: expected loadBalancerSourceRanges like 10.0.0.0/8, and only with type: LoadBalancer'
+                    default:
+                      type: ''
+                      annotations: {}
+                      loadBalancerSourceRanges: []
+                  podTemplate:
+                    type: object
+                    description: A partial pod template, which is merged into the operator's. The container name main stands for the pod's own container.
+                    x-kubernetes-preserve-unknown-fields: true
+                    default: {}
                 x-kubernetes-validations:
                 - rule: '!(''memory'' in self.resources.limits) || quantity(string(self.resources.limits[''memory''])).asApproximateFloat() > double(self.capacityMiB) * 1048576.0'
                   message: 'spec.cache.resources.limits: expected more memory than capacityMiB: a full cache would be OOM-killed'
@@ -395,9 +586,15 @@ spec:
                   write: through
                   storage:
                     size: 256Mi
+                    storageClassName: ''
                   resources:
                     requests: {}
                     limits: {}
+                  service:
+                    type: ''
+                    annotations: {}
+                    loadBalancerSourceRanges: []
+                  podTemplate: {}
               redis:
                 type: object
                 description: 'The cache''s backing store: a Redis that the operator manages, or an external one.'
@@ -428,8 +625,17 @@ spec:
                           message: 'spec.redis.storage.size: expected at least 128Mi'
                         description: The size of each pod's volume, at least 128Mi. It can only grow.
                         default: 1Gi
+                      storageClassName:
+                        type: string
+                        maxLength: 253
+                        x-kubernetes-validations:
+                        - rule: self.matches(r'^([a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*)?$')
+                          message: 'spec.redis.storage.storageClassName: expected lower-case letters, digits, ''-'' and ''.'', beginning and ending with a letter or digit'
+                        description: The StorageClass. Empty means pod.storageClassName.
+                        default: ''
                     default:
                       size: 1Gi
+                      storageClassName: ''
                   resources:
                     type: object
                     description: Container resources. Empty requests or limits use the operator's defaults.
@@ -526,6 +732,11 @@ spec:
                     - 1
                     - 2
                     description: 'The managed Redis servers: 1, or 2 for a pair with failover. If absent, a new cluster gets 2, and an existing one keeps its number.'
+                  podTemplate:
+                    type: object
+                    description: A partial pod template, which is merged into the operator's. The container name main stands for the pod's own container.
+                    x-kubernetes-preserve-unknown-fields: true
+                    default: {}
                 x-kubernetes-validations:
                 - rule: '(self.enabled ? 1 : 0) + (self.externalUrl != '''' ? 1 : 0) + (self.secretRef.name != '''' ? 1 : 0) == 1'
                   message: 'spec.redis: expected exactly one of enabled: true, externalUrl and secretRef.name: a cache has one backing store (set enabled: false to use your own Redis)'
@@ -544,6 +755,7 @@ spec:
                   image: redis:7.2.15-bookworm
                   storage:
                     size: 1Gi
+                    storageClassName: ''
                   resources:
                     requests: {}
                     limits: {}
@@ -554,6 +766,7 @@ spec:
                   caSecretName: ''
                   maxmemoryMiB: 256
                   maxmemoryPolicy: noeviction
+                  podTemplate: {}
               monitoring:
                 type: object
                 description: Monitoring of the cluster with Prometheus and Grafana.
@@ -588,8 +801,17 @@ spec:
                               message: 'spec.monitoring.prometheus.storage.size: expected at least 128Mi'
                             description: The size of each pod's volume, at least 128Mi. It can only grow.
                             default: 2Gi
+                          storageClassName:
+                            type: string
+                            maxLength: 253
+                            x-kubernetes-validations:
+                            - rule: self.matches(r'^([a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*)?$')
+                              message: 'spec.monitoring.prometheus.storage.storageClassName: expected lower-case letters, digits, ''-'' and ''.'', beginning and ending with a letter or digit'
+                            description: The StorageClass. Empty means pod.storageClassName.
+                            default: ''
                         default:
                           size: 2Gi
+                          storageClassName: ''
                       resources:
                         type: object
                         description: Container resources. Empty requests or limits use the operator's defaults.
@@ -626,14 +848,64 @@ spec:
                         default:
                           requests: {}
                           limits: {}
+                      service:
+                        type: object
+                        description: The Service to which clients connect.
+                        properties:
+                          type:
+                            type: string
+                            enum:
+                            - ''
+                            - ClusterIP
+                            - LoadBalancer
+                            - NodePort
+                            description: The Service's type. Empty means ClusterIP. Any other type opens the port to all addresses in the NetworkPolicy.
+                            default: ''
+                          annotations:
+                            type: object
+                            maxProperties: 64
+                            additionalProperties:
+                              type: string
+                              maxLength: 4096
+                            description: The Service's annotations, such as a load balancer's.
+                            default: {}
+                          loadBalancerSourceRanges:
+                            type: array
+                            x-kubernetes-list-type: atomic
+                            maxItems: 64
+                            items:
+                              type: string
+                              maxLength: 43
+                            description: The CIDR ranges that a LoadBalancer accepts.
+                            default: []
+                        x-kubernetes-validations:
+                        - rule: self.annotations.all(k, k.matches('^([a-z0-9]([-a-z0-9.]*[a-z0-9])?/)?[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?$') && !k.startsWith('dss.io/'))
+                          message: 'spec.monitoring.prometheus.service: expected annotations like example.com/name, and none under dss.io/'
+                        - rule: size(self.loadBalancerSourceRanges) == 0 || (self.type == 'LoadBalancer' && self.loadBalancerSourceRanges.all(r, isCIDR(r)))
+                          message: 'spec.monitoring.prometheus.service: expected loadBalancerSourceRanges like 10.0.0.0/8, and only with type: LoadBalancer'
+                        default:
+                          type: ''
+                          annotations: {}
+                          loadBalancerSourceRanges: []
+                      podTemplate:
+                        type: object
+                        description: A partial pod template, which is merged into the operator's. The container name main stands for the pod's own container.
+                        x-kubernetes-preserve-unknown-fields: true
+                        default: {}
                     default:
                       enabled: true
                       image: prom/prometheus:v2.53.3
                       storage:
                         size: 2Gi
+                        storageClassName: ''
                       resources:
                         requests: {}
                         limits: {}
+                      service:
+                        type: ''
+                        annotations: {}
+                        loadBalancerSourceRanges: []
+                      podTemplate: {}
                   grafana:
                     type: object
                     description: A Grafana server with the DSS dashboards, which query this cluster's Prometheus.
@@ -686,12 +958,61 @@ spec:
                         default:
                           requests: {}
                           limits: {}
+                      service:
+                        type: object
+                        description: The Service to which clients connect.
+                        properties:
+                          type:
+                            type: string
+                            enum:
+                            - ''
+                            - ClusterIP
+                            - LoadBalancer
+                            - NodePort
+                            description: The Service's type. Empty means ClusterIP. Any other type opens the port to all addresses in the NetworkPolicy.
+                            default: ''
+                          annotations:
+                            type: object
+                            maxProperties: 64
+                            additionalProperties:
+                              type: string
+                              maxLength: 4096
+                            description: The Service's annotations, such as a load balancer's.
+                            default: {}
+                          loadBalancerSourceRanges:
+                            type: array
+                            x-kubernetes-list-type: atomic
+                            maxItems: 64
+                            items:
+                              type: string
+                              maxLength: 43
+                            description: The CIDR ranges that a LoadBalancer accepts.
+                            default: []
+                        x-kubernetes-validations:
+                        - rule: self.annotations.all(k, k.matches('^([a-z0-9]([-a-z0-9.]*[a-z0-9])?/)?[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?$') && !k.startsWith('dss.io/'))
+                          message: 'spec.monitoring.grafana.service: expected annotations like example.com/name, and none under dss.io/'
+                        - rule: size(self.loadBalancerSourceRanges) == 0 || (self.type == 'LoadBalancer' && self.loadBalancerSourceRanges.all(r, isCIDR(r)))
+                          message: 'spec.monitoring.grafana.service: expected loadBalancerSourceRanges like 10.0.0.0/8, and only with type: LoadBalancer'
+                        default:
+                          type: ''
+                          annotations: {}
+                          loadBalancerSourceRanges: []
+                      podTemplate:
+                        type: object
+                        description: A partial pod template, which is merged into the operator's. The container name main stands for the pod's own container.
+                        x-kubernetes-preserve-unknown-fields: true
+                        default: {}
                     default:
                       enabled: true
                       image: grafana/grafana:12.4.15
                       resources:
                         requests: {}
                         limits: {}
+                      service:
+                        type: ''
+                        annotations: {}
+                        loadBalancerSourceRanges: []
+                      podTemplate: {}
                   serviceMonitor:
                     type: boolean
                     description: Create a ServiceMonitor for your Prometheus Operator.
@@ -706,15 +1027,26 @@ spec:
                     image: prom/prometheus:v2.53.3
                     storage:
                       size: 2Gi
+                      storageClassName: ''
                     resources:
                       requests: {}
                       limits: {}
+                    service:
+                      type: ''
+                      annotations: {}
+                      loadBalancerSourceRanges: []
+                    podTemplate: {}
                   grafana:
                     enabled: true
                     image: grafana/grafana:12.4.15
                     resources:
                       requests: {}
                       limits: {}
+                    service:
+                      type: ''
+                      annotations: {}
+                      loadBalancerSourceRanges: []
+                    podTemplate: {}
                   serviceMonitor: false
               ingress:
                 type: object
@@ -1773,7 +2105,7 @@ spec:
                     x-kubernetes-validations:
                     - rule: self.matches(r'^([a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*)?$')
                       message: 'spec.pod.storageClassName: expected lower-case letters, digits, ''-'' and ''.'', beginning and ending with a letter or digit'
-                    description: The StorageClass of all volumes. Empty means the default class. Immutable once the cluster has been ready.
+                    description: The default StorageClass of the volumes. Empty means the default class. Immutable once the cluster has been ready.
                     default: ''
                   labels:
                     type: object
@@ -1804,6 +2136,14 @@ spec:
                       message: 'spec.pod.annotations: the prefix dss.io/ is reserved for the operator: choose another name'
                     description: Additional pod annotations, except under dss.io/.
                     default: {}
+                  userIds:
+                    type: string
+                    enum:
+                    - ''
+                    - Fixed
+                    - Platform
+                    description: With Platform, the pods set no user or group IDs, so that a policy such as OpenShift's can assign them. Empty means Fixed.
+                    default: ''
                 default:
                   imagePullPolicy: IfNotPresent
                   imagePullSecrets: []
@@ -1815,6 +2155,7 @@ spec:
                   storageClassName: ''
                   labels: {}
                   annotations: {}
+                  userIds: ''
               paused:
                 type: boolean
                 description: Stop reconciling, and only update the status.
@@ -1911,6 +2252,22 @@ spec:
                     secretName: ''
                     caSecretName: ''
                   path: ''
+              podTemplate:
+                type: object
+                description: A partial pod template, which is merged into the operator's. The container name main stands for the pod's own container.
+                x-kubernetes-preserve-unknown-fields: true
+                default: {}
+              policies:
+                type: object
+                description: Switches for the policy objects that some platforms forbid, or provide themselves.
+                properties:
+                  disruptionBudgets:
+                    type: boolean
+                    description: If false, create no PodDisruptionBudgets. Drains can then evict several members at once.
+                  networkPolicies:
+                    type: boolean
+                    description: If false, create no NetworkPolicies.
+                default: {}
             x-kubernetes-validations:
             - rule: self.remediation.windowSeconds * 1000 >= 10 * self.lock.electionTimeoutMs.max
               message: 'spec.remediation.windowSeconds: expected ten times lock.electionTimeoutMs.max or more, so that a slow election is not mistaken for a stuck one'
@@ -1929,18 +2286,30 @@ spec:
                   max: 2000
                 storage:
                   size: 1Gi
+                  storageClassName: ''
                 resources:
                   requests: {}
                   limits: {}
+                service:
+                  type: ''
+                  annotations: {}
+                  loadBalancerSourceRanges: []
+                podTemplate: {}
               queue:
                 replicas: 3
                 replicationFactor: 3
                 partitions: 32
                 storage:
                   size: 2Gi
+                  storageClassName: ''
                 resources:
                   requests: {}
                   limits: {}
+                service:
+                  type: ''
+                  annotations: {}
+                  loadBalancerSourceRanges: []
+                podTemplate: {}
               cache:
                 replicas: 2
                 capacityMiB: 256
@@ -1949,14 +2318,21 @@ spec:
                 write: through
                 storage:
                   size: 256Mi
+                  storageClassName: ''
                 resources:
                   requests: {}
                   limits: {}
+                service:
+                  type: ''
+                  annotations: {}
+                  loadBalancerSourceRanges: []
+                podTemplate: {}
               redis:
                 enabled: true
                 image: redis:7.2.15-bookworm
                 storage:
                   size: 1Gi
+                  storageClassName: ''
                 resources:
                   requests: {}
                   limits: {}
@@ -1967,21 +2343,33 @@ spec:
                 caSecretName: ''
                 maxmemoryMiB: 256
                 maxmemoryPolicy: noeviction
+                podTemplate: {}
               monitoring:
                 prometheus:
                   enabled: true
                   image: prom/prometheus:v2.53.3
                   storage:
                     size: 2Gi
+                    storageClassName: ''
                   resources:
                     requests: {}
                     limits: {}
+                  service:
+                    type: ''
+                    annotations: {}
+                    loadBalancerSourceRanges: []
+                  podTemplate: {}
                 grafana:
                   enabled: true
                   image: grafana/grafana:12.4.15
                   resources:
                     requests: {}
                     limits: {}
+                  service:
+                    type: ''
+                    annotations: {}
+                    loadBalancerSourceRanges: []
+                  podTemplate: {}
                 serviceMonitor: false
               ingress:
                 enabled: false
@@ -2027,6 +2415,7 @@ spec:
                 storageClassName: ''
                 labels: {}
                 annotations: {}
+                userIds: ''
               paused: false
               reclaim: Retain
               restoreFrom:
@@ -2038,6 +2427,8 @@ spec:
                   secretName: ''
                   caSecretName: ''
                 path: ''
+              podTemplate: {}
+              policies: {}
           status:
             type: object
             description: The observed state. Only the operator writes it.

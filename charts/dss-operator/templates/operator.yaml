@@ -30,14 +30,10 @@ spec:
       serviceAccountName: dss-operator
       automountServiceAccountToken: true
       enableServiceLinks: false
+      {{- with $.Values.podSecurityContext }}
       securityContext:
-        runAsNonRoot: true
-        runAsUser: 10001
-        runAsGroup: 10001
-        fsGroup: 10001
-        fsGroupChangePolicy: OnRootMismatch
-        seccompProfile:
-          type: RuntimeDefault
+        {{- toYaml . | nindent 8 }}
+      {{- end }}
       terminationGracePeriodSeconds: 30
       {{- with $.Values.tolerations }}
       tolerations:

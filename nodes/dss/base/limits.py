@@ -837,3 +837,10 @@ snapshots. A replica that catches up leaves the reserve free too.
 """
 DISK_RESERVE_DIVISOR: Final = 8
 """The reserve is at most this fraction of the volume, so that a small volume can hold messages."""
+
+# --- Kubernetes ---
+
+POD_TEMPLATE_BYTES_MAX: Final = 32 * KIB
+"""The size of one `podTemplate` as JSON. The operator reads each pod in every reconcile."""
+POD_TEMPLATE_DEPTH_MAX: Final = 20
+"""The nesting of a `podTemplate`, which is merged recursively. A real one has about 12 levels."""

@@ -22,6 +22,7 @@ _KEY: Final = "^([a-z0-9]([-a-z0-9.]*[a-z0-9])?/)?[A-Za-z0-9]([-A-Za-z0-9_.]{0,6
 _RESOURCE: Final = (
     "k in ['cpu', 'memory', 'ephemeral-storage'] || k.startsWith('hugepages-') || k.contains('/')"
 )
+_WITH_VOLUMES: Final = ("lock", "queue", "cache", "redis", "monitoring.prometheus")
 
 
 def _rule(rule: str, message: str, field: str = "") -> Schema:
@@ -98,6 +99,30 @@ def _resources(path: str) -> list[Schema]:
     ]
 
 
+def _storage_class(part: str) -> Schema:
+    """Return a CEL rule that fixes the StorageClass of a component that has volumes already."""
+    path = f"{part}.storage.storageClassName"
+    found = _immutable_once_ready(path, "volumes are bound to their class")
+    if part == "monitoring.prometheus":
+        found["rule"] += f" || !oldSelf.spec.{part}.enabled"
+    return found
+
+
+def _service(path: str) -> list[Schema]:
+    return [
+        _rule(
+            f"self.annotations.all(k, k.matches('{_KEY}') && !k.startsWith('dss.io/'))",
+            f"spec.{path}: expected annotations like example.com/name, and none under dss.io/",
+        ),
+        _rule(
+            "size(self.loadBalancerSourceRanges) == 0 || (self.type == 'LoadBalancer' && "
+            "self.loadBalancerSourceRanges.all(r, isCIDR(r)))",
+            f"spec.{path}: expected loadBalancerSourceRanges like 10.0.0.0/8, and only with type: "
+            "LoadBalancer",
+        ),
+    ]
+
+
 def _bucket(path: str) -> Schema:
     return _rule(
         "self.bucket != '' || self.secretName == ''",
@@ -118,10 +143,8 @@ ROOT_RULES: Final = [
         "message": "spec.redis.maxmemoryMiB cannot shrink: Redis loads its whole data set at "
         "startup; put the old value back",
     },
-    *(
-        _grow_only(f"{part}.storage.size")
-        for part in ("lock", "queue", "cache", "redis", "monitoring.prometheus")
-    ),
+    *(_grow_only(f"{part}.storage.size") for part in _WITH_VOLUMES),
+    *(_storage_class(part) for part in _WITH_VOLUMES),
 ]
 
 RULES: Final[Rules] = {
@@ -284,9 +307,10 @@ RULES: Final[Rules] = {
             "another name",
         ),
     ],
+    **{f"{part}.storage.size": _size(f"{part}.storage.size") for part in _WITH_VOLUMES},
     **{
-        f"{part}.storage.size": _size(f"{part}.storage.size")
-        for part in ("lock", "queue", "cache", "redis", "monitoring.prometheus")
+        f"{part}.service": _service(f"{part}.service")
+        for part in ("lock", "queue", "cache", "monitoring.prometheus", "monitoring.grafana")
     },
     **{
         f"{part}.resources": _resources(f"{part}.resources")

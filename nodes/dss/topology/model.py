@@ -19,6 +19,7 @@ from dss.topology.spec import (
     AuthSpec,
     CacheSpec,
     ElectionTimeout,
+    GrafanaSpec,
     HealingSpec,
     Image,
     IngressSpec,
@@ -26,9 +27,13 @@ from dss.topology.spec import (
     MonitoringSpec,
     NetworkSpec,
     PodSpec,
+    PodTemplate,
+    PoliciesSpec,
+    PrometheusSpec,
     QueueSpec,
     RedisSpec,
     RemediationSpec,
+    ServiceSpec,
     SpecSection,
     TlsSpec,
 )
@@ -59,6 +64,7 @@ PROMETHEUS_PORT: Final = 9_090
 GRAFANA_PORT: Final = 3_000
 REDIS_PORT: Final = 6_379
 SUPPORT_SERVICES: Final = ("redis", "prometheus", "grafana")
+ComponentSpec = LockSpec | QueueSpec | CacheSpec | RedisSpec | PrometheusSpec | GrafanaSpec
 
 
 class DSSCluster(SpecSection, frozen=True, kw_only=True):
@@ -106,6 +112,23 @@ class DSSCluster(SpecSection, frozen=True, kw_only=True):
     restore_from: Annotated[
         BackupLocation, Meta(description="The backup to initialize a new cluster from. Immutable.")
     ] = msgspec.field(default=BackupLocation(), name="restoreFrom")
+    pod_template: PodTemplate = msgspec.field(default_factory=dict)
+    policies: PoliciesSpec = PoliciesSpec()
+
+    def components(self) -> dict[str, ComponentSpec]:
+        """Return the spec section of each component that has pods, by component name."""
+        return {
+            "lock": self.lock,
+            "queue": self.queue,
+            "cache": self.cache,
+            "redis": self.redis,
+            "prometheus": self.monitoring.prometheus,
+            "grafana": self.monitoring.grafana,
+        }
+
+    def service(self, component: str) -> ServiceSpec:
+        """Return the settings of a component's Service. Some components have only the defaults."""
+        return getattr(self.components().get(component), "service", ServiceSpec())
 
     def replicas(self, role: str) -> int:
         return {

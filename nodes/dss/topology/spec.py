@@ -93,6 +93,14 @@ LabelValue = Annotated[
     ),
 ]  # fmt: skip
 Labels = Annotated[dict[str, LabelValue], Meta(max_length=32)]
+PodTemplate = Annotated[
+    dict[str, Any],
+    Meta(
+        description="A partial pod template, which is merged into the operator's. The container "
+        "name main stands for the pod's own container.",
+        extra_json_schema={"x-kubernetes-preserve-unknown-fields": True},
+    ),
+]
 
 
 class SpecSection(
@@ -105,6 +113,33 @@ class StorageSpec(SpecSection, frozen=True, kw_only=True):
     """The persistent volume of each pod."""
 
     size: Size = "1Gi"
+    storage_class_name: Annotated[
+        Name, Meta(description="The StorageClass. Empty means pod.storageClassName.")
+    ] = ""
+
+
+class ServiceSpec(SpecSection, frozen=True, kw_only=True):
+    """The Service to which clients connect."""
+
+    type: Annotated[
+        Literal["", "ClusterIP", "NodePort", "LoadBalancer"],
+        Meta(
+            description="The Service's type. Empty means ClusterIP. Any other type opens the port "
+            "to all addresses in the NetworkPolicy."
+        ),
+    ] = ""
+    annotations: Annotated[
+        dict[str, Text],
+        Meta(max_length=64, description="The Service's annotations, such as a load balancer's."),
+    ] = {}
+    load_balancer_source_ranges: Annotated[
+        list[Annotated[str, Meta(max_length=43)]],
+        Meta(max_length=64, description="The CIDR ranges that a LoadBalancer accepts."),
+    ] = []
+
+    @property
+    def is_external(self) -> bool:
+        return self.type in ("NodePort", "LoadBalancer")
 
 
 class ResourcesSpec(SpecSection, frozen=True, kw_only=True):
@@ -146,6 +181,8 @@ class LockSpec(SpecSection, frozen=True, kw_only=True):
     election_timeout_ms: ElectionTimeout = ElectionTimeout()
     storage: StorageSpec = StorageSpec()
     resources: ResourcesSpec = ResourcesSpec()
+    service: ServiceSpec = ServiceSpec()
+    pod_template: PodTemplate = {}
 
 
 class QueueSpec(SpecSection, frozen=True, kw_only=True):
@@ -169,6 +206,8 @@ class QueueSpec(SpecSection, frozen=True, kw_only=True):
     ] = 32
     storage: StorageSpec = StorageSpec(size="2Gi")
     resources: ResourcesSpec = ResourcesSpec()
+    service: ServiceSpec = ServiceSpec()
+    pod_template: PodTemplate = {}
 
 
 class CacheSpec(SpecSection, frozen=True, kw_only=True):
@@ -198,6 +237,8 @@ class CacheSpec(SpecSection, frozen=True, kw_only=True):
     ] = "through"
     storage: StorageSpec = StorageSpec(size="256Mi")
     resources: ResourcesSpec = ResourcesSpec()
+    service: ServiceSpec = ServiceSpec()
+    pod_template: PodTemplate = {}
 
 
 class SecretKey(SpecSection, frozen=True, kw_only=True):
@@ -275,6 +316,7 @@ class RedisSpec(SpecSection, frozen=True, kw_only=True):
             "a new cluster gets 2, and an existing one keeps its number."
         ),
     ] = None
+    pod_template: PodTemplate = {}
 
 
 class PrometheusSpec(SpecSection, frozen=True, kw_only=True):
@@ -286,6 +328,8 @@ class PrometheusSpec(SpecSection, frozen=True, kw_only=True):
     )
     storage: StorageSpec = StorageSpec(size="2Gi")
     resources: ResourcesSpec = ResourcesSpec()
+    service: ServiceSpec = ServiceSpec()
+    pod_template: PodTemplate = {}
 
 
 class GrafanaSpec(SpecSection, frozen=True, kw_only=True):
@@ -296,6 +340,8 @@ class GrafanaSpec(SpecSection, frozen=True, kw_only=True):
         GRAFANA_IMAGE
     )
     resources: ResourcesSpec = ResourcesSpec()
+    service: ServiceSpec = ServiceSpec()
+    pod_template: PodTemplate = {}
 
 
 class MonitoringSpec(SpecSection, frozen=True, kw_only=True):
@@ -410,6 +456,24 @@ class NetworkSpec(SpecSection, frozen=True, kw_only=True):
     ipv6: Annotated[
         bool, Meta(description="Also listen on IPv6, for IPv6 and dual-stack clusters.")
     ] = False
+
+
+class PoliciesSpec(SpecSection, frozen=True, kw_only=True):
+    """Switches for the policy objects that some platforms forbid, or provide themselves.
+
+    The fields have no defaults, because an older operator ignores only empty unknown fields.
+    """
+
+    disruption_budgets: Annotated[
+        bool | None,
+        Meta(
+            description="If false, create no PodDisruptionBudgets. Drains can then evict several "
+            "members at once."
+        ),
+    ] = None
+    network_policies: Annotated[
+        bool | None, Meta(description="If false, create no NetworkPolicies.")
+    ] = None
 
 
 class HealingSpec(SpecSection, frozen=True, kw_only=True):
@@ -568,8 +632,8 @@ class PodSpec(SpecSection, frozen=True, kw_only=True):
     storage_class_name: Annotated[
         Name,
         Meta(
-            description="The StorageClass of all volumes. Empty means the default class. "
-            "Immutable once the cluster has been ready."
+            description="The default StorageClass of the volumes. Empty means the default "
+            "class. Immutable once the cluster has been ready."
         ),
     ] = ""
     labels: Annotated[
@@ -580,3 +644,10 @@ class PodSpec(SpecSection, frozen=True, kw_only=True):
         dict[str, Text],
         Meta(max_length=64, description="Additional pod annotations, except under dss.io/."),
     ] = {}
+    user_ids: Annotated[
+        Literal["", "Fixed", "Platform"],
+        Meta(
+            description="With Platform, the pods set no user or group IDs, so that a policy such "
+            "as OpenShift's can assign them. Empty means Fixed."
+        ),
+    ] = ""

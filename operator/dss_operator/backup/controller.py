@@ -119,7 +119,10 @@ class BackupController:
             await self._save_result(backup, status, saved)
             return False
         self._settled.discard(backup.uid)
-        cluster = await read_resource(self._kube, backup.namespace, spec.cluster)
+        overrides = self._deps.settings.allow_pod_overrides
+        cluster = await read_resource(
+            self._kube, backup.namespace, spec.cluster, allow_overrides=overrides
+        )
         operator_id = f"{self._deps.settings.pod_namespace}/{self._deps.leadership.name}"
         if cluster is not None and cluster.status.get("operator") != operator_id:
             self._deps.metrics.forget_backup(backup.namespace, backup.name)
@@ -239,7 +242,7 @@ class BackupController:
             if cluster is None:
                 return State("NoCluster", f"there is no DSSCluster {spec.cluster} in {namespace}")
             return State("Waiting", f"the DSSCluster {spec.cluster} has not become ready yet")
-        if cluster.spec is None:
+        if cluster.spec is None or cluster.spec_error:
             return State("Refused", f"the DSSCluster {spec.cluster}: {cluster.spec_error}")
         backup = msgspec.structs.replace(backup, https=uses_https(cluster))
         if spec.schedule:

@@ -5,10 +5,12 @@ from __future__ import annotations
 from typing import Any
 
 PARTS = ("lock", "queue", "cache", "redis", "monitoring.prometheus", "monitoring.grafana")
+WITH_VOLUME = PARTS[:-1]
+WITH_SERVICE = tuple(part for part in PARTS if part != "redis")
 
 
-def nested(part: str, resources: dict[str, Any]) -> dict[str, Any]:
-    spec: dict[str, Any] = {"resources": resources}
+def nested(part: str, value: dict[str, Any], field: str = "resources") -> dict[str, Any]:
+    spec: dict[str, Any] = {field: value}
     for name in reversed(part.split(".")):
         spec = {name: spec}
     return spec
@@ -166,6 +168,21 @@ INVALID: list[tuple[dict[str, Any], str]] = [
     ({"restoreFrom": {"s3": {"endpoint": "s3.test"}}}, "restoreFrom.s3.endpoint: expected a URL"),
     ({"pod": {"cpuLimit": "1.5"}}, "spec.pod.cpuLimit: expected cores or millicores"),
     ({"auth": {"tokenSecrets": [{"name": "A"}]}}, "auth.tokenSecrets.name: expected lower-case"),
+    *(
+        (nested(part, {"storageClassName": "Fast"}, "storage"),
+         f"spec.{part}.storage.storageClassName: expected lower-case")
+        for part in WITH_VOLUME
+    ),
+    *(
+        (nested(part, service, "service"), f"spec.{part}.service: expected {expected}")
+        for part in WITH_SERVICE
+        for service, expected in (
+            ({"annotations": {"dss.io/declared": "x"}}, "annotations like"),
+            ({"loadBalancerSourceRanges": ["10.0.0.0/8"]}, "loadBalancerSourceRanges"),
+        )
+    ),
+    ({"lock": {"service": {"type": "LoadBalancer", "loadBalancerSourceRanges": ["10.0.0.1"]}}},
+     "spec.lock.service: expected loadBalancerSourceRanges like 10.0.0.0/8"),
     ({"paused": "no"}, "spec.paused in body must be of type boolean"),
     ({"reclaim": "Keep"}, 'reclaim: Unsupported value: "Keep": supported values: "Delete", '
      '"Retain"'),
@@ -181,6 +198,11 @@ IMMUTABLE: list[tuple[dict[str, Any], str]] = [
     ({"redis": {"enabled": False, "externalUrl": "redis://r"}}, "spec.redis.enabled cannot change"),
     ({"redis": {"maxmemoryMiB": 64}}, "spec.redis.maxmemoryMiB cannot shrink"),
     ({"pod": {"storageClassName": "fast"}}, "spec.pod.storageClassName cannot change"),
+    *(
+        (nested(part, {"storageClassName": "fast"}, "storage"),
+         f"spec.{part}.storage.storageClassName cannot change")
+        for part in WITH_VOLUME
+    ),
     ({"lock": {"storage": {"size": "128Mi"}}}, "spec.lock.storage.size cannot shrink"),
     ({"queue": {"storage": {"size": "128Mi"}}}, "spec.queue.storage.size cannot shrink"),
     ({"cache": {"storage": {"size": "128Mi"}}}, "spec.cache.storage.size cannot shrink"),

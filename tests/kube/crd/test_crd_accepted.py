@@ -64,6 +64,11 @@ SPECS: dict[str, dict[str, Any]] = {
     "foreign redis": {"redis": {"enabled": False, "secretRef": {"name": "mine", "key": "uri"}}},
     "nginx": {"ingress": {"enabled": True, "host": "dss.local", "controller": "nginx"}},
     "longest name": {},
+    **{
+        f"{name} sample": [*yaml.safe_load_all(path.read_text())][-1]["spec"]
+        for name in ("overrides", "placement", "platform")
+        for path in [ROOT / f"manifests/samples/{name}.yaml"]
+    },
 }  # fmt: skip
 
 
@@ -88,12 +93,11 @@ def test_resource_without_a_spec__gets_every_default(namespace: str) -> None:
     assert json.loads(text)["spec"] == default_spec()
 
 
-@pytest.mark.parametrize("sample", ["minimal", "full"])
+@pytest.mark.parametrize("sample", ["minimal", "full", "overrides", "placement", "platform"])
 def test_samples__accepted(namespace: str, sample: str) -> None:
     text = (ROOT / f"manifests/samples/{sample}.yaml").read_text()
-    kubectl_ok(
-        "-n", namespace, "create", "--dry-run=server", "-f", "-", document=yaml.safe_load(text)
-    )
+    for document in yaml.safe_load_all(text):
+        kubectl_ok("-n", namespace, "create", "--dry-run=server", "-f", "-", document=document)
 
 
 @pytest.mark.parametrize("case", SPECS)

@@ -34,7 +34,7 @@ def make_pod(cluster, *, tls=False, memory="256Mi"):
         container["env"].append({"name": "DSS_CA_FILE", "value": "/etc/dss-ca/ca.crt"})
         container["volumeMounts"] = [{"name": "ca", "mountPath": "/etc/dss-ca"}]
         spec["volumes"] = [{"name": "ca", "configMap": {"name": f"{cluster.name}-ca"}}]
-    spec["securityContext"] = security_context(10_001, 10_001)
+    spec["securityContext"] = security_context(10_001)
     meta = {"name": POD, "namespace": cluster.namespace}
     cluster.kubectl.apply({"apiVersion": "v1", "kind": "Pod", "metadata": meta, "spec": spec})
     ready = ("wait", "--for=condition=Ready", f"pod/{POD}", "--timeout=300s")

@@ -48,7 +48,9 @@ def test_defaults__at_every_level_the_whole_literal() -> None:
     for path, schema in below(SPEC):
         if "[]" in path or path.startswith("spec.pod.affinity."):
             continue
-        assert ("default" in schema) == (path != "spec.redis.replicas"), path
+        assert ("default" in schema) == (
+            not path.startswith(("spec.redis.replicas", "spec.policies."))
+        ), path
         if path == "spec.pod.affinity":
             continue
         for name, each in schema.get("properties", {}).items():

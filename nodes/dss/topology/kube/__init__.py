@@ -18,7 +18,6 @@ from dss.topology.kube.monitoring import (
     prometheus_config_map,
     prometheus_stateful_set,
     service_monitor,
-    web_service,
 )
 from dss.topology.kube.names import ClusterRef, Object
 from dss.topology.kube.nodes import (
@@ -32,6 +31,7 @@ from dss.topology.kube.policies import network_policies
 from dss.topology.kube.redis import redis_services_and_budget, redis_stateful_set
 from dss.topology.kube.restore import with_restore
 from dss.topology.kube.secrets import render_secrets, secret_names
+from dss.topology.kube.services import http_service
 from dss.topology.model import GRAFANA_PORT, PROMETHEUS_PORT, ROLES, DSSCluster, ensure_valid
 
 __all__ = [
@@ -81,14 +81,19 @@ def render_objects(cluster: DSSCluster, ref: ClusterRef) -> list[Object]:
     objects += [node_stateful_set(cluster, ref, role) for role in ROLES]
     if monitoring.prometheus.enabled:
         config = prometheus_config_map(cluster, ref)
-        service = web_service(ref, "prometheus", PROMETHEUS_PORT)
+        service = http_service(cluster, ref, "prometheus", PROMETHEUS_PORT)
         objects += [config, service, prometheus_stateful_set(cluster, ref, config)]
     if monitoring.grafana.enabled:
         config = grafana_config_map(ref)
-        service = web_service(ref, "grafana", GRAFANA_PORT)
+        service = http_service(cluster, ref, "grafana", GRAFANA_PORT)
         objects += [config, service, grafana_stateful_set(cluster, ref, config)]
     if monitoring.service_monitor:
         objects.append(service_monitor(ref))
     if cluster.ingress.enabled:
         objects.append(ingress(cluster, ref))
-    return with_restore(objects, cluster, ref)
+    switches = {
+        "PodDisruptionBudget": cluster.policies.disruption_budgets,
+        "NetworkPolicy": cluster.policies.network_policies,
+    }
+    objects = with_restore(objects, cluster, ref)
+    return [obj for obj in objects if switches.get(obj["kind"]) is not False]

@@ -79,16 +79,6 @@ def grafana_config_map(ref: ClusterRef) -> Object:
     return manifest(ref, "v1", "ConfigMap", name, "grafana", data=data)
 
 
-def web_service(ref: ClusterRef, component: str, port: int) -> Object:
-    spec = {
-        "type": "ClusterIP",
-        "selector": selector(ref, component),
-        "ports": [{"name": "http", "port": port, "targetPort": "http", "protocol": "TCP"}],
-    }
-    name = resource_name(ref, component)
-    return manifest(ref, "v1", "Service", name, component, spec=spec)
-
-
 def prometheus_stateful_set(cluster: DSSCluster, ref: ClusterRef, config: Object) -> Object:
     """Return the Prometheus StatefulSet. It finds nodes by DNS, without the Kubernetes API."""
     spec = cluster.monitoring.prometheus
@@ -98,7 +88,6 @@ def prometheus_stateful_set(cluster: DSSCluster, ref: ClusterRef, config: Object
         replicas=1,
         service=name,
         uid=PROMETHEUS_UID,
-        gid=PROMETHEUS_UID,
         container={
             "image": spec.image or PROMETHEUS_IMAGE,
             "args": [
@@ -117,7 +106,7 @@ def prometheus_stateful_set(cluster: DSSCluster, ref: ClusterRef, config: Object
             "volumeMounts": [mount("config", "/etc/prometheus"), *[tls_mount()] * ref.https],
         },
         volumes=[config_volume("config", name), *[bundle_volume(ref)] * ref.https],
-        storage_size=spec.storage.size,
+        storage=spec.storage,
         data_path="/prometheus",
         grace_seconds=60,
         config=checksum(config),
@@ -146,7 +135,6 @@ def grafana_stateful_set(cluster: DSSCluster, ref: ClusterRef, config: Object) -
         replicas=1,
         service=name,
         uid=GRAFANA_UID,
-        gid=GRAFANA_UID,
         container={
             "image": spec.image or GRAFANA_IMAGE,
             "env": [{"name": key, "value": value} for key, value in environment.items()],
@@ -170,7 +158,7 @@ def grafana_stateful_set(cluster: DSSCluster, ref: ClusterRef, config: Object) -
             config_volume("dashboards", name, tuple(render_dashboards())),
             secret,
         ],
-        storage_size="",
+        storage=None,
         data_path="/var/lib/grafana",
         grace_seconds=30,
         config=checksum(config),

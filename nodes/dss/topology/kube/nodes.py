@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 from typing import Any, Final
 
-from dss.topology.kube.ingress import backend_annotations
 from dss.topology.kube.names import (
     REDIS_SERVERS,
     ClusterRef,
@@ -26,6 +25,7 @@ from dss.topology.kube.pods import (
     secret_volume,
     stateful_set,
 )
+from dss.topology.kube.services import http_service, ip_families
 from dss.topology.kube.tls import (
     CA_FILE,
     REDIS_TLS_PORT,
@@ -82,7 +82,6 @@ def peers_config_map(cluster: DSSCluster, ref: ClusterRef) -> Object:
 def node_services(cluster: DSSCluster, ref: ClusterRef) -> list[Object]:
     """Return two Services per node role: a headless one for pod DNS names, and one for clients."""
     found = []
-    families = {"ipFamilyPolicy": "PreferDualStack"} if cluster.network.ipv6 else {}
     for role in ROLES:
         http = {"name": "http", "port": HTTP_PORT, "targetPort": "http", "protocol": "TCP"}
         peer = {"name": "peer", "port": PEER_PORT, "targetPort": "peer", "protocol": "TCP"}
@@ -92,12 +91,10 @@ def node_services(cluster: DSSCluster, ref: ClusterRef) -> list[Object]:
             "publishNotReadyAddresses": True,
             "selector": selector(ref, role),
             "ports": [http, peer],
+            **ip_families(cluster),
         }
-        clients = {"type": "ClusterIP", "selector": selector(ref, role), "ports": [http]}
-        for name, spec in ((headless_name(ref, role), headless), (f"{ref.name}-{role}", clients)):
-            found.append(manifest(ref, "v1", "Service", name, role, spec=spec | families))
-        if annotations := backend_annotations(cluster, ref):
-            found[-1]["metadata"]["annotations"] = annotations
+        found.append(manifest(ref, "v1", "Service", headless_name(ref, role), role, spec=headless))
+        found.append(http_service(cluster, ref, role, HTTP_PORT))
     return found
 
 
@@ -127,7 +124,6 @@ def node_stateful_set(cluster: DSSCluster, ref: ClusterRef, role: str) -> Object
         replicas=part.replicas,
         service=headless_name(ref, role),
         uid=NODE_UID,
-        gid=NODE_UID,
         container={
             "image": cluster.image,
             "env": node_environment(cluster, ref, role),
@@ -145,7 +141,7 @@ def node_stateful_set(cluster: DSSCluster, ref: ClusterRef, role: str) -> Object
             "volumeMounts": mounts,
         },
         volumes=volumes,
-        storage_size=part.storage.size,
+        storage=part.storage,
         data_path="/data",
         grace_seconds=GRACE_SECONDS,
         tls_mode=ref.tls_mode,

@@ -23,16 +23,16 @@ from dss.topology.kube.names import (
     selector,
     stateful_set_selector,
 )
+from dss.topology.kube.overrides import PREFERRED, for_members, with_overrides
 from dss.topology.kube.quantity import canonical, value_of
 from dss.topology.model import DSSCluster
-from dss.topology.spec import ResourcesSpec
+from dss.topology.spec import ResourcesSpec, StorageSpec
 
 RESTARTED_AT: Final = "dss.io/restartedAt"
 CONFIG_CHECKSUM: Final = "dss.io/config-checksum"
 SECRET_MODE: Final = 0o440
 """The file mode of mounted Secrets: readable only by the owner and the pod's group."""
 _HOSTNAME: Final = "kubernetes.io/hostname"
-_PREFERRED: Final = "preferredDuringSchedulingIgnoredDuringExecution"
 Amounts = Mapping[str, str | int]
 """Maps resource names, such as `cpu`, to quantities."""
 
@@ -42,7 +42,7 @@ class Workload(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         service: the governing Service, which gives the pods their DNS names.
-        storage_size: the size of the `data` PVC. If empty, `data` is an emptyDir.
+        storage: the settings of the `data` PVC. If None, `data` is an emptyDir.
         config: a checksum of the configuration. Changing it restarts the pods.
         tls_mode: whether the pods accept TLS: `off`, `allow` or `require`.
     """
@@ -51,22 +51,20 @@ class Workload(msgspec.Struct, frozen=True, kw_only=True):
     replicas: int
     service: str
     uid: int
-    gid: int
     container: Object
     volumes: list[Object]
-    storage_size: str
+    storage: StorageSpec | None
     data_path: str
     grace_seconds: int
     config: str = ""
     tls_mode: str = "off"
 
 
-def security_context(uid: int, gid: int) -> Object:
+def security_context(uid: int | None) -> Object:
+    """Return a pod's security context. Without `uid`, the platform or the image sets the IDs."""
     return {
         "runAsNonRoot": True,
-        "runAsUser": uid,
-        "runAsGroup": gid,
-        "fsGroup": gid,
+        **({} if uid is None else {"runAsUser": uid, "runAsGroup": uid, "fsGroup": uid}),
         # Do not change the ownership of every file on the volume at each start.
         "fsGroupChangePolicy": "OnRootMismatch",
         "seccompProfile": {"type": "RuntimeDefault"},
@@ -158,22 +156,37 @@ def stateful_set(cluster: DSSCluster, ref: ClusterRef, workload: Workload) -> Ob
         # The operator does rolling restarts itself, and skips them for label changes.
         "updateStrategy": {"type": "OnDelete"},
         "selector": {"matchLabels": stateful_set_selector(ref, workload.component)},
-        "template": {
-            "metadata": {
-                "labels": cluster.pod.labels | labels(ref, workload.component),
-                "annotations": _annotations(cluster, ref, workload),
-            },
-            "spec": _pod_spec(cluster, ref, workload),
-        },
+        "template": _template(cluster, ref, workload),
     }
-    if workload.storage_size:
+    if workload.storage:
         spec["persistentVolumeClaimRetentionPolicy"] = {
             "whenDeleted": cluster.reclaim,
             "whenScaled": "Retain",
         }
-        spec["volumeClaimTemplates"] = [_pvc_template(cluster, ref, workload)]
+        spec["volumeClaimTemplates"] = [
+            _pvc_template(cluster, ref, workload.component, workload.storage)
+        ]
     name = resource_name(ref, workload.component)
     return manifest(ref, "apps/v1", "StatefulSet", name, workload.component, spec=spec)
+
+
+def _template(cluster: DSSCluster, ref: ClusterRef, workload: Workload) -> Object:
+    """Return a component's pod template, with the user's overrides and the default spreading."""
+    component, section = workload.component, cluster.components().get(workload.component)
+    metadata = {
+        "labels": cluster.pod.labels | labels(ref, component),
+        "annotations": _annotations(cluster, ref, workload),
+    }
+    overrides = (cluster.pod_template, section.pod_template if section else {})
+    template = with_overrides(
+        {"metadata": metadata, "spec": _pod_spec(cluster, ref, workload)},
+        *(for_members(each, selector(ref, component)) for each in overrides),
+    )
+    if workload.replicas > 1:
+        spec = template["spec"]
+        spec["affinity"] = _with_anti_affinity(spec.get("affinity", {}), ref, component)
+        spec.setdefault("topologySpreadConstraints", _spread_constraints(ref, component))
+    return template
 
 
 def _annotations(cluster: DSSCluster, ref: ClusterRef, workload: Workload) -> dict[str, str]:
@@ -201,31 +214,37 @@ def _pod_spec(cluster: DSSCluster, ref: ClusterRef, workload: Workload) -> Objec
         *workload.container["volumeMounts"],
     ]
     volumes = [{"name": "tmp", "emptyDir": {"sizeLimit": "64Mi"}}, *workload.volumes]
-    if not workload.storage_size:
+    if not workload.storage:
         volumes.append({"name": "data", "emptyDir": {"sizeLimit": "1Gi"}})
-    spec: Object = {
-        "serviceAccountName": resource_name(ref, "nodes"),
-        "automountServiceAccountToken": False,
-        "enableServiceLinks": False,
-        "securityContext": security_context(workload.uid, workload.gid),
+    return common_pod_spec(cluster, ref, workload.uid) | {
         "terminationGracePeriodSeconds": workload.grace_seconds,
         "containers": [container],
         "volumes": volumes,
     }
-    spec |= _placement(cluster)
-    if workload.replicas > 1:
-        spec["affinity"] = _with_anti_affinity(cluster.pod.affinity, ref, workload.component)
-        spec["topologySpreadConstraints"] = [
-            {
-                "maxSkew": 1,
-                "topologyKey": key,
-                # Prefer members that share a machine to members that stay Pending.
-                "whenUnsatisfiable": "ScheduleAnyway",
-                "labelSelector": {"matchLabels": selector(ref, workload.component)},
-            }
-            for key in (_HOSTNAME, "topology.kubernetes.io/zone")
-        ]
-    return spec
+
+
+def common_pod_spec(cluster: DSSCluster, ref: ClusterRef, uid: int) -> Object:
+    """Return the pod spec fields that all of a cluster's pods have, before any `podTemplate`."""
+    return {
+        "serviceAccountName": resource_name(ref, "nodes"),
+        "automountServiceAccountToken": False,
+        "enableServiceLinks": False,
+        "securityContext": security_context(None if cluster.pod.user_ids == "Platform" else uid),
+        **_placement(cluster),
+    }
+
+
+def _spread_constraints(ref: ClusterRef, component: str) -> list[Object]:
+    return [
+        {
+            "maxSkew": 1,
+            "topologyKey": key,
+            # Prefer members that share a machine to members that stay Pending.
+            "whenUnsatisfiable": "ScheduleAnyway",
+            "labelSelector": {"matchLabels": selector(ref, component)},
+        }
+        for key in (_HOSTNAME, "topology.kubernetes.io/zone")
+    ]
 
 
 def _with_anti_affinity(affinity: Object, ref: ClusterRef, component: str) -> Object:
@@ -235,8 +254,8 @@ def _with_anti_affinity(affinity: Object, ref: ClusterRef, component: str) -> Ob
     """
     term = {"topologyKey": _HOSTNAME, "labelSelector": {"matchLabels": labels(ref, component)}}
     anti = affinity.get("podAntiAffinity") or {}
-    preferred = [*anti.get(_PREFERRED, ()), {"weight": 100, "podAffinityTerm": term}]
-    return affinity | {"podAntiAffinity": anti | {_PREFERRED: preferred}}
+    preferred = [*anti.get(PREFERRED, ()), {"weight": 100, "podAffinityTerm": term}]
+    return affinity | {"podAntiAffinity": anti | {PREFERRED: preferred}}
 
 
 def without_spreading(spec: Object) -> Object:
@@ -246,10 +265,12 @@ def without_spreading(spec: Object) -> Object:
     """
     affinity = dict(spec.get("affinity") or {})
     anti = affinity.pop("podAntiAffinity", None) or {}
-    others = [each for each in anti.get(_PREFERRED, ()) if not _is_own_term(each)]
-    if anti := {key: terms for key, terms in (anti | {_PREFERRED: others}).items() if terms}:
+    others = [each for each in anti.get(PREFERRED, ()) if not _is_own_term(each)]
+    if anti := {key: terms for key, terms in (anti | {PREFERRED: others}).items() if terms}:
         affinity["podAntiAffinity"] = anti
-    return spec | {"affinity": affinity, "topologySpreadConstraints": []}
+    constraints = spec.get("topologySpreadConstraints") or []
+    required = [each for each in constraints if each["whenUnsatisfiable"] != "ScheduleAnyway"]
+    return spec | {"affinity": affinity, "topologySpreadConstraints": required}
 
 
 def _is_own_term(preference: Object) -> bool:
@@ -277,21 +298,23 @@ def _placement(cluster: DSSCluster) -> Object:
     return {key: value for key, value in fields.items() if value}
 
 
-def _pvc_template(cluster: DSSCluster, ref: ClusterRef, workload: Workload) -> Object:
+def _pvc_template(
+    cluster: DSSCluster, ref: ClusterRef, component: str, storage: StorageSpec
+) -> Object:
     spec: Object = {
         "accessModes": ["ReadWriteOnce"],
-        "resources": {"requests": {"storage": canonical(workload.storage_size)}},
+        "resources": {"requests": {"storage": canonical(storage.size)}},
     }
-    storage_class = cluster.pod.storage_class_name
+    storage_class = storage.storage_class_name or cluster.pod.storage_class_name
     if storage_class:
         spec["storageClassName"] = storage_class
-    claimed = f"{canonical(workload.storage_size)} {storage_class or 'of the default class'}"
+    claimed = f"{canonical(storage.size)} {storage_class or 'of the default class'}"
     return {
         "apiVersion": "v1",
         "kind": "PersistentVolumeClaim",
         "metadata": {
             "name": "data",
-            "labels": pvc_labels(ref, workload.component),
+            "labels": pvc_labels(ref, component),
             "annotations": {CLAIMED: claimed},
         },
         "spec": spec,

@@ -26,9 +26,9 @@ def network_policies(cluster: DSSCluster, ref: ClusterRef) -> list[Object]:
     if cluster.redis.enabled:
         policies.append(_redis(ref))
     if cluster.monitoring.prometheus.enabled:
-        policies.append(_web(ref, "prometheus", PROMETHEUS_PORT))
+        policies.append(_web(cluster, ref, "prometheus", PROMETHEUS_PORT))
     if cluster.monitoring.grafana.enabled:
-        policies.append(_web(ref, "grafana", GRAFANA_PORT))
+        policies.append(_web(cluster, ref, "grafana", GRAFANA_PORT))
     return policies
 
 
@@ -55,12 +55,12 @@ def _operator(ref: ClusterRef) -> Object:
 def _nodes(cluster: DSSCluster, ref: ClusterRef) -> Object:
     """Return the nodes' policy: the peer port is open to nodes, and HTTP to all pods.
 
-    With an Ingress, HTTP is open to any source. Ingress controllers often use the host network,
-    which no pod selector matches.
+    With an Ingress or an external Service, HTTP is open to any source. Ingress controllers often
+    use the host network, which no pod selector matches.
     """
     http: Object = {"ports": _port(HTTP_PORT)}
     rules = [{"ports": _port(PEER_PORT), "from": [{"podSelector": _any_node(ref)}]}]
-    if cluster.ingress.enabled:
+    if cluster.ingress.enabled or any(cluster.service(role).is_external for role in ROLES):
         rules.append(http)
     else:
         rules.append(http | {"from": [{"namespaceSelector": {}}]})
@@ -101,15 +101,16 @@ def nodes_only_policy(ref: ClusterRef, component: str, port: int) -> Object:
     return manifest(ref, "networking.k8s.io/v1", "NetworkPolicy", name, component, spec=spec)
 
 
-def _web(ref: ClusterRef, component: str, port: int) -> Object:
+def _web(cluster: DSSCluster, ref: ClusterRef, component: str, port: int) -> Object:
     """Return a NetworkPolicy that opens Prometheus's or Grafana's port to its own namespace.
 
-    Users outside the namespace connect with `kubectl port-forward`.
+    Users outside the namespace connect with `kubectl port-forward`, or an external Service.
     """
+    sources = {} if cluster.service(component).is_external else {"from": [{"podSelector": {}}]}
     spec = {
         "podSelector": {"matchLabels": selector(ref, component)},
         "policyTypes": ["Ingress"],
-        "ingress": [{"ports": _port(port), "from": [{"podSelector": {}}]}],
+        "ingress": [{"ports": _port(port), **sources}],
     }
     name = resource_name(ref, component)
     return manifest(ref, "networking.k8s.io/v1", "NetworkPolicy", name, component, spec=spec)

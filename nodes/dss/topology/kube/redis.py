@@ -104,9 +104,13 @@ def maxmemory_mib(redis: RedisSpec) -> int:
     )
 
 
+def _redis_containers(pod: Object) -> list[Object]:
+    return [each for each in pod["containers"] if each["name"] == "redis"]
+
+
 def get_maxmemory(pod: Object) -> int:
     """Return the Redis `maxmemory` in a pod spec, in MiB, or 0 if the pod runs no Redis."""
-    for container in pod["containers"]:
+    for container in _redis_containers(pod):
         found = _MAXMEMORY_OPTION.search(" ".join(container.get("command") or []))
         if found:
             return int(found[1])
@@ -115,7 +119,7 @@ def get_maxmemory(pod: Object) -> int:
 
 def set_maxmemory(pod: Object, mib: int) -> None:
     """Set the Redis `maxmemory` in a rendered pod spec, in place."""
-    for container in pod["containers"]:
+    for container in _redis_containers(pod):
         command = container.get("command") or []
         command[:] = [_MAXMEMORY_OPTION.sub(f"--maxmemory {mib}mb", part) for part in command]
 
@@ -127,7 +131,7 @@ def mounts_identity(pod: Object) -> bool:
 
 def has_pair_settings(pod: Object) -> bool:
     """Return True if a Redis pod runs as a server of a pair."""
-    commands = (each.get("command") or [] for each in pod["spec"]["containers"])
+    commands = (each.get("command") or [] for each in _redis_containers(pod["spec"]))
     return any(_PAIR_OPTION in part for command in commands for part in command)
 
 
@@ -215,7 +219,6 @@ def redis_stateful_set(cluster: DSSCluster, ref: ClusterRef) -> Object:
         replicas=ref.redis_pods,
         service=resource_name(ref, "redis"),
         uid=REDIS_UID,
-        gid=REDIS_UID,
         container={
             "image": cluster.redis.image or REDIS_IMAGE,
             "command": ["sh", "-ec", start],
@@ -230,7 +233,7 @@ def redis_stateful_set(cluster: DSSCluster, ref: ClusterRef) -> Object:
             "volumeMounts": mounts,
         },
         volumes=volumes,
-        storage_size=cluster.redis.storage.size,
+        storage=cluster.redis.storage,
         data_path="/data",
         grace_seconds=30,
     )

@@ -23,11 +23,11 @@ from dss.topology.kube.backup import (
     s3_environment,
     s3_session_token,
 )
-from dss.topology.kube.monitoring import web_service
 from dss.topology.kube.names import ClusterRef, Object, manifest, resource_name, service_host
 from dss.topology.kube.nodes import NODE_UID, SECRET_PATH
 from dss.topology.kube.pods import Workload, http_probe, mount, secret_volume, stateful_set
 from dss.topology.kube.policies import nodes_only_policy
+from dss.topology.kube.services import http_service
 from dss.topology.kube.tls import identity_volume, tls_environment, tls_mount
 from dss.topology.model import HTTP_PORT, DSSCluster
 
@@ -134,7 +134,6 @@ def _courier(cluster: DSSCluster, ref: ClusterRef) -> list[Object]:
         replicas=1,
         service=resource_name(ref, RESTORE),
         uid=NODE_UID,
-        gid=NODE_UID,
         container={
             "image": cluster.image,
             "command": [*_COURIER, "serve", location(place, place.path)],
@@ -148,12 +147,12 @@ def _courier(cluster: DSSCluster, ref: ClusterRef) -> list[Object]:
             "volumeMounts": mounts,
         },
         volumes=volumes,
-        storage_size="",
+        storage=None,
         data_path="/data",
         grace_seconds=1,
     )
     return [
         nodes_only_policy(ref, RESTORE, HTTP_PORT),
-        web_service(ref, RESTORE, HTTP_PORT),
+        http_service(cluster, ref, RESTORE, HTTP_PORT),
         stateful_set(cluster, ref, workload),
     ]

@@ -13,6 +13,7 @@ import msgspec
 
 from dss.topology.kube.names import ClusterRef, Object, manifest, resource_name
 from dss.topology.kube.nodes import node_stateful_set
+from dss.topology.kube.overrides import without_peer_rules
 from dss.topology.model import DSSCluster
 
 TRIAL: Final = "trial"
@@ -30,6 +31,7 @@ pathlib.Path(sys.argv[1]).write_text(json.dumps(said))
 
 It uses only names that exist in every DSS release.
 """
+_NODE_ANNOTATIONS: Final = ("dss.io/", "kubectl.kubernetes.io/default-container")
 
 
 def trial_pod(cluster: DSSCluster, ref: ClusterRef) -> Object:
@@ -37,17 +39,20 @@ def trial_pod(cluster: DSSCluster, ref: ClusterRef) -> Object:
 
     The pod copies a lock node's settings, so that admission control treats the two alike.
     """
-    node = node_stateful_set(cluster, ref, "lock")["spec"]["template"]["spec"]
+    template = node_stateful_set(cluster, ref, "lock")["spec"]["template"]
+    node = without_peer_rules(template["spec"])
     taken = ("image", "imagePullPolicy", "securityContext", "resources")
     container = {key: node["containers"][0][key] for key in taken}
     container |= {"name": TRIAL, "command": ["python", "-c", PROGRAM, "/dev/termination-log"]}
-    left_out = ("volumes", "initContainers", "topologySpreadConstraints", "affinity")
-    spec = {key: value for key, value in node.items() if key not in left_out}
+    spec = {key: value for key, value in node.items() if key not in ("volumes", "initContainers")}
     spec |= {"containers": [container], "restartPolicy": "Never"}
-    if machines := cluster.pod.affinity.get("nodeAffinity"):  # pod anti-affinity is not needed
-        spec["affinity"] = {"nodeAffinity": machines}
     pod = manifest(ref, "v1", "Pod", resource_name(ref, TRIAL), TRIAL, spec=spec)
     digest = hashlib.sha256(msgspec.json.encode(spec, order="sorted")).hexdigest()[:16]
-    pod["metadata"]["labels"] = cluster.pod.labels | pod["metadata"]["labels"]
-    pod["metadata"]["annotations"] = cluster.pod.annotations | {TRIED: digest}
+    notes = {
+        name: value
+        for name, value in template["metadata"]["annotations"].items()
+        if not name.startswith(_NODE_ANNOTATIONS)
+    }
+    pod["metadata"]["labels"] = template["metadata"]["labels"] | pod["metadata"]["labels"]
+    pod["metadata"]["annotations"] = notes | {TRIED: digest}
     return pod
