@@ -223,6 +223,12 @@ spec:
                   maxLength: 256
                 description: The prefixes of cache keys to save in addition to the control state.
                 default: []
+              podTemplate:
+                type: object
+                description: A partial pod template, which is merged into the operator's. The container
+                  name main stands for the pod's own container.
+                x-kubernetes-preserve-unknown-fields: true
+                default: {}
             required:
             - cluster
             - to

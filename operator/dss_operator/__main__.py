@@ -10,9 +10,16 @@ from __future__ import annotations
 import importlib
 import os
 import sys
+from typing import Final
 
 from dss.base.errors import EXIT_FAILED, ConfigProblem
 from dss_operator.settings import EXIT_CONFIG, load_settings
+
+RECURSION_MAX: Final = 50_000
+"""The API server stores a `podTemplate` that is nested up to 10,000 levels deep.
+
+With Python's default limit, one such resource would make every list of DSSClusters unreadable.
+"""
 
 
 def main() -> int:
@@ -28,6 +35,7 @@ def main() -> int:
     except ConfigProblem as problem:
         print(problem, file=sys.stderr)
         return EXIT_CONFIG
+    sys.setrecursionlimit(RECURSION_MAX)
     kopf.configure(
         debug=settings.log_level == "DEBUG",
         quiet=settings.log_level in ("WARNING", "ERROR"),

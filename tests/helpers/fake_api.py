@@ -496,6 +496,7 @@ class FakeApi:
                 paths -= changed | (before.keys() - _leaves(obj).keys())
             owners.setdefault(manager, set()).update(changed)
         self.admit(obj, live is None)
+        _add_defaults(obj)
         if live is not None and obj == live:
             return live
         if live is not None and obj.get("spec") != live.get("spec"):

@@ -8,7 +8,7 @@ import msgspec
 from msgspec import Meta
 
 from dss.base.limits import NAME_BYTES_MAX, SCOPE_PREFIXES_MAX
-from dss.topology.spec import Name, ResourcesSpec, SpecSection
+from dss.topology.spec import Name, PodTemplate, ResourcesSpec, SpecSection
 
 _FOLDER: Final = r"[A-Za-z0-9_][-.A-Za-z0-9_]*"
 _CRON_FIELD: Final = r"[-0-9A-Za-z*?,/]+"
@@ -104,3 +104,4 @@ class BackupSpec(SpecSection, frozen=True, kw_only=True):
             description="The prefixes of cache keys to save in addition to the control state.",
         ),
     ] = msgspec.field(default_factory=list)
+    pod_template: PodTemplate = msgspec.field(default_factory=dict)

@@ -20,6 +20,7 @@ import msgspec
 from dss.base.errors import ConfigProblem
 from dss.topology.backup_crd import KIND, PLURAL, backup_of_resource
 from dss.topology.kube.backup import BACKUP_LABEL, Backup, backup_cron_job, backup_job
+from dss.topology.kube.override_checks import template_problems
 from dss.topology.model import DSSCluster
 from dss_operator.backup import adoption, report
 from dss_operator.backup.report import State
@@ -244,6 +245,11 @@ class BackupController:
             return State("Waiting", f"the DSSCluster {spec.cluster} has not become ready yet")
         if cluster.spec is None or cluster.spec_error:
             return State("Refused", f"the DSSCluster {spec.cluster}: {cluster.spec_error}")
+        overrides = self._deps.settings.allow_pod_overrides
+        if problems := template_problems(
+            spec.pod_template, "spec.podTemplate", ["backup"], allow_overrides=overrides
+        ):
+            return State("Refused", "; ".join(problems))
         backup = msgspec.structs.replace(backup, https=uses_https(cluster))
         if spec.schedule:
             desired = backup_cron_job(

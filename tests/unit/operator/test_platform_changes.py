@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import msgspec
 import pytest
+from backup_lab import BackupLab
 from operator_lab import Lab
 from waiting import run
 
@@ -169,6 +170,22 @@ def test_refused_override__nothing_is_written_and_elections_stay_monitored(
         assert reason in lab.message("Progressing")
         assert lab.condition("Ready") == ("True", "Serving")
         assert lab.condition("ElectionStuck") == ("False", "HasLeader")
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("in_cluster", [True, False])
+def test_overrides_turned_off__backup_with_one_is_refused(in_cluster):
+    async def scenario():
+        lab = Lab()
+        lab.process(msgspec.structs.replace(lab.settings, allow_pod_overrides=False))
+        await lab.formed()
+        override = {"podTemplate": {"spec": {"serviceAccountName": "admin"}}}
+        patch(lab, **override if in_cluster else {})
+        reason, message = await BackupLab(lab, **{} if in_cluster else override).reconcile()
+        assert reason == "Refused"
+        assert "ALLOW_POD_OVERRIDES=0" in message
+        assert lab.api.names("jobs") == []
 
     run(scenario())
 

@@ -13,8 +13,15 @@ import msgspec
 from dss.topology.backup_crd import KIND
 from dss.topology.backup_spec import BackupLocation, BackupSpec, S3Spec
 from dss.topology.kube.names import MANAGER, ClusterRef, Object, owner_reference, service_host
-from dss.topology.kube.nodes import node_stateful_set
-from dss.topology.kube.pods import container_security, mount, resources, secret_volume
+from dss.topology.kube.nodes import NODE_UID
+from dss.topology.kube.overrides import for_short_lived_pod, with_overrides, without_peer_rules
+from dss.topology.kube.pods import (
+    common_pod_spec,
+    container_security,
+    mount,
+    resources,
+    secret_volume,
+)
 from dss.topology.kube.tls import CA_FILE, bundle_volume, tls_mount
 from dss.topology.model import HTTP_PORT, DSSCluster
 
@@ -37,11 +44,6 @@ JOB_TTL_S: Final = 86_400
 
 During that time, the Job's pod blocks deletion of the backup's PVC.
 """
-
-_COPIED_POD_FIELDS: Final = (
-    "serviceAccountName", "automountServiceAccountToken", "enableServiceLinks", "securityContext",
-    "imagePullSecrets", "nodeSelector", "tolerations", "priorityClassName",
-)  # fmt: skip
 
 
 class Backup(msgspec.Struct, frozen=True, kw_only=True):
@@ -171,29 +173,29 @@ def _base_object(backup: Backup, kind: str, name: str) -> Object:
 
 def _job(backup: Backup, cluster: DSSCluster) -> Object:
     notes = {MADE_FROM: backup.made_from, FOLDER: backup.folder}
-    pod = {
+    metadata = {
         "labels": cluster.pod.labels | backup_labels(backup),
         "annotations": cluster.pod.annotations,
     }
+    template = with_overrides(
+        {"metadata": metadata, "spec": _pod(backup, cluster)},
+        for_short_lived_pod(cluster.pod_template),
+        backup.spec.pod_template,
+    )
     return {
         "metadata": {"labels": backup_labels(backup), "annotations": notes},
         "spec": {
             "backoffLimit": RETRIES_MAX,
             "activeDeadlineSeconds": backup.spec.timeout_seconds,
             "ttlSecondsAfterFinished": JOB_TTL_S,
-            "template": {"metadata": pod, "spec": _pod(backup, cluster)},
+            "template": template,
         },
     }
 
 
 def _pod(backup: Backup, cluster: DSSCluster) -> Object:
     ref = ClusterRef(name=cluster.name, namespace=backup.namespace, uid="")
-    nodes = node_stateful_set(cluster, ref, "lock")["spec"]["template"]["spec"]
-    pod = {field: nodes[field] for field in _COPIED_POD_FIELDS if field in nodes}
-    # Copy only the node affinity. With a member on every machine, the members' pod anti-affinity
-    # would make this pod unschedulable.
-    if machines := cluster.pod.affinity.get("nodeAffinity"):
-        pod["affinity"] = {"nodeAffinity": machines}
+    pod = without_peer_rules(common_pod_spec(cluster, ref, NODE_UID))
     container = _container(backup, cluster, ref)
     volumes: list[Object] = [{"name": "tmp", "emptyDir": {"sizeLimit": "64Mi"}}]
     if claim := backup.spec.to.claim_name:

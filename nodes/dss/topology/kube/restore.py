@@ -89,18 +89,20 @@ def _with_init_container(nodes: Object, cluster: DSSCluster, ref: ClusterRef, ro
         server = f"https://{service_host(ref, RESTORE)}" if ref.tls else f"http://{name}"
         command = [*_COURIER, "restore", f"{server}:{HTTP_PORT}"]
     state = {"configMapKeyRef": {"name": name, "key": "state"}}
+    env = [
+        *node["env"],
+        {"name": "RESTORE_STATE", "valueFrom": state},
+        {"name": "TMPDIR", "value": _SCRATCH_PATH},
+        *s3_environment(place.s3, optional=True),
+        *([] if ref.restore_predates_token else s3_session_token(place.s3)),
+    ]
     container = {
         "name": RESTORE,
         **{field: node[field] for field in _COPIED_CONTAINER_FIELDS},
         "command": ["sh", "-c", _UNLESS_DONE, RESTORE],
         "args": command,
-        "env": [
-            *node["env"],
-            {"name": "RESTORE_STATE", "valueFrom": state},
-            {"name": "TMPDIR", "value": _SCRATCH_PATH},
-            *s3_environment(place.s3, optional=True),
-            *([] if ref.restore_predates_token else s3_session_token(place.s3)),
-        ],
+        "env": list({each["name"]: each for each in env}.values()),  # an override may repeat one
+        **({"envFrom": node["envFrom"]} if "envFrom" in node else {}),
         "terminationMessagePolicy": "FallbackToLogsOnError",
         "volumeMounts": [*node["volumeMounts"], mount(RESTORE, _SCRATCH_PATH, read_only=False)],
     }

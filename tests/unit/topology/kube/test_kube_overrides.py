@@ -10,6 +10,8 @@ import pytest
 import yaml
 from test_kube_objects import REF, cluster, env_of, pod_of, rendered
 
+from dss.topology.backup_crd import backup_of_resource
+from dss.topology.kube.backup import Backup, backup_job
 from dss.topology.kube.names import selector
 from dss.topology.kube.override_checks import cluster_template_problems
 from dss.topology.kube.trial import trial_pod
@@ -127,12 +129,13 @@ def test_own_preferences__keep_the_default_preference_for_other_machines():
 
 
 def test_restore__runs_after_the_users_init_containers_with_the_nodes_variables():
-    role = {"name": "AWS_ROLE_ARN", "value": "a"}
-    spec = template(initContainers=[SIDECAR], containers=[{"name": "main", "env": [role]}])
+    role, scratch = {"name": "AWS_ROLE_ARN", "value": "a"}, {"name": "TMPDIR", "value": "/a"}
+    spec = template(initContainers=[SIDECAR], containers=[{"name": "main", "env": [role, scratch]}])
     objects = rendered(spec | {"restoreFrom": {"claimName": "b", "path": "a"}})
     first, restore = pod_of(objects, "queue")["initContainers"]
     assert (first["name"], restore["name"]) == ("proxy", "restore")
     assert role in restore["env"]
+    assert [each["value"] for each in restore["env"] if each["name"] == "TMPDIR"] == ["/restore"]
 
 
 def test_trial_pod__is_admitted_like_a_lock_node_but_has_no_sidecar_or_spreading():
@@ -146,6 +149,25 @@ def test_trial_pod__is_admitted_like_a_lock_node_but_has_no_sidecar_or_spreading
     assert pod["spec"]["serviceAccountName"] == "mine"
     assert [each["name"] for each in pod["spec"]["containers"]] == ["trial"]
     assert not {"affinity", "topologySpreadConstraints"} & pod["spec"].keys()
+
+
+def test_backup_pod__gets_the_clusters_template_without_sidecars_and_then_its_own():
+    spec = sample("placement") | {"pod": {"userIds": "Platform"}}
+    spec["lock"]["podTemplate"]["spec"]["nodeSelector"] = {"pool": "locks"}
+    variable = {"name": "HTTPS_PROXY", "value": "a"}
+    spec["podTemplate"]["spec"] |= {
+        "containers": [SIDECAR, {"name": "main", "env": [variable]}],
+        "serviceAccountName": "nodes",
+    }
+    own = template(serviceAccountName="backups", containers=[SIDECAR | {"name": "mine"}])
+    given = backup_of_resource({"spec": {"cluster": "demo", "to": {"claimName": "b"}} | own})
+    backup = Backup(name="b", namespace="team", uid="u", generation=1, spec=given)
+    pod = backup_job(backup, cluster(spec))["spec"]["template"]["spec"]
+    assert [each["name"] for each in pod["containers"]] == ["backup", "mine"]
+    assert variable in pod["containers"][0]["env"]
+    assert pod["serviceAccountName"] == "backups"
+    assert "runAsUser" not in pod["securityContext"]
+    assert not {"affinity", "nodeSelector", "topologySpreadConstraints"} & pod.keys()
 
 
 def nested(depth):
