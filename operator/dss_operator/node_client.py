@@ -14,7 +14,7 @@ import aiohttp
 import msgspec
 
 from dss.base.store_status import PairStatus
-from dss.base.trust import describe_tls_error
+from dss.base.trust import bundle_context, describe_tls_error
 from dss.topology.model import HTTP_PORT
 from dss_operator.state import Object
 
@@ -144,10 +144,7 @@ class HttpNodeClient:
         if host not in self._trust.names:
             return {}
         if self._context is None:
-            self._context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-            self._context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
-            if self._trust.bundle:
-                self._context.load_verify_locations(cadata=self._trust.bundle)
+            self._context = bundle_context(self._trust.bundle)
         return {"ssl": self._context, "server_hostname": self._trust.names[host]}
 
     async def _send(

@@ -316,6 +316,12 @@ SETTING_FILE_POLL_S: Final = 2.0
 """How often a node checks its setting files, such as tokens and the cluster secret, for changes."""
 PEM_FILE_BYTES_MAX: Final = MIB
 """The size of a certificate, key or CA file. A system's bundle of public CAs has about 250 KiB."""
+CERTIFICATE_VERDICTS_MAX: Final = 2_048
+"""The validation results that a process caches. The operator needs four for each cluster with the
+user's own certificates, and twelve while that cluster changes its CA.
+"""
+CERTIFICATE_VERDICT_CHARS_MAX: Final = 1_000
+"""The length of such a result, which can quote the subject of every certificate in a chain."""
 SECRET_OVERLAP_S: Final = 600.0
 """How long a node accepts the previous cluster secret at most, while it waits for all other nodes
 to load the new one. Kubernetes takes a minute or two to update a mounted Secret.

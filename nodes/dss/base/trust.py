@@ -1,4 +1,4 @@
-"""How clients verify a node's certificate: against the CA bundle in DSS_CA_FILE."""
+"""The trust rules of every TLS link, and the contexts with which clients apply them."""
 
 from __future__ import annotations
 
@@ -11,6 +11,12 @@ from typing import Any, Final
 from dss.base.errors import ConfigProblem, Invalid
 from dss.base.limits import PEM_FILE_BYTES_MAX
 
+VERIFY_FLAGS: Final = ssl.VERIFY_X509_TRUSTED_FIRST | ssl.VERIFY_X509_PARTIAL_CHAIN
+"""How every link verifies a chain: it may end at any trusted CA, even at an intermediate one.
+
+These flags replace Python's defaults, which depend on its version. Strict checking, the default
+since 3.13, rejects some hosted services, whose certificates lack an Authority Key Identifier.
+"""
 _CERTIFICATE: Final = re.compile(
     r"-----BEGIN CERTIFICATE-----([A-Za-z0-9+/=\s]*)-----END CERTIFICATE-----", re.ASCII
 )
@@ -68,10 +74,29 @@ def certificate_blocks(source: str, data: bytes) -> str:
     )
 
 
+def bundle_context(certificates: str) -> ssl.SSLContext:
+    """Return a client's context that trusts only the PEM `certificates`, which may be empty."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.verify_flags = VERIFY_FLAGS
+    if certificates:
+        context.load_verify_locations(cadata=certificates)
+    return context
+
+
+def system_context() -> ssl.SSLContext:
+    """Return a client's context that trusts the system's CAs, or those in SSL_CERT_FILE.
+
+    Loading the system's CAs blocks for tens of milliseconds.
+    """
+    context = ssl.create_default_context()
+    context.verify_flags = VERIFY_FLAGS
+    return context
+
+
 def client_context(ca_file: str | os.PathLike[str] | None = None) -> ssl.SSLContext | None:
     """Return a context that trusts only `ca_file`, or by default DSS_CA_FILE.
 
-    Return None if neither is set, in which case the caller uses the system's CAs.
+    Return None if neither is set, in which case the caller uses `system_context`.
 
     Raises:
         Invalid: the file is not a readable CA bundle.
@@ -103,10 +128,8 @@ class _ReloadingContext(ssl.SSLContext):
         data = read_pem(*self.source)
         if data != self._data:
             source = ": ".join(self.source)
-            context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-            context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
             try:
-                context.load_verify_locations(cadata=certificate_blocks(source, data))
+                context = bundle_context(certificate_blocks(source, data))
             except ssl.SSLError:
                 raise ConfigProblem(
                     f"{source} has a damaged certificate. Copy the file again."

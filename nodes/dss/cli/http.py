@@ -26,7 +26,12 @@ import msgspec
 from dss.base import error_text
 from dss.base.bearer import authorization, require_single_line
 from dss.base.errors import EXIT_FAILED, EXIT_TRY_AGAIN, EXIT_UNREACHABLE, EXIT_USAGE
-from dss.base.trust import client_context, describe_tls_error, is_expired_certificate
+from dss.base.trust import (
+    client_context,
+    describe_tls_error,
+    is_expired_certificate,
+    system_context,
+)
 from dss.cli import json_bodies
 from dss.cli.suggestions import program
 
@@ -132,9 +137,7 @@ class HttpClient:
         # Ignore proxy settings and connect to the nodes directly, as the SDK does.
         self._opener = urllib.request.build_opener(
             urllib.request.ProxyHandler({}),
-            urllib.request.HTTPSHandler(
-                context=client_context(ca_file) or ssl.create_default_context()
-            ),
+            urllib.request.HTTPSHandler(context=client_context(ca_file) or system_context()),
             _RedirectHandler(),
         )
 

@@ -49,7 +49,7 @@ from dss.client.queues.queue import Queue
 from dss.client.transport.cache_router import CacheRouter
 from dss.client.transport.channel import Channel, DirectTransport
 from dss.client.transport.discovery import Nodes, endpoints_of
-from dss.client.transport.http import HttpTransport, http_session
+from dss.client.transport.http import HttpTransport, default_context, http_session
 from dss.client.transport.lock_router import LockRouter
 from dss.client.transport.queue_router import QueueRouter
 from dss.client.transport.stream import Stream
@@ -301,12 +301,13 @@ class Connection(AsyncOnly):
         return self.__aenter__().__await__()
 
     async def __aenter__(self) -> Client:
+        tls = self._tls or await default_context(self._endpoints)
         if self._client is not None:
             raise DssError("this connection is in use: call connect() for another one")
         affinity = Affinity(self._name, self._made_at)
         async with AsyncExitStack() as stack:
             headers = identity_headers(self._name) | self._headers
-            http = await stack.enter_async_context(http_session(headers, self._tls))
+            http = await stack.enter_async_context(http_session(headers, tls))
             nodes = Nodes(http, self._endpoints)
 
             def channel_to(kind: type[C], role: str, path: str, **options: Any) -> C:

@@ -14,6 +14,8 @@ from typing import Any, Final
 from redis.asyncio import Connection
 from redis.exceptions import RedisError
 
+from dss.base.trust import system_context
+
 _FILE_OPTIONS: Final = ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile")
 
 
@@ -51,10 +53,7 @@ def load_context(options: Mapping[str, str]) -> ssl.SSLContext:
 @lru_cache(maxsize=1)
 def _load(items: tuple[tuple[str, str], ...], revision: int) -> ssl.SSLContext:
     options = dict(items)
-    context = ssl.create_default_context()
-    # The default flags depend on Python's version. Strict checking, the default since 3.13, rejects
-    # the certificates of some hosted services, which have no Authority Key Identifier.
-    context.verify_flags = ssl.VERIFY_X509_TRUSTED_FIRST | ssl.VERIFY_X509_PARTIAL_CHAIN
+    context = system_context()
     verify = options.get("ssl_cert_reqs") != "none"
     context.check_hostname = verify and options.get("ssl_check_hostname") != "false"
     context.verify_mode = ssl.CERT_REQUIRED if verify else ssl.CERT_NONE

@@ -37,7 +37,7 @@ def identity_problem(names: Names, host: str | None, role: str) -> str:
             f"has {host} as a DNS name, but an address needs the IP type. Reissue it with IP:{host}"
         )
     hosts = ", ".join(value for kind, value in names if kind != "URI")[:300] or "no host"
-    return f"names {hosts}, but the node's host is {host}. Add it as a subject alternative name"
+    return f"names {hosts}, but not the host {host}. Add it as a subject alternative name"
 
 
 def _matches(kind: str, name: str, host: str) -> bool:

@@ -17,8 +17,10 @@ from collections.abc import Mapping
 from datetime import datetime, timedelta
 from typing import Final, NamedTuple
 
-from dss_operator import pem
-from dss_operator.changes.certificates import Certificates
+from dss.base.errors import ConfigProblem
+from dss.pki.pem import Bundle
+from dss.topology.kube.names import ClusterRef, service_host
+from dss_operator.changes.certificates import Certificates, certificate_problem
 
 EXPIRY_MARGIN: Final = timedelta(minutes=10)
 """A certificate that is this close to its expiry is replaced without waiting for anyone."""
@@ -33,6 +35,37 @@ class Loaded(NamedTuple):
     """The fingerprints of the CAs that a node trusts. Redis does not report them."""
 
 
+def retained_certificates(
+    ref: ClusterRef, mounted: Certificates, desired: Certificates, now: datetime
+) -> Certificates:
+    """Return the part of `mounted` that can stay in use until a change of CA ends. This blocks.
+
+    Raises:
+        ConfigProblem: the pods cannot trust the old and the new CAs at the same time.
+    """
+    bundle, soon = mounted.bundle | desired.bundle, now + EXPIRY_MARGIN
+    if bundle.keys() == desired.bundle.keys() and mounted.identities == desired.identities:
+        return mounted
+
+    def problem(part: str, owner: Certificates, trusted: Bundle, time: datetime) -> str:
+        hosts = (service_host(ref, part),)
+        return certificate_problem(part, owner.identities[part], trusted, hosts, time)
+
+    usable = [c for c in mounted.identities if not problem(c, mounted, mounted.bundle, soon)]
+    old = {part: mounted.identities[part] for part in usable}
+    if mounted.bundle and mounted.bundle.keys() != desired.bundle.keys():
+        conflicts = [problem(part, mounted, bundle, now) for part in old]
+        conflicts += [problem(part, desired, bundle, now) for part in desired.identities]
+        if conflict := next(filter(None, conflicts), ""):
+            if old != mounted.identities:  # the repair of a broken cluster must not wait
+                return Certificates({}, {})
+            raise ConfigProblem(
+                "The certificates of spec.tls are not used, because a new CA conflicts with a "
+                f"current one. Give the new CA another name. With both CAs, {conflict}"
+            )
+    return Certificates(mounted.bundle, old)
+
+
 def next_certificates(
     mounted: Certificates,
     desired: Certificates,
@@ -43,6 +76,7 @@ def next_certificates(
     """Return the files that the pods get now, and what a change of CA is waiting for, if anything.
 
     Args:
+        mounted: the result of `retained_certificates`.
         loaded: what each running pod with TLS reports, by ID, such as `lock-1` or `redis-1`.
         overlap_ends: when the clients have had enough time to load the CAs in `desired`.
     """
@@ -60,7 +94,7 @@ def next_certificates(
     identities = dict(desired.identities)
     for component, new in desired.identities.items():
         old = mounted.identities.get(component)
-        if waiting and old and _can_wait(old, new, bundle, now):
+        if waiting and old and not old.issuers(bundle) & new.issuers(bundle):
             identities[component] = old
     if identities != desired.identities:
         return Certificates(bundle, identities), waiting
@@ -74,12 +108,3 @@ def next_certificates(
         waiting = f"waiting for {', '.join(behind)} to present the new certificate"
         return Certificates(bundle, identities), waiting
     return desired, ""
-
-
-def _can_wait(old: pem.Identity, new: pem.Identity, bundle: pem.Bundle, now: datetime) -> bool:
-    """Return True if `new` needs another CA than `old`, and `old` is not about to expire."""
-    try:
-        pem.verify(old, bundle, now + EXPIRY_MARGIN)
-    except pem.Unusable:
-        return False
-    return not old.issuers(bundle) & new.issuers(bundle)

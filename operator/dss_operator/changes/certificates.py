@@ -6,11 +6,16 @@ moves the pods from the one set to the other.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
+from collections.abc import Mapping
 from datetime import datetime
 from typing import Final, NamedTuple
 
-from dss.pki import authority
+from dss.base.errors import ConfigProblem
+from dss.pki import authority, pem
+from dss.pki.pem import Bundle, Identity
+from dss.pki.validator import Purpose, validate
 from dss.topology.kube.secrets import ROTATION
 from dss.topology.kube.tls import (
     BUNDLE,
@@ -22,15 +27,16 @@ from dss.topology.kube.tls import (
     issued_hosts,
     required_hosts,
 )
-from dss_operator import pem
+from dss.topology.model import ROLES
 from dss_operator.changes.context import ReconcileContext
 from dss_operator.events import Event
 from dss_operator.kube import SECRETS, Kube
-from dss_operator.pem import Bundle, Identity, Unusable
 from dss_operator.plan import decoded_secret
-from dss_operator.state import Observed
+from dss_operator.state import Object, Observed
 
 CA_KEY: Final = "ca.key"
+CERTIFICATES_MAX: Final = 16
+"""The most certificates in a user's chain or bundle. Every reconcile parses them."""
 
 
 class Certificates(NamedTuple):
@@ -53,9 +59,9 @@ def mounted_certificates(observed: Observed, cluster: str, parts: tuple[str, ...
     found = Certificates({}, {})
     for component in parts:
         values = _stored_values(observed, identity_name(cluster, component))
-        with contextlib.suppress(Unusable):
+        with contextlib.suppress(ConfigProblem):
             found.bundle.update(pem.parse_bundle(values.get(BUNDLE, "")))
-        with contextlib.suppress(Unusable):
+        with contextlib.suppress(ConfigProblem):
             identity = pem.parse_identity(values.get(CERTIFICATE, ""), values.get(KEY, ""))
             found.identities[component] = identity
     return found
@@ -66,31 +72,68 @@ async def user_certificates(context: ReconcileContext, kube: Kube) -> Certificat
 
     May raise ApiError.
     """
-    spec, found = context.spec, Certificates({}, {})
-    problems: dict[str, str] = {}
-    names = {component: spec.tls.secret_of(component) for component in components(spec)}
+    names = {part: context.spec.tls.secret_of(part) for part in components(context.spec)}
     secrets = {
         name: await kube.get(SECRETS, context.ref.namespace, name)
         for name in dict.fromkeys(names.values())
     }
+    found, problems = await asyncio.to_thread(_validate_secrets, context, names, secrets)
+    context.findings.degraded += [
+        ("CertificatesUnusable", f"Secret {name} of spec.tls is not used: {problem}")
+        for name, problem in problems.items()
+    ]
+    return None if problems else found
+
+
+def _validate_secrets(
+    context: ReconcileContext, names: Mapping[str, str], secrets: Mapping[str, Object | None]
+) -> tuple[Certificates, dict[str, str]]:
+    """Return the certificates in the Secrets, and the problem of each unusable Secret, by name.
+
+    Every pod gets the CAs of all the Secrets, so each certificate must verify against those.
+    """
+    found = Certificates({}, {})
+    problems: dict[str, str] = {}
     for component, name in names.items():
         try:
-            if (secret := secrets[name]) is None:
-                raise Unusable("it does not exist")
-            values = decoded_secret(secret)
-            identity = pem.parse_identity(values.get(CERTIFICATE, ""), values.get(KEY, ""))
-            bundle = pem.parse_bundle(values.get(BUNDLE, ""))
-            if max(len(bundle), len(identity.chain)) > pem.CERTIFICATES_MAX:
-                raise Unusable(f"expected at most {pem.CERTIFICATES_MAX} certificates in each key")
-            pem.verify(identity, bundle, context.time)
-            pem.check_purpose(identity, component, required_hosts(spec, context.ref, component))
-        except Unusable as problem:
-            problems.setdefault(name, f"Secret {name} of spec.tls is not used: {problem}")
-        else:
+            found.identities[component], bundle = _parse_secret(secrets[name])
             found.bundle.update(bundle)
-            found.identities[component] = identity
-    context.findings.degraded += [("CertificatesUnusable", text) for text in problems.values()]
-    return None if problems else found
+        except ConfigProblem as error:
+            problems[name] = error.message.removesuffix(".")
+    for component, identity in found.identities.items():
+        hosts = tuple(required_hosts(context.spec, context.ref, component))
+        if problem := certificate_problem(component, identity, found.bundle, hosts, context.time):
+            problems.setdefault(names[component], problem)
+    return found, problems
+
+
+def _parse_secret(secret: Object | None) -> tuple[Identity, Bundle]:
+    if secret is None:
+        raise ConfigProblem("it does not exist")
+    values = decoded_secret(secret)
+    if missing := [key for key in (CERTIFICATE, KEY, BUNDLE) if not values.get(key)]:
+        raise ConfigProblem(f"{missing[0]} is missing, empty or not PEM text")
+    identity = pem.parse_identity(values[CERTIFICATE], values[KEY])
+    bundle = pem.parse_bundle(values[BUNDLE])
+    if max(len(bundle), len(identity.chain)) > CERTIFICATES_MAX:
+        raise ConfigProblem(f"expected at most {CERTIFICATES_MAX} certificates in each key")
+    # Nodes accept a bundle that has the certificate itself instead of its CA, but Redis does not.
+    if identity.fingerprint in bundle and not identity.issuers(bundle):
+        raise ConfigProblem(f"{BUNDLE} has {CERTIFICATE} itself. Add the CA that issued it")
+    return identity, bundle
+
+
+def certificate_problem(
+    component: str, identity: Identity, bundle: Bundle, hosts: tuple[str, ...], now: datetime
+) -> str:
+    """Return why a component's pods cannot use `identity` with `bundle`, or "". This blocks."""
+    purpose = Purpose(hosts, component if component in ROLES else "")
+    try:
+        # The pods' file is sorted, and the order decides between CAs of the same name.
+        validate(identity, dict(sorted(bundle.items())), purpose, now)
+    except ConfigProblem as problem:
+        return problem.message.removesuffix(".")
+    return ""
 
 
 def issued_certificates(

@@ -20,10 +20,10 @@ from __future__ import annotations
 from datetime import datetime
 from typing import Final
 
+from dss.pki.validator import Purpose, name_problem
 from dss.topology.kube.names import REDIS_SERVERS, RedisStage, service_host
 from dss.topology.kube.nodes import uses_pair_url
 from dss.topology.kube.redis import has_pair_settings
-from dss_operator import pem
 from dss_operator.changes.certificates import mounted_certificates
 from dss_operator.changes.context import ReconcileContext
 from dss_operator.events import Event
@@ -197,10 +197,8 @@ class RedisStep:
             )
         identities = mounted_certificates(context.observed, ref.name, ("redis",)).identities
         if identities and (secret := context.spec.tls.secret_of("redis")):
-            hosts = [service_host(ref, server) for server in REDIS_SERVERS]
-            try:
-                pem.check_purpose(identities["redis"], "redis", hosts)
-            except pem.Unusable:
+            hosts = tuple(service_host(ref, server) for server in REDIS_SERVERS)
+            if name_problem(identities["redis"], Purpose(hosts)):
                 return f"a pair needs the names {' and '.join(hosts)}: add them to Secret {secret}"
         return ""
 

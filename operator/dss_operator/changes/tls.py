@@ -13,6 +13,8 @@ from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
+from dss.base.errors import ConfigProblem
+from dss.pki import pem
 from dss.topology.kube import ClusterRef
 from dss.topology.kube.names import peer_host, service_host, tls_mode_of
 from dss.topology.kube.redis import mounts_identity
@@ -31,8 +33,7 @@ from dss.topology.kube.tls import (
     tls_secret_names,
 )
 from dss.topology.model import ROLES
-from dss_operator import pem
-from dss_operator.changes.ca_rotation import Loaded, next_certificates
+from dss_operator.changes.ca_rotation import Loaded, next_certificates, retained_certificates
 from dss_operator.changes.certificates import (
     Certificates,
     issued_certificates,
@@ -108,13 +109,21 @@ async def reconcile_tls(
     else:
         ca, desired = issued_certificates(context, mounted, ca_request)
         objects.append(tls_secret(ref, authority_name(ref.name), ca))
+    if desired is not None:
+        try:
+            retained = await asyncio.to_thread(
+                retained_certificates, ref, mounted, desired, context.time
+            )
+        except ConfigProblem as conflict:
+            context.findings.degraded.append(("CertificatesUnusable", conflict.message))
+            desired = None
     added_at = _ca_added_at(context, desired or mounted)
     certificates, rotation = mounted, ""
     loaded = await _loaded(context, nodes, reports)
     if desired is not None:
         overlap_ends = datetime.fromtimestamp(added_at + spec.tls.ca_overlap_s, UTC)
         certificates, rotation = next_certificates(
-            mounted, desired, loaded, overlap_ends, context.time
+            retained, desired, loaded, overlap_ends, context.time
         )
         _report_changes(context, mounted, certificates)
     objects += _render(ref, certificates, added_at)
@@ -186,7 +195,7 @@ async def _loaded(
 def _ca_added_at(context: ReconcileContext, desired: Certificates) -> int:
     """Return the Unix time since which the clients' ConfigMap has had all the desired CAs."""
     live = context.observed.owned.get(("ConfigMap", bundle_name(context.ref.name)))
-    with contextlib.suppress(pem.Unusable, KeyError, ValueError):
+    with contextlib.suppress(ConfigProblem, KeyError, ValueError):
         if live and pem.parse_bundle(live["data"][BUNDLE]).keys() >= desired.bundle.keys():
             return max(0, min(int(live["metadata"]["annotations"][CA_ADDED_AT]), int(context.now)))
     return int(context.now)
@@ -195,7 +204,13 @@ def _ca_added_at(context: ReconcileContext, desired: Certificates) -> int:
 def _render(ref: ClusterRef, certificates: Certificates, added_at: int) -> list[Object]:
     authorities = [ca for _, ca in sorted(certificates.bundle.items())]
     bundle = pem.to_pem(authorities)
-    anchors = {ANCHORS: pem.to_anchors(authorities)} if ref.pair_names else {}
+    # Cache nodes of earlier releases verify Redis like Redis itself does, so an intermediate CA
+    # without its root must be marked as trusted. OpenSSL keeps the first copy of a certificate.
+    rootless = [ca for ca in authorities if not any(pem.is_signed_by(ca, c) for c in authorities)]
+    extras = {
+        "cache": {BUNDLE: pem.to_anchors(rootless) + bundle},
+        "redis": {ANCHORS: pem.to_anchors(authorities)} if ref.pair_names else {},
+    }
     config_map = bundle_config_map(ref, bundle)
     config_map["metadata"]["annotations"] = {CA_ADDED_AT: str(added_at)}
     secrets = [
@@ -203,7 +218,7 @@ def _render(ref: ClusterRef, certificates: Certificates, added_at: int) -> list[
             ref,
             identity_name(ref.name, component),
             {CERTIFICATE: pem.to_pem(identity.chain), KEY: identity.key, BUNDLE: bundle}
-            | (anchors if component == "redis" else {}),
+            | extras.get(component, {}),
         )
         for component, identity in certificates.identities.items()
     ]

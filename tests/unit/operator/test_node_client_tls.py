@@ -7,8 +7,7 @@ import pytest
 from aiohttp import web
 from waiting import run
 
-from dss.pki import authority
-from dss_operator import pem
+from dss.pki import authority, pem
 from dss_operator.node_client import HttpNodeClient, NodeError, Trust
 
 HOST, NAME = "127.0.0.1", "demo-lock-1.demo-lock-nodes.ns.svc"

@@ -3,22 +3,16 @@
 tls_lab.py checks after every reconcile that all pods can still talk to each other.
 """
 
-from datetime import UTC, datetime, timedelta
-
 import pytest
 from changes_lab import NEW, OLD, scenario
 from msgspec.structs import replace
 from tls_lab import TlsLab, serving, user_secret
 
-from dss.pki import authority
+from dss.pki import authority, pem
 from dss.topology import kube
-from dss_operator import pem
 
 ON = {"enabled": True, "caOverlap": "1m"}
 DAY_S = 86_400
-NOW = datetime(2030, 1, 1, tzinfo=UTC)
-CA, OTHER_CA = authority.create_authority(NOW), authority.create_authority(NOW)
-GOOD = user_secret(CA, "lock", NOW)
 
 
 def redis_restarts(lab):
@@ -243,7 +237,8 @@ async def test_user_secrets__replace_the_operators_ca_and_may_change_their_own()
     await lab.run_rounds(2)
     assert lab.condition("Degraded") == ("True", "CertificatesUnusable")
     assert lab.message("Degraded") == (
-        "Secret own-lock of spec.tls is not used: tls.crt lacks the DNS name demo-lock.ns.svc"
+        "Secret own-lock of spec.tls is not used: tls.crt names other, but not the host "
+        "demo-lock.ns.svc. Add it as a subject alternative name"
     )
     assert lab.secret("demo-lock-identity") == mounted
     assert lab.api.evictions == []
@@ -258,36 +253,6 @@ async def test_missing_user_secret__restarts_no_pod():
     assert lab.message("Degraded") == "Secret own of spec.tls is not used: it does not exist"
     assert "waiting for the certificates" in lab.message("Progressing")
     assert lab.api.evictions == []
-
-
-@pytest.mark.parametrize(
-    ("values", "problem"),
-    [
-        (GOOD | {"tls.crt": b"text"}, "tls.crt is missing, or is not a PEM certificate"),
-        (GOOD | {"ca.crt": b""}, "ca.crt is missing"),
-        (GOOD | {"tls.key": b""}, "tls.key is missing"),
-        (GOOD | {"tls.key": CA.key}, "tls.key is not the key of the first certificate"),
-        (GOOD | {"ca.crt": OTHER_CA.certificate}, "ca.crt lacks the CA that issued tls.crt"),
-        (GOOD | {"tls.crt": GOOD["tls.crt"] + OTHER_CA.certificate}, "tls.crt is not a chain"),
-        (user_secret(CA, "lock", NOW - timedelta(days=400)), "tls.crt expired on 2029-11-27"),
-        (user_secret(CA, "lock", NOW + timedelta(days=1)), "tls.crt is not valid until"),
-        (user_secret(CA, "lock", NOW, role="cache"), "tls.crt is for another role"),
-        (user_secret(CA, "lock", NOW, hosts=("*.ns.svc",)), "lacks the DNS name demo-lock-1"),
-        (
-            user_secret(authority.create_authority(NOW - timedelta(days=4_000)), "lock", NOW),
-            "the CA in ca.crt expired",
-        ),
-    ],
-    ids=lambda value: value if isinstance(value, str) else "",
-)
-def test_invalid_secret__the_message_names_the_key_and_the_problem(values, problem):
-    def validate(text):
-        identity = pem.parse_identity(text["tls.crt"], text["tls.key"])
-        pem.verify(identity, pem.parse_bundle(text["ca.crt"]), NOW)
-        pem.check_purpose(identity, "lock", ["demo-lock-1.demo-lock-nodes.ns.svc"])
-
-    with pytest.raises(pem.Unusable, match=problem):
-        validate({key: value.decode() for key, value in values.items()})
 
 
 @pytest.mark.parametrize("crash", [False, pytest.param(True, marks=pytest.mark.slow)])

@@ -2,22 +2,19 @@
 
 import contextlib
 import subprocess
-from datetime import UTC, datetime
 
 import pytest
 import redis
-from cryptography import x509
-from cryptography.hazmat.primitives import hashes, serialization
+from certificate_chains import intermediate, leaf
 from free_ports import free_port
 from memory_servers import redis_server, server_program
 from waiting import wait_until
 
-from dss.pki import authority
+from dss.pki import pem
 from dss.topology.kube import ClusterRef
 from dss.topology.kube.redis import PASSWORD_PATH, redis_stateful_set
-from dss.topology.kube.tls import ANCHORS, CERTIFICATE, KEY, REDIS_TLS_PORT, TLS_PATH
+from dss.topology.kube.tls import ANCHORS, BUNDLE, REDIS_TLS_PORT, TLS_PATH
 from dss.topology.model import DSSCluster
-from dss_operator import pem
 
 
 class Server:
@@ -57,17 +54,6 @@ def servers(tmp_path, tmp_path_factory):
         yield found
 
 
-def intermediate_authority(now):
-    root, own = authority.create_authority(now), authority.create_authority(now)
-    old = x509.load_pem_x509_certificate(own.certificate)
-    builder = x509.CertificateBuilder(
-        x509.Name.from_rfc4514_string("CN=root"), old.subject, old.public_key(), 1,
-        datetime(2020, 1, 1), datetime(2099, 1, 1),
-    ).add_extension(x509.BasicConstraints(True, None), True)  # fmt: skip
-    signed = builder.sign(serialization.load_pem_private_key(root.key, None), hashes.SHA256())
-    return authority.KeyPair(pem.to_pem([signed]).encode(), own.key)
-
-
 def test_readiness__only_the_primary_and_an_admitted_standby_pass(servers):
     primary, standby = servers
     assert primary.passes("startup")
@@ -84,12 +70,12 @@ def test_readiness__only_the_primary_and_an_admitted_standby_pass(servers):
     assert standby.passes("liveness")
 
 
-def test_bundle_with_only_an_intermediate__replicates_with_tls_and_later_without(servers, tmp_path):
+@pytest.mark.parametrize("issuer", [intermediate(), None], ids=["intermediate", "self-signed"])
+def test_bundle_without_a_root_ca__replicates_with_tls_and_later_without(servers, tmp_path, issuer):
     primary, standby = servers
-    ca = intermediate_authority(now := datetime.now(UTC))
-    issued = authority.issue(ca, authority.Subject("redis", "redis", ("demo-redis.ns.svc",)), now)
-    anchors = pem.to_anchors(pem.parse_bundle(ca.certificate.decode()).values())
-    files = {CERTIFICATE: issued.certificate, KEY: issued.key, ANCHORS: anchors.encode()}
+    own = leaf(issuer, ["demo-redis.ns.svc"])
+    files = own.files(issuer or own)
+    files[ANCHORS] = pem.to_anchors(pem.parse_bundle(files[BUNDLE]).values()).encode()
     for name, data in files.items():
         (tmp_path / name).write_bytes(data)
     assert all(server.passes("liveness") for server in servers)

@@ -10,10 +10,10 @@ from datetime import UTC, datetime
 
 from changes_lab import NEW, RELEASES, ChangesLab, Members
 
-from dss.pki import authority
+from dss.pki import authority, pem
+from dss.pki.validator import Purpose, name_problem
 from dss.topology.kube.names import tls_mode_of
 from dss.topology.kube.redis import mounts_identity
-from dss_operator import pem
 from dss_operator.node_client import NodeError
 from dss_operator.plan import decoded_secret
 
@@ -66,7 +66,8 @@ class TlsMembers(Members):
         if not (loaded := self.loaded(member)):
             raise NodeError("does not answer")
         assert loaded[0].issuers(pem.parse_bundle(self.trust.bundle)), "the operator is locked out"
-        pem.check_purpose(loaded[0], member[:-2], [self.trust.names[host]])
+        role = member[:-2].replace("redis", "")
+        assert not name_problem(loaded[0], Purpose((self.trust.names[host],), role))
         return member
 
     async def fingerprint(self, host, port):
@@ -166,8 +167,9 @@ def user_secret(ca, part, now, *, role=None, hosts=None, **options):
     return {"tls.crt": pair.certificate, "tls.key": pair.key, "ca.crt": ca.certificate}
 
 
-async def serving(**spec):
+async def serving(prepare=lambda lab: None, **spec):
     lab = TlsLab(**spec)
+    prepare(lab)
     await lab.converge()
     assert lab.condition("Ready") == ("True", "Serving")
     return lab

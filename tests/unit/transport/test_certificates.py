@@ -122,15 +122,15 @@ MISTAKES = {
     "PKCS#12 key": (lambda f: f.as_pkcs12("tls.key"), "tls.key is a PKCS#12 file"),
     "expired intermediate": (
         lambda f: f.through_intermediate(year=2021),
-        "'CN=middle' in TLS_CERT_FILE, which expired on 2021",
+        "'CN=middle' in TLS_CERT_FILE.*, which expired on 2021",
     ),
     "expired CA in the bundle": (
         lambda f: f.through_intermediate(year=2021, file="ca.crt"),
-        "'CN=middle' in TLS_CA_FILE, which expired on 2021",
+        "'CN=middle' in TLS_CA_FILE.*, which expired on 2021",
     ),
     "intermediate without clientAuth": (
         lambda f: f.through_intermediate(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH])),
-        "'CN=middle' in TLS_CERT_FILE, which lacks the extended key usage clientAuth",
+        "'CN=middle' in TLS_CERT_FILE.*, which lacks the extended key usage clientAuth",
     ),
     "intermediate is no CA": (
         lambda f: f.through_intermediate(is_ca=False),
@@ -138,12 +138,12 @@ MISTAKES = {
     ),
     "another host": (
         lambda f: f.reissue(subject("lock-1", "db.example")),
-        "tls.crt names db.example, but the node's host is 127.0.0.1",
+        "tls.crt names db.example, but not the host 127.0.0.1",
     ),
     "another role": (lambda f: f.reissue(subject("cache-1")), "tls.crt is for cache nodes"),
     "CA renewed, but not the leaf": (
         lambda f: f.write("ca.crt", authority.create_authority(NOW).certificate),
-        "tls.crt does not verify against TLS_CA_FILE .*ca.crt.*DSS CA",
+        "tls.crt does not verify against TLS_CA_FILE: .*ca.crt.*DSS CA",
     ),
 }
 

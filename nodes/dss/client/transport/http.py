@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
+import functools
 import ssl
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final
 
 import aiohttp
@@ -13,6 +15,7 @@ from yarl import URL
 
 from dss.base import error_text
 from dss.base.errors import DssError, Indeterminate, Invalid, NoQuorum, Unavailable, WrongRole
+from dss.base.trust import system_context
 from dss.client.errors import RETRYABLE, Closed, describe_error, error_of, unreachable
 from dss.client.transport import health
 from dss.client.transport.base import LateResponseHandler, Response
@@ -26,6 +29,17 @@ RESPONSE_TIMEOUT_S: Final = 10.0
 """The response timeout, in addition to the request's own `wait_ms`."""
 CONNECT_S: Final = 2.0
 _NOT_SENT: Final = (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError)
+_system_context: Final = functools.cache(system_context)
+
+
+async def default_context(endpoints: Iterable[str]) -> ssl.SSLContext | None:
+    """Return the context of a client without a CA file, or None if no endpoint uses TLS.
+
+    aiohttp's own context is not used, because its rules depend on the version of Python.
+    """
+    if any(url.startswith("https://") for url in endpoints):
+        return await asyncio.to_thread(_system_context)
+    return None
 
 
 def http_session(

@@ -1,0 +1,86 @@
+"""Every kind of client accepts an intermediate CA without its root, on every Python."""
+
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from certificate_chains import ca, intermediate, leaf
+
+import dss
+
+# In TLS 1.3, the server's handshake ends only after the client has accepted the certificate.
+PROGRAM = """
+import asyncio, os, socket, ssl, threading
+import dss
+from dss.cli.http import HttpClient
+from dss.memory.redis_tls import load_context
+from dss.pki import pem
+from dss.pki.contexts import mutual_context, server_context
+from dss_operator.node_client import HttpNodeClient, Trust
+
+HOST, bundle = "127.0.0.1", os.path.abspath("ca.crt")
+certificate, key, trusted = (open(name).read() for name in ("tls.crt", "tls.key", bundle))
+identity, listeners = pem.parse_identity(certificate, key), []
+
+async def sdk(port, ca_file):
+    async with dss.connect(f"https://{HOST}:{port}", ca_file=ca_file) as client:
+        await client.cache.get("key")
+
+async def cli(port, ca_file):
+    HttpClient([f"https://{HOST}:{port}"], ca_file=ca_file).request("lock", "GET", "/")
+
+async def dial(port, context):
+    await asyncio.open_connection(HOST, port, ssl=context)
+
+async def operator(port):
+    nodes = HttpNodeClient()
+    nodes.use_trust(Trust(trusted, {HOST: HOST}))
+    await nodes.fingerprint(HOST, port)
+
+def report(name, client, *args):
+    listeners.append(listener := socket.create_server((HOST, 0)))
+    listener.settimeout(30)
+    attempt = client(listener.getsockname()[1], *args)
+    threading.Thread(target=asyncio.run, args=(attempt,), daemon=True).start()
+    accepted, _ = listener.accept()
+    try:
+        server_context(identity).wrap_socket(accepted, server_side=True)
+        print(name, "connected", flush=True)
+    except OSError:
+        print(name, "failed", flush=True)
+
+report("sdk", sdk, bundle)
+report("cli", cli, bundle)
+report("redis", dial, load_context({"ssl_ca_certs": bundle}))
+report("operator", operator)
+report("peer", dial, mutual_context(ssl.PROTOCOL_TLS_CLIENT, identity, pem.parse_bundle(trusted)))
+os.environ["SSL_CERT_FILE"] = bundle
+report("default-sdk", sdk, "")
+report("default-cli", cli, "")
+report("default-redis", dial, load_context({}))
+os._exit(0)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("python", [sys.executable, "python3.14"], ids=["current", "3.14"])
+@pytest.mark.parametrize("outcome", ["connected", "failed"])
+def test_bundle_with_only_an_intermediate__all_clients_agree(tmp_path, python, outcome):
+    probe = [python, "-c", "import aiohttp, cryptography, msgspec, redis"]
+    if not shutil.which(python) or subprocess.run(probe, capture_output=True).returncode:
+        pytest.skip(f"{python} is not on PATH, or lacks the dependencies")
+    team = intermediate()
+    trusted = team if outcome == "connected" else ca("sibling", team.issuer)
+    for name, data in leaf(team, ["127.0.0.1"]).files(trusted).items():
+        (tmp_path / name).write_bytes(data)
+    root = Path(dss.__file__).parents[2]
+    env = os.environ | {"PYTHONPATH": f"{root / 'nodes'}{os.pathsep}{root / 'operator'}"}
+    done = subprocess.run(
+        [python, "-c", PROGRAM],
+        cwd=tmp_path, env=env, capture_output=True, text=True, timeout=120,
+    )  # fmt: skip
+    clients = "sdk cli redis operator peer default-sdk default-cli default-redis"
+    assert done.stdout.splitlines() == [f"{c} {outcome}" for c in clients.split()], done.stderr
