@@ -300,7 +300,7 @@ def test_prometheus__eight_targets_up_and_every_dashboard_metric_exists(stack: S
     texts = " ".join([*dashboard_queries(), json.dumps(rules)])
     used = set(re.findall(r"\b(?:dss|process)_[a-z0-9_]+", texts))
     # Nodes export these metrics only with TLS, tokens or a Redis pair, which this stack lacks.
-    optional = ("dss_tls_", "dss_auth_token", "dss_cache_store_pair_state")
+    optional = ("dss_tls_", "dss_auth_token", "dss_cache_store_pair", "dss_cache_store_server")
     used = {name for name in used if not name.startswith(optional)}
 
     def missing() -> list[str]:

@@ -45,7 +45,10 @@ pytestmark = [
 ABSENT_SERIES = {
     'status=~"429|5.."': "A node has this series only after a 429 or 5xx response.",
     "dss_stream_errors_total": "A node has this series only after a 429 or 5xx response.",
-    'status=~"50[04]"': "A node has this series only after a 500 or 504 response.",
+    'status=~"50': "A node has these series only after such a response.",
+    "dss_cache_store_server_up": "A node has these series only with a Redis pair.",
+    "dss_operator_shared_machine": "The operator has this series only during the problem.",
+    "dss_operator_machine_unresponsive": "The operator has this series only during the problem.",
     'result=~"api-error|defect"': "The operator has this series only after a failed reconcile.",
     "dss_cache_store_pair_state": "A node has these series only with a Redis pair.",
     "dss_tls_": "A node has these series only with TLS.",
@@ -55,7 +58,7 @@ ABSENT_SERIES = {
 EMPTY = {
     "Redis pair": "The backing store is SQLite.",
     "Errors": "The cluster is healthy, so it sends no 429 or 5xx responses.",
-    "DssServerErrors": "The cluster is healthy, so it sends no 500 or 504 responses.",
+    **dict.fromkeys(("DssSharedMachine", "DssMachineUnresponsive"), "The machines are healthy."),
     **dict.fromkeys(("DssCertificateExpiring", "DssCertificateNotLoaded"), "TLS is off."),
     **dict.fromkeys(("DssNoValidTokens", "DssTokensNotReloaded"), "The cluster has no tokens."),
 }
@@ -234,7 +237,7 @@ def monitor(request, monitors):
 def interpolated(expr, selected=ALL):
     for name, value in (VARIABLES | selected).items():
         expr = expr.replace(name, value)
-    assert "$" not in expr
+    assert "$" not in expr.replace('"$1"', "")  # `$1` belongs to label_replace.
     return expr
 
 

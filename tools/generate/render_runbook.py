@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from dss.topology.alerts import ALERTS, Alert, alerts
+from dss.topology.alerts import Alert, alerts
 from dss.topology.model import DSSCluster
 
 _HEAD: Final = """\
@@ -18,14 +18,11 @@ explains how to install the alerts. The *console* is the web page at `/ui` on an
 
 def render_runbook(cluster: DSSCluster) -> str:
     """Return the text of docs/operations/runbook.md."""
-    only_shared = tuple(alert for alert in ALERTS if alert.only_shared)
-    return _HEAD + "".join(_entry(alert) for alert in alerts(cluster, operator=True) + only_shared)
+    return _HEAD + "".join(_entry(alert) for alert in alerts(cluster, operator=True))
 
 
 def _entry(alert: Alert) -> str:
     where = ", Kubernetes only" if alert.operator else ""
-    if alert.only_shared:
-        where = ", only in the Helm chart's rules"
     delay = "immediately" if alert.pending_for == "0s" else f"after {alert.pending_for}"
     summary = alert.summary.replace("{{ $labels.", "`<").replace(" }}", ">`")
     return (

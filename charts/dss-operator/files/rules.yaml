@@ -3,14 +3,23 @@ groups:
 - name: dss
   rules:
   - alert: DssNodeDown
-    expr: up{job=~"dss-.*"} == 0
-    for: 30s
+    expr: label_replace(group by (namespace, cluster, node) ((max by (namespace, cluster, node) (dss_operator_member_ready{node=~"(lock|queue|cache)-.*"}) == 0 or ((up{job=~"dss-.*"} == 0 or label_replace(max by (namespace, cluster, member) (dss_member_up) == 0, "node", "$1", "member", "(.*)")) unless on (namespace, cluster, node) label_replace(max by (namespace, cluster, member) (dss_member_joining) == 1, "node", "$1", "member", "(.*)")) and on (namespace, cluster, node) max by (namespace, cluster, node) (dss_operator_member_ready{node=~"(lock|queue|cache)-.*"}) or ((up{job=~"dss-.*"} == 0 or label_replace(max by (namespace, cluster, member) (dss_member_up) == 0, "node", "$1", "member", "(.*)")) unless on (namespace, cluster, node) label_replace(max by (namespace, cluster, member) (dss_member_joining) == 1, "node", "$1", "member", "(.*)")) unless on (namespace, cluster) max by (namespace, cluster, node) (dss_operator_member_ready{node=~"(lock|queue|cache)-.*"})) unless on (namespace, cluster, node) up{job=~"dss-.*"} == 1), "job", "dss-$1", "node", "(lock|queue|cache)-.*")
+    for: 2m
     labels:
       severity: warning
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: {{ $labels.node }} is down'
-      description: 'Prometheus cannot scrape the node: it is stopped, unreachable or overloaded.'
+      description: 'Prometheus cannot scrape the node: it is stopped, unreachable or overloaded, or its pod is missing or Pending. A node that is joining or leaving does not count.'
       runbook: docs/operations/runbook.md#dssnodedown
+  - alert: DssNodeNotReady
+    expr: max by (namespace, cluster, node) (dss_operator_member_ready) == 0 and on (namespace, cluster, node) up{job=~"dss-.*"} == 1
+    for: 15m
+    labels:
+      severity: warning
+    annotations:
+      summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: {{ $labels.node }} runs, but is not ready'
+      description: The node gets no client requests. It may have lost its disk, be cut off from the other nodes, or still be receiving data.
+      runbook: docs/operations/runbook.md#dssnodenotready
   - alert: DssCertificateExpiring
     expr: dss_tls_expiry_timestamp_seconds - time() < 14 * 86400
     for: 10m
@@ -30,8 +39,8 @@ groups:
       description: The certificate, key or CA bundle on disk is invalid. The node still uses the previous ones, but would fail to restart.
       runbook: docs/operations/runbook.md#dsscertificatenotloaded
   - alert: DssLockQuorumLost
-    expr: (sum by (namespace, cluster) (up{job="dss-lock"}) or max by (namespace, cluster) (dss_operator_lock_nodes) * 0) <= (max by (namespace, cluster) (dss_operator_lock_nodes) or count by (namespace, cluster) (up{job="dss-lock"})) / 2
-    for: 10s
+    expr: (sum by (namespace, cluster) (up{job="dss-lock"}) or max by (namespace, cluster) (dss_operator_lock_nodes) * 0) <= (max by (namespace, cluster) (dss_operator_lock_nodes) or count by (namespace, cluster) (up{job="dss-lock"})) / 2 unless on (namespace, cluster) dss_raft_has_leader{job="dss-lock",group="1"} == 1
+    for: 30s
     labels:
       severity: critical
     annotations:
@@ -39,25 +48,25 @@ groups:
       description: Without a quorum, no locks are granted and metadata cannot change. Writes get 503.
       runbook: docs/operations/runbook.md#dsslockquorumlost
   - alert: DssNoLeader
-    expr: sum by (namespace, cluster, job, group) (dss_raft_is_leader) == 0
+    expr: count by (namespace, cluster, job) (sum by (namespace, cluster, job, group) (dss_raft_is_leader) == 0 unless on (namespace, cluster, job, group) dss_raft_has_leader == 1)
     for: 15s
     labels:
       severity: critical
     annotations:
-      summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: Raft group {{ $labels.group }} has no leader'
-      description: No member of the Raft group has won an election for 15 s, so requests to the group get 503. Group 0 holds the metadata, group 1 the locks, and groups 16 and up the queue partitions.
+      summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: a Raft group of the {{ $labels.job }} nodes has no leader'
+      description: Requests to a Raft group without a leader get 503. The lock nodes have one group for the metadata and one for the locks, and the queue nodes have one per partition.
       runbook: docs/operations/runbook.md#dssnoleader
   - alert: DssElectionsOften
-    expr: max by (namespace, cluster, job, group) (changes(dss_raft_term[5m])) > 5
+    expr: max by (namespace, cluster, job) (sum by (namespace, cluster, job, group) (increase(dss_raft_unplanned_elections_total[5m]))) > 5 or max by (namespace, cluster, job) (changes(dss_raft_term[5m])) > 5 unless on (namespace, cluster, job) dss_raft_unplanned_elections_total unless on (namespace, cluster, job) process_start_time_seconds > time() - 600
     for: 1m
     labels:
       severity: warning
     annotations:
-      summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: Raft group {{ $labels.group }} has frequent elections'
-      description: 'Leadership is unstable: nodes are restarting, the network is slow, or fsync or event loop delays exceed the election timeout.'
+      summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: the {{ $labels.job }} nodes have frequent elections'
+      description: 'A Raft group has had more than 5 elections in 5 minutes: nodes are crashing, the network is slow, or fsync or event loop delays exceed the election timeout. Leadership transfers, as in a graceful shutdown, do not count.'
       runbook: docs/operations/runbook.md#dsselectionsoften
   - alert: DssFsyncSlow
-    expr: histogram_quantile(0.99, sum by (namespace, cluster, node, le) (rate(dss_raft_fsync_seconds_bucket[5m]))) > 0.1
+    expr: histogram_quantile(0.99, sum by (namespace, cluster, node, le) (rate(dss_raft_fsync_seconds_bucket[2m]))) > 0.1
     for: 5m
     labels:
       severity: warning
@@ -84,7 +93,7 @@ groups:
       description: The node is running, but has found a problem with itself.
       runbook: docs/operations/runbook.md#dssnodeimpaired
   - alert: DssLoopLag
-    expr: histogram_quantile(0.99, sum by (namespace, cluster, node, le) (rate(dss_event_loop_lag_seconds_bucket[5m]))) > 0.25
+    expr: histogram_quantile(0.99, sum by (namespace, cluster, node, le) (rate(dss_event_loop_lag_seconds_bucket[2m]))) > 0.25
     for: 5m
     labels:
       severity: warning
@@ -93,13 +102,13 @@ groups:
       description: The process is short of CPU, or something blocks its event loop. Late heartbeats can cause elections.
       runbook: docs/operations/runbook.md#dsslooplag
   - alert: DssServerErrors
-    expr: sum by (namespace, cluster, node) (rate(dss_http_request_duration_seconds_count{status=~"50[04]"}[5m])) > 0.1
-    for: 2m
+    expr: sum by (namespace, cluster, node) (rate(dss_http_request_duration_seconds_count{status=~"50[04]",route=~".*"}[5m]) or rate(dss_stream_errors_total{status=~"50[04]"}[5m])) > 0.1 or sum by (namespace, cluster, node) (rate(dss_http_request_duration_seconds_count{status=~"503",route=~"/v1/.*"}[1m]) or rate(dss_stream_errors_total{status=~"503"}[1m])) > 0.1
+    for: 3m
     labels:
       severity: warning
     annotations:
-      summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: {{ $labels.node }} responds with 500 or 504'
-      description: HTTP status 500 indicates a bug or corrupt data. 504 means that the outcome of a write is unknown.
+      summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: {{ $labels.node }} responds with 500, 503 or 504'
+      description: Requests over HTTP or the SDK's streams keep failing. Status 500 indicates a bug or corrupt data. 503 means that a quorum, another node or the backing store is unavailable, and 504 that the outcome of a write is unknown. Client errors, backpressure (429) and readiness probes do not count.
       runbook: docs/operations/runbook.md#dssservererrors
   - alert: DssQueueBacklogGrowing
     expr: quantile_over_time(0.5, sum by (namespace, cluster, queue) (dss_queue_messages{state=~"ready|behind"})[5m:1m]) > 100 and quantile_over_time(0.5, sum by (namespace, cluster, queue) (dss_queue_messages{state=~"ready|behind"})[5m:1m]) - quantile_over_time(0.5, sum by (namespace, cluster, queue) (dss_queue_messages{state=~"ready|behind"})[5m:1m] offset 5m) > 10 and sum by (namespace, cluster, queue) (max_over_time(dss_queue_messages{state=~"ready|leased"}[1m])) > 0 unless max by (namespace, cluster, queue) (max_over_time(dss_queue_paused[5m])) == 1
@@ -201,14 +210,23 @@ groups:
       description: All cache requests fail, and no node reports on the backing store.
       runbook: docs/operations/runbook.md#dsscachedown
   - alert: DssStoreUnreachable
-    expr: dss_cache_store_reachable == 0
+    expr: min by (namespace, cluster, job) (dss_cache_store_reachable) == 0
     for: 1m
     labels:
       severity: critical
     annotations:
-      summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: {{ $labels.node }} cannot use the backing store'
+      summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: a cache node cannot use the backing store'
       description: The store is down, cut off or rejects the node's credentials, or a Redis pair has no primary. Cache writes fail, and so do reads of values that no cache node holds.
       runbook: docs/operations/runbook.md#dssstoreunreachable
+  - alert: DssStoreServerDown
+    expr: group by (namespace, cluster, node) ((max by (namespace, cluster, node) (dss_operator_member_ready{node=~"redis-.*"}) == 0 or (label_replace(label_replace(max by (namespace, cluster, server) (dss_cache_store_server_up), "node", "$1", "server", "(.*)"), "node", "$1", "server", "[^.]+-(redis-[12])[.][^.]+[.]svc") == 0 unless on (namespace, cluster) dss_cache_store_pair_state{state="single"} == 1) and on (namespace, cluster, node) max by (namespace, cluster, node) (dss_operator_member_ready{node=~"redis-.*"}) or (label_replace(label_replace(max by (namespace, cluster, server) (dss_cache_store_server_up), "node", "$1", "server", "(.*)"), "node", "$1", "server", "[^.]+-(redis-[12])[.][^.]+[.]svc") == 0 unless on (namespace, cluster) dss_cache_store_pair_state{state="single"} == 1) unless on (namespace, cluster) max by (namespace, cluster, node) (dss_operator_member_ready{node=~"redis-.*"})) unless on (namespace, cluster, node) label_replace(label_replace(max by (namespace, cluster, server) (dss_cache_store_server_up), "node", "$1", "server", "(.*)"), "node", "$1", "server", "[^.]+-(redis-[12])[.][^.]+[.]svc") == 1)
+    for: 2m
+    labels:
+      severity: warning
+    annotations:
+      summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: the Redis server {{ $labels.node }} is down'
+      description: The server is stopped or unreachable, or its pod is missing or Pending. A pair keeps serving with its other server.
+      runbook: docs/operations/runbook.md#dssstoreserverdown
   - alert: DssStoreAlone
     expr: max by (namespace, cluster, job) (dss_node_problem{cause="store_alone"}) == 1
     for: 10m
@@ -246,12 +264,12 @@ groups:
       description: Within the last hour, a cache node found that acknowledged writes are missing. Users may be logged out, task results and chords may be lost, and revoked tasks may run.
       runbook: docs/operations/runbook.md#dssstoredatalost
   - alert: DssDiskReplaced
-    expr: increase(dss_raft_mismatched_incarnations_total[5m]) > 0
+    expr: sum by (namespace, cluster, job) (increase(dss_raft_replaced_disk_responses_total[5m]) or increase(dss_raft_mismatched_incarnations_total[5m])) > 0
     for: 0s
     labels:
       severity: critical
     annotations:
-      summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: {{ $labels.node }} rejects a member whose disk was replaced'
+      summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: the {{ $labels.job }} nodes reject a member whose disk was replaced'
       description: A member of a Raft group restarted under its usual node id, but its DATA_DIR is empty or is not the one that it used before. That member must not vote, so the Raft group has one voter fewer.
       runbook: docs/operations/runbook.md#dssdiskreplaced
   - alert: DssElectionStuck
@@ -299,6 +317,24 @@ groups:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: the cluster is not ready'
       description: The lock, queue or cache service has too few ready nodes, or a new cluster has not started.
       runbook: docs/operations/runbook.md#dssclusternotready
+  - alert: DssMachineUnresponsive
+    expr: max by (namespace, cluster, machine) (dss_operator_machine_unresponsive) == 1
+    for: 0s
+    labels:
+      severity: warning
+    annotations:
+      summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: the machine {{ $labels.machine }} does not respond'
+      description: A machine with pods of the cluster is down or cut off. Kubernetes does not move those pods until the machine returns or is declared lost.
+      runbook: docs/operations/runbook.md#dssmachineunresponsive
+  - alert: DssSharedMachine
+    expr: max by (namespace, cluster, component, machine) (dss_operator_shared_machine) == 1
+    for: 5m
+    labels:
+      severity: warning
+    annotations:
+      summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: the {{ $labels.component }} pods depend on the machine {{ $labels.machine }}'
+      description: One machine holds a quorum of the component's members, or both Redis servers. If it fails, the service stops. If its disk is lost too, so is data.
+      runbook: docs/operations/runbook.md#dsssharedmachine
   - alert: DssBackupOld
     expr: dss_operator_backup_due_timestamp_seconds < time()
     for: 5m

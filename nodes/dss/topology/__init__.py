@@ -26,7 +26,7 @@ Rendering:
 * `kube/`: a cluster as Kubernetes objects
 * `render_local.py`: a cluster as local processes
 * `render_prometheus.py`, `render_grafana.py`: scrape configuration, alert rules and dashboards
-* `alerts.py`, `dashboards.py`: the content of the alerts and dashboards
+* `alerts.py`, `alert_queries.py`, `dashboards.py`: the content of the alerts and dashboards
 
 Files that are generated only at development time are rendered by `tools/generate`.
 """

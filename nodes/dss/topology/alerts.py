@@ -2,15 +2,20 @@
 
 The operator writes the rules into a ConfigMap. Any change to them, including a summary or
 description, restarts Prometheus in every cluster at the next operator upgrade.
+
+A rollout or drain that goes well must raise no alert. One fault must raise few, so no alert has an
+instance per Raft group or per link between nodes.
 """
 
 from __future__ import annotations
 
+import re
 from typing import Final
 
 import msgspec
 
 from dss.base.limits import CERTIFICATE_WARNING_DAYS
+from dss.topology import alert_queries as queries
 from dss.topology.model import DSSCluster
 
 
@@ -32,9 +37,10 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True):
     shared: str = ""
     """The expression for a Prometheus that monitors many clusters.
 
-    Needed only if adding `namespace` and `cluster` to the `by` clauses of `expr` is not enough.
+    Needed only if adding `namespace` and `cluster` to its `by` and `on` clauses is not enough.
     """
-    only_shared: bool = False
+    without_operator: str = ""
+    """The expression for a Prometheus without the operator's metrics, if `expr` can use them."""
 
 
 _DECISIONS: Final = 'dss_operator_remediation_decisions_total{action="alert"}'
@@ -46,6 +52,11 @@ _PAYLOADS: Final = "[damaged payloads](troubleshooting.md#damaged-payloads)"
 _FREE_STORE: Final = (
     "Raise the store's limit (`maxmemory` in Redis), or delete keys. To let Redis evict cached "
     "values, give them a TTL and set `maxmemory-policy volatile-lru`."
+)
+_PENDING: Final = "On Kubernetes, `kubectl describe pod` says why a pod is Pending."
+_RESCHEDULE: Final = (
+    "A pod with a local volume stays Pending until its machine is uncordoned, or is [declared "
+    "lost](kubernetes.md#lost-machines)."
 )
 _PAUSED: Final = "max by (queue) (max_over_time(dss_queue_paused[5m])) == 1"
 """The queues that are paused, or whose consumers have had little time since a resume."""
@@ -67,16 +78,34 @@ def _median_backlog(offset: str = "") -> str:
 ALERTS: Final = (
     Alert(
         name="DssNodeDown",
-        expr='up{job=~"dss-.*"} == 0',
-        pending_for="30s",
+        expr=queries.nodes_down(operator=True),
+        without_operator=queries.nodes_down(operator=False),
+        # Long enough not to fire while a pod restarts, or moves to another machine.
+        pending_for="2m",
         severity="warning",
         summary="{{ $labels.node }} is down",
-        meaning="Prometheus cannot scrape the node: it is stopped, unreachable or overloaded.",
+        meaning="Prometheus cannot scrape the node: it is stopped, unreachable or overloaded, or "
+        "its pod is missing or Pending. A node that is joining or leaving does not count.",
         check="Run `dss status`, or open the console on another node. If the other nodes can reach "
         "this one, the problem is between Prometheus and the node. Otherwise, read the end of the "
-        "node's log.",
+        f"node's log. {_PENDING}",
         action="Start the node with its data, and it catches up automatically. No data is lost "
-        "while a quorum of the nodes with the same role (such as the lock nodes) is up.",
+        "while a quorum of the nodes with the same role (such as the lock nodes) is up. "
+        f"{_RESCHEDULE}",
+    ),
+    Alert(
+        name="DssNodeNotReady",
+        expr='max by (node) (dss_operator_member_ready) == 0 and on (node) up{job=~"dss-.*"} == 1',
+        # Long enough not to fire while a node catches up, or receives partitions.
+        pending_for="15m",
+        severity="warning",
+        summary="{{ $labels.node }} runs, but is not ready",
+        meaning="The node gets no client requests. It may have lost its disk, be cut off from the "
+        "other nodes, or still be receiving data.",
+        check="`kubectl dss status --live` shows the reason.",
+        action="Repair the network, or [replace the member](kubernetes.md#member-replacement) if "
+        "its disk is lost. If the node is receiving data, wait.",
+        operator=True,
     ),
     Alert(
         name="DssCertificateExpiring",
@@ -104,12 +133,15 @@ ALERTS: Final = (
     ),
     Alert(
         name="DssLockQuorumLost",
-        expr='(sum(up{job="dss-lock"}) or vector(0)) < QUORUM',
+        expr='(sum(up{job="dss-lock"}) or vector(0)) < QUORUM '
+        f"unless on () {queries.LOCKS_HAVE_LEADER}",
         # An unscheduled pod has no address and is not a scrape target, so take the expected number
         # of lock nodes from the operator.
         shared=f"({_LOCKS_UP} or {_LOCKS} * 0) <= "
-        f'({_LOCKS} or count by (namespace, cluster) (up{{job="dss-lock"}})) / 2',
-        pending_for="10s",
+        f'({_LOCKS} or count by (namespace, cluster) (up{{job="dss-lock"}})) / 2 '
+        f"unless on (namespace, cluster) {queries.LOCKS_HAVE_LEADER}",
+        # Long enough for a Prometheus that has just started to discover and scrape the nodes.
+        pending_for="30s",
         severity="critical",
         summary="fewer than QUORUM lock nodes are up",
         meaning="Without a quorum, no locks are granted and metadata cannot change. Writes get "
@@ -122,13 +154,12 @@ ALERTS: Final = (
     ),
     Alert(
         name="DssNoLeader",
-        expr="sum by (job, group) (dss_raft_is_leader) == 0",
+        expr=queries.LEADERLESS,
         pending_for="15s",
         severity="critical",
-        summary="Raft group {{ $labels.group }} has no leader",
-        meaning="No member of the Raft group has won an election for 15 s, so requests to the "
-        "group get 503. Group 0 holds the metadata, group 1 the locks, and groups 16 and up the "
-        "queue partitions.",
+        summary="a Raft group of the {{ $labels.job }} nodes has no leader",
+        meaning="Requests to a Raft group without a leader get 503. The lock nodes have one group "
+        "for the metadata and one for the locks, and the queue nodes have one per partition.",
         check="Check that a quorum of the group's nodes is up and that they can reach each other "
         "on the peer port. `GET /v1/raft/status` shows connections and terms, and the console's "
         "Raft page shows the elections. There, select the group, or follow the link to "
@@ -139,12 +170,13 @@ ALERTS: Final = (
     ),
     Alert(
         name="DssElectionsOften",
-        expr="max by (job, group) (changes(dss_raft_term[5m])) > 5",
+        expr=queries.ELECTIONS_OFTEN,
         pending_for="1m",
         severity="warning",
-        summary="Raft group {{ $labels.group }} has frequent elections",
-        meaning="Leadership is unstable: nodes are restarting, the network is slow, or fsync or "
-        "event loop delays exceed the election timeout.",
+        summary="the {{ $labels.job }} nodes have frequent elections",
+        meaning="A Raft group has had more than 5 elections in 5 minutes: nodes are crashing, the "
+        "network is slow, or fsync or event loop delays exceed the election timeout. Leadership "
+        "transfers, as in a graceful shutdown, do not count.",
         check="The console's Raft page shows when the elections happened. Compare those times with "
         "node restarts and event loop lag on the Overview dashboard, and with fsync latency on the "
         "Locks and Raft dashboard.",
@@ -153,8 +185,9 @@ ALERTS: Final = (
     ),
     Alert(
         name="DssFsyncSlow",
+        # The window is shorter than `pending_for`, so that one slow start cannot fire the alert.
         expr="histogram_quantile(0.99, "
-        "sum by (node, le) (rate(dss_raft_fsync_seconds_bucket[5m]))) > 0.1",
+        "sum by (node, le) (rate(dss_raft_fsync_seconds_bucket[2m]))) > 0.1",
         pending_for="5m",
         severity="warning",
         summary="fsync on {{ $labels.node }} takes over 100 ms",
@@ -189,7 +222,7 @@ ALERTS: Final = (
     Alert(
         name="DssLoopLag",
         expr="histogram_quantile(0.99, "
-        "sum by (node, le) (rate(dss_event_loop_lag_seconds_bucket[5m]))) > 0.25",
+        "sum by (node, le) (rate(dss_event_loop_lag_seconds_bucket[2m]))) > 0.25",
         pending_for="5m",
         severity="warning",
         summary="the event loop of {{ $labels.node }} lags by over 250 ms",
@@ -202,18 +235,19 @@ ALERTS: Final = (
     ),
     Alert(
         name="DssServerErrors",
-        expr="sum by (node) "
-        '(rate(dss_http_request_duration_seconds_count{status=~"50[04]"}[5m])) > 0.1',
-        pending_for="2m",
+        expr=queries.SERVER_ERRORS,
+        pending_for="3m",
         severity="warning",
-        summary="{{ $labels.node }} responds with 500 or 504",
-        meaning="HTTP status 500 indicates a bug or corrupt data. 504 means that the outcome of a "
-        "write is unknown.",
+        summary="{{ $labels.node }} responds with 500, 503 or 504",
+        meaning="Requests over HTTP or the SDK's streams keep failing. Status 500 indicates a bug "
+        "or corrupt data. 503 means that a quorum, another node or the backing store is "
+        "unavailable, and 504 that the outcome of a write is unknown. Client errors, backpressure "
+        "(429) and readiness probes do not count.",
         check="The Overview dashboard shows which status the node returns. Find the failed "
-        "request's error in the node's log.",
-        action="For 504, look for elections or a slow disk, and [retry the writes "
-        "safely](troubleshooting.md#504-indeterminate). For 500, report the error from the log as "
-        "a bug.",
+        "request's error in the client's or the node's log.",
+        action="For 503, run `dss status` to find what is unavailable. For 504, look for elections "
+        "or a slow disk, and [retry the writes safely](troubleshooting.md#504-indeterminate). For "
+        "500, report the error from the log as a bug.",
     ),
     Alert(
         name="DssQueueBacklogGrowing",
@@ -361,7 +395,6 @@ ALERTS: Final = (
     ),
     Alert(
         name="DssCacheDown",
-        # An unscheduled pod is not a scrape target, so DssNodeDown does not cover it.
         expr='(sum(up{job="dss-cache"}) or vector(0)) == 0',
         shared=f'(sum by (namespace, cluster) (up{{job="dss-cache"}}) or {_LOCKS_UP} * 0) == 0',
         pending_for="2m",
@@ -374,11 +407,11 @@ ALERTS: Final = (
     ),
     Alert(
         name="DssStoreUnreachable",
-        expr="dss_cache_store_reachable == 0",
+        expr="min by (job) (dss_cache_store_reachable) == 0",
         # Long enough not to fire during a failover or a restart.
         pending_for="1m",
         severity="critical",
-        summary="{{ $labels.node }} cannot use the backing store",
+        summary="a cache node cannot use the backing store",
         meaning="The store is down, cut off or rejects the node's credentials, or a Redis pair has "
         "no primary. Cache writes fail, and so do reads of values that no cache node holds.",
         check="`dss status` shows each cache node's error. `dss store status` shows the servers of "
@@ -386,6 +419,18 @@ ALERTS: Final = (
         action="Start the store with its data, or repair the network. A pair also needs a quorum "
         "of the lock nodes to fail over. If its only complete server is lost, [force a "
         "promotion](backing-store.md#forced-promotion).",
+    ),
+    Alert(
+        name="DssStoreServerDown",
+        expr=queries.store_servers_down(operator=True),
+        without_operator=queries.store_servers_down(operator=False),
+        pending_for="2m",
+        severity="warning",
+        summary="the Redis server {{ $labels.node }} is down",
+        meaning="The server is stopped or unreachable, or its pod is missing or Pending. A pair "
+        "keeps serving with its other server.",
+        check=f"Run `dss store status`, and read the server's log. {_PENDING}",
+        action=f"Start the server with its data, or repair the network. {_RESCHEDULE}",
     ),
     Alert(
         name="DssStoreAlone",
@@ -439,15 +484,16 @@ ALERTS: Final = (
     ),
     Alert(
         name="DssDiskReplaced",
-        expr="increase(dss_raft_mismatched_incarnations_total[5m]) > 0",
+        # Earlier releases have only the second counter, which a removed member also raises.
+        expr="sum by (job) (increase(dss_raft_replaced_disk_responses_total[5m]) "
+        "or increase(dss_raft_mismatched_incarnations_total[5m])) > 0",
         pending_for="0s",
         severity="critical",
-        summary="{{ $labels.node }} rejects a member whose disk was replaced",
+        summary="the {{ $labels.job }} nodes reject a member whose disk was replaced",
         meaning="A member of a Raft group restarted under its usual node id, but its DATA_DIR is "
         "empty or is not the one that it used before. That member must not vote, so the Raft "
         "group has one voter fewer.",
-        check="The alert names the node that rejects the member. Run `dss members list` to find "
-        "the member that lost its disk.",
+        check="Run `dss members list` to find the member that lost its disk.",
         action="Restore the previous DATA_DIR of the node whose disk was replaced. If that "
         "directory is lost, [replace the member](troubleshooting.md#a-lost-disk) "
         "with `dss members replace NODE`.",
@@ -522,7 +568,36 @@ ALERTS: Final = (
         action="Look up the condition's reason in [Conditions](../reference/conditions.md), and "
         "follow the advice there.",
         operator=True,
-        only_shared=True,
+    ),
+    Alert(
+        name="DssMachineUnresponsive",
+        expr="max by (machine) (dss_operator_machine_unresponsive) == 1",
+        pending_for="0s",
+        severity="warning",
+        summary="the machine {{ $labels.machine }} does not respond",
+        meaning="A machine with pods of the cluster is down or cut off. Kubernetes does not move "
+        "those pods until the machine returns or is declared lost.",
+        check="Run `kubectl describe node` for the machine. `kubectl dss members` shows which "
+        "members it holds.",
+        action="Restart the machine, or repair its network. If it will not return, [declare it "
+        "lost](kubernetes.md#lost-machines).",
+        operator=True,
+    ),
+    Alert(
+        name="DssSharedMachine",
+        expr="max by (component, machine) (dss_operator_shared_machine) == 1",
+        pending_for="5m",
+        severity="warning",
+        summary="the {{ $labels.component }} pods depend on the machine {{ $labels.machine }}",
+        meaning="One machine holds a quorum of the component's members, or both Redis servers. If "
+        "it fails, the service stops. If its disk is lost too, so is data.",
+        check="`kubectl dss members` shows each member's machine. Check that the other machines "
+        "are schedulable, and have enough free CPU and memory.",
+        action="[Move a member](kubernetes.md#moving-a-member) while the cluster is healthy: "
+        "cordon the machine, delete the member's pod, and uncordon the machine once the member is "
+        "ready elsewhere. With a local volume, delete the member's PVC too. If Kubernetes has only "
+        "one machine, ignore or silence this alert.",
+        operator=True,
     ),
     Alert(
         name="DssBackupOld",
@@ -536,7 +611,6 @@ ALERTS: Final = (
         action="Fix the cause of the failure. If the interval between scheduled backups is longer "
         "than `maxAgeHours`, raise `maxAgeHours`.",
         operator=True,
-        only_shared=True,
     ),
 )
 """All alerts. `alerts()` replaces the placeholder QUORUM with the lock nodes' quorum size."""
@@ -548,12 +622,18 @@ def alerts(cluster: DSSCluster, *, operator: bool = False) -> tuple[Alert, ...]:
     return tuple(
         msgspec.structs.replace(
             alert,
-            expr=alert.expr.replace("QUORUM", quorum),
+            expr=(alert.expr if operator else alert.without_operator or alert.expr).replace(
+                "QUORUM", quorum
+            ),
             summary=alert.summary.replace("QUORUM", quorum),
         )
         for alert in ALERTS
-        if (operator or not alert.operator) and not alert.only_shared
+        if operator or not alert.operator
     )
+
+
+def _per_cluster(expr: str) -> str:
+    return re.sub(r" (by|on) \(", r" \1 (namespace, cluster, ", expr).replace(", )", ")")
 
 
 def shared_alerts() -> tuple[Alert, ...]:
@@ -561,7 +641,7 @@ def shared_alerts() -> tuple[Alert, ...]:
     return tuple(
         msgspec.structs.replace(
             alert,
-            expr=alert.shared or alert.expr.replace(" by (", " by (namespace, cluster, "),
+            expr=alert.shared or _per_cluster(alert.expr),
             summary="{{ $labels.namespace }}/{{ $labels.cluster }}: "
             + alert.summary.replace("QUORUM", "a quorum of the"),
         )

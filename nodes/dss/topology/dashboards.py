@@ -105,6 +105,13 @@ def _hit_ratio(where: str, by: str = "") -> str:
     return f"{hits} / ({hits} + {misses} > 0)"
 
 
+def _down(role: str = "") -> str:
+    """Return a query that counts the nodes that are down, including those that only peers know."""
+    members = f'max by (member) (dss_member_up{{member=~"{role}.*"}})'
+    known = f'label_replace({members}, "node", "$1", "member", "(.*)")'
+    return f'sum(1 - (max by (node) (up{{job=~"dss-{role}.*"}}) or on (node) {known}))'
+
+
 _NODE: Final = '{node=~"$node"}'
 _QUEUE: Final = '{queue=~"$queue"}'
 _ALL_NODES: Final = '{job=~"dss-.*"}'
@@ -144,8 +151,8 @@ OVERVIEW: Final = Dashboard(
     variables={"node": f"up{_ALL_NODES}"},
     sections={
         "Health": ((
-            _stat("Nodes down", "Nodes that Prometheus cannot scrape.",
-                  f"sum(1 - up{_ALL_NODES})", thresholds=_BAD),
+            _stat("Nodes down", "Nodes that Prometheus cannot scrape, including Pending pods.",
+                  _down(), thresholds=_BAD),
             _LEADERLESS,
             _UNDER_REPLICATED,
             _stat("Oldest ready message", "The longest wait for a consumer, in any queue.",
@@ -155,7 +162,7 @@ OVERVIEW: Final = Dashboard(
         ), (
             _table("Firing alerts", "docs/operations/runbook.md has an entry for each alert.",
                    Query('ALERTS{alertname=~"Dss.*",alertstate="firing"}'),
-                   labels=("alertname", "severity", "node", "queue", "group"),
+                   labels=("alertname", "severity", "job", "node", "queue", "machine"),
                    empty="No alert is firing"),
             _timeline("Nodes", "A node is up if Prometheus can scrape it.",
                       _per_node(f"max by (node) (up{_PROCESS})"), states=_UP),
@@ -218,7 +225,7 @@ LOCKS: Final = Dashboard(
                    _per_node('dss_raft_is_leader{group="1"} == 1'), labels=("node",),
                    empty="No leader"),
             _stat("Lock nodes down", "Locks need a majority of the lock nodes.",
-                  'sum(1 - up{job="dss-lock"})', thresholds=_BAD),
+                  _down("lock"), thresholds=_BAD),
             _LEADERLESS,
             _stat("Waiting acquires", "Acquires that wait for a lock now.",
                   "max(dss_lock_waiting)"),
@@ -357,7 +364,7 @@ CACHE: Final = Dashboard(
             _stat("Hit ratio", "The share of reads that a node served from its own memory.",
                   _hit_ratio(_NODE), unit="percentunit", empty="No reads"),
             _stat("Cache nodes down", "Other nodes take over the keys of a node that is down.",
-                  'sum(1 - up{job="dss-cache"})', thresholds=_BAD),
+                  _down("cache"), thresholds=_BAD),
             _stat("Fullest node", "The highest use of CACHE_CAPACITY_MIB. A full node evicts.",
                   f"max(dss_cache_bytes{_NODE} / dss_cache_capacity_bytes{_NODE})",
                   unit="percentunit"),

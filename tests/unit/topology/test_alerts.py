@@ -50,6 +50,15 @@ def locks_up(*values):
     return {f'up{{job="dss-lock",node="lock-{n}"}}': each for n, each in enumerate(values, 1)}
 
 
+def seen_by(node, member, metric="up"):
+    role = node.partition("-")[0]
+    return f'dss_member_{metric}{{job="dss-{role}",node="{node}",member="{member}"}}'
+
+
+def redis(number):
+    return f'dss_cache_store_server_up{{node="cache-1",server="a-redis-{number}.ns.svc"}}'
+
+
 def histogram(name, bound, fast):
     """Return a histogram with 100 observations a minute, of which `fast` are within `bound`."""
     bucket = f'{name}_bucket{{node="lock-1",le="%s"}}'
@@ -65,7 +74,17 @@ RECEIVED = 'dss_queue_received_total{queue="q",node="queue-2"}'
 GROWING = {messages("ready"): "200+20x60", PAUSED: "0x60"}
 ABANDONED = {messages("ready"): "5x60", consumers(): "0x60", PAUSED: "0x60"}
 LEADER = 'dss_raft_is_leader{job="dss-lock",group="1",node="lock-%d"}'
-RESPONSES = 'dss_http_request_duration_seconds_count{node="lock-1",status="%d"}'
+RESPONSES = 'dss_http_request_duration_seconds_count{node="lock-1",status="%d",route="/v1/locks"}'
+PROBES = 'dss_http_request_duration_seconds_count{node="lock-1",status="503",route="/readyz"}'
+STREAM_ERRORS = 'dss_stream_errors_total{node="lock-1",status="%d"}'
+HAS_LEADER = 'dss_raft_has_leader{job="dss-lock",group="1",node="lock-1"}'
+TERM = 'dss_raft_term{job="dss-lock",group="1",node="lock-1"}'
+UNPLANNED = 'dss_raft_unplanned_elections_total{job="dss-lock",group="%d",node="lock-%d"}'
+STARTED = 'process_start_time_seconds{job="dss-lock",node="lock-2"}'
+READY = 'dss_operator_member_ready{job="operator",node="%s"}'
+MISMATCHED, REPLACED = (
+    f"dss_raft_{each}_total" for each in ("mismatched_incarnations", "replaced_disk_responses")
+)
 USED, CAPACITY = (f'dss_queue_{each}_bytes{{resource="disk"}}' for each in ("used", "capacity"))
 DAMAGED, REPAIRED = (f"dss_raft_payload_{each}_total" for each in ("damaged", "repaired"))
 EXPIRY = 'dss_tls_expiry_timestamp_seconds{certificate="node",node="lock-1"}'
@@ -132,21 +151,76 @@ CASES = {
         Case("none", {messages("dead"): "0x60", messages("ready"): "5x60"}),
     ],
     "DssNodeDown": [
-        Case("down", locks_up("1x9 0x50"), since(11)),
-        Case("one failed scrape", locks_up("1x9 0 1x50")),
+        Case("down", locks_up("1x9 0x50"), since(12)),
+        Case("a slow restart", locks_up("1x9 0 0 1x50")),
+        Case("down, then Pending",
+             locks_up("1x60", "1x9 0x4 stale") | {seen_by("lock-1", "lock-2"): "1x9 0x50"},
+             since(12)),
+        Case("Pending before Prometheus started",
+             {seen_by("lock-1", "queue-2"): "0x60", seen_by("cache-1", "queue-2"): "0x60"},
+             since(2)),
+        Case("Pending, with nodes of an earlier release", {READY % "lock-2": "0x60"}, since(2)),
+        Case("Pending while the operator stops and returns",
+             {READY % "lock-2": "0x9 stale _x9 0x40", seen_by("lock-1", "lock-2"): "0x60"},
+             since(2)),
+        Case("down, but the operator has not noticed",
+             locks_up("0x60") | {READY % "lock-1": "1x60"}, since(2)),
+        Case("running, but not ready", locks_up("1x60") | {READY % "lock-1": "0x60"}),
+        Case("one link is down",
+             {seen_by("lock-1", "lock-3"): "0x60", seen_by("lock-2", "lock-3"): "1x60"}),
+        Case("scaled down",
+             locks_up("1x60", "1x9 0 stale") | {seen_by("lock-1", "lock-2"): "1x9 0 0 stale"}),
+        Case("joining", {CACHE_UP % 2: "_x20 0x40", seen_by("cache-1", "cache-2"): "0x60",
+                         seen_by("cache-1", "cache-2", "joining"): "1x60",
+                         seen_by("lock-1", "cache-2", "joining"): "0x60"}),
+        Case("joining, with nodes of an earlier release",
+             locks_up("1x60", "0x60") | {READY % "lock-1": "1x60"}),
+        Case("Redis has its own alert", {READY % "redis-1": "0x60"}),
         Case("another job", {'up{job="other"}': "0x60"}),
     ],
+    "DssNodeNotReady": [
+        Case("not ready", locks_up("1x60") | {READY % "lock-1": "0x60"}, since(15)),
+        Case("catching up", locks_up("1x60") | {READY % "lock-1": "0x9 1x50"}),
+        Case("down", locks_up("0x60") | {READY % "lock-1": "0x60"}),
+    ],
+    "DssStoreServerDown": [
+        Case("down", {redis(1): "1x60", redis(2): "1x9 0x50"}, since(12)),
+        Case("restarted in turn", {redis(1): "1 0 1x58", redis(2): "1 1 0 1x57"}),
+        Case("down while the operator stops",
+             {redis(2): "0x60", READY % "redis-2": "0x9 stale"}, since(2)),
+        Case("a single server is Pending", {READY % "redis-1": "0x60"}, since(2)),
+        Case("outside Kubernetes",
+             {'dss_cache_store_server_up{server="10.0.0.2"}': "0x60"}, since(2)),
+        Case("synchronizing", {redis(2): "1x60", READY % "redis-2": "0x60"}),
+        Case("joining", {redis(2): "0x60", 'dss_cache_store_pair_state{state="single"}': "1x60"}),
+        Case("leaving", {redis(2): "0x60", READY % "redis-1": "1x60"}),
+    ],
+    "DssMachineUnresponsive": one_series(
+        'dss_operator_machine_unresponsive{machine="m1"}', "_x10 1x50", since(10), "_x60"),
+    "DssSharedMachine": one_series(
+        'dss_operator_shared_machine{component="lock",machine="m1"}', "1x60", since(5), "1 stale"),
     "DssLockQuorumLost": [
         Case("two of three down", locks_up("1x60", "0x60", "0x60"), since(1)),
         Case("one of three down", locks_up("1x60", "1x60", "0x60")),
+        Case("two are joining", locks_up("1x60", "0x60", "0x60") | {HAS_LEADER: "1x60"}),
     ],
     "DssNoLeader": [
         Case("no leader", {LEADER % 1: "1x9 0x50", LEADER % 2: "0x60"}, since(11)),
         Case("leadership moves", {LEADER % 1: "1x9 0x50", LEADER % 2: "0x10 1x50"}),
+        Case("the leader is not discovered yet", {LEADER % 1: "0x60", HAS_LEADER: "1x60"}),
+        Case("many partitions",
+             {f'dss_raft_is_leader{{job="dss-queue",group="{n}"}}': "0x60" for n in range(16, 20)},
+             since(1)),
     ],
     "DssElectionsOften": [
-        Case("every 30 s", {'dss_raft_term{group="1"}': "0+1x120"}, since(10)),
-        Case("one election", {'dss_raft_term{group="1"}': "1x9 2x120"}),
+        Case("two nodes alternate in two groups",
+             {UNPLANNED % (group, n): "0+0.5x120" for group in (0, 1) for n in (1, 2)}, since(10)),
+        Case("one election in many groups", {UNPLANNED % (n, 1): "0x9 1x120" for n in range(9)}),
+        Case("leadership transfers", {TERM: "0+1x120", UNPLANNED % (1, 1): "0x120"}),
+        Case("nodes keep crashing", {UNPLANNED % (1, 1): "0+1x120", STARTED: "0+30x120"},
+             since(10)),
+        Case("an earlier release", {TERM: "0+1x120", STARTED: "0x120"}, since(11)),
+        Case("rollout of an earlier release", {TERM: "0+1x20 20x100", STARTED: "0+30x20 600x100"}),
     ],
     "DssFsyncSlow": [
         Case("slow", histogram("dss_raft_fsync_seconds", 0.05, 50), since(10)),
@@ -155,10 +229,22 @@ CASES = {
     "DssLoopLag": [
         Case("lagging", histogram("dss_event_loop_lag_seconds", 0.1, 50), since(10)),
         Case("prompt", histogram("dss_event_loop_lag_seconds", 0.1, 100)),
+        Case("a slow start", histogram("dss_event_loop_lag_seconds", 0.1, 100)
+             | {'dss_event_loop_lag_seconds_bucket{node="lock-1",le="0.1"}': "0 50 100+100x58"}),
     ],
     "DssServerErrors": [
-        Case("500", {RESPONSES % 500: "0+60x60"}, since(10)),
-        Case("503 and rare 504", {RESPONSES % 503: "0+60x60", RESPONSES % 504: "0+1x60"}),
+        Case("500", {RESPONSES % 500: "0+60x120"}, since(10)),
+        Case("rare 504", {RESPONSES % 504: "0+2x120"}),
+        Case("503", {RESPONSES % 503: "0+60x120"}, since(4)),
+        *(Case(f"{status} on streams", {STREAM_ERRORS % status: "0+60x120"}, since(5))
+          for status in (500, 503, 504)),
+        Case("HTTP and streams", {RESPONSES % 503: "0+2x120", STREAM_ERRORS % 503: "0+2x120"},
+             since(5)),
+        Case("503s at a shutdown", {STREAM_ERRORS % 503: "0x9 5000 0x120"}),
+        Case("readiness probes", {PROBES: "0+60x120"}),
+        Case("client errors and backpressure",
+             {name % status: "0+60x120" for name in (RESPONSES, STREAM_ERRORS)
+              for status in (409, 429, 499)}),
     ],
     "DssQueueNodeFilling": [
         Case("60%", {USED: "60x60", CAPACITY: "100x60"}, since(1)),
@@ -176,8 +262,11 @@ CASES = {
     "DssPayloadsDamaged": one_series(DAMAGED, "0x9 1x50", since(10), "0x60"),
     "DssPayloadsUnreadable": one_series("dss_queue_unreadable_total", "0+1x60", since(2), "7x60"),
     "DssPartitionsShort": one_series("dss_queue_partitions_short", "3x60", since(15), "3x9 0x50"),
-    "DssDiskReplaced":
-        one_series("dss_raft_mismatched_incarnations_total", "0+1x60", since(2), "7x60"),
+    "DssDiskReplaced": [
+        Case("lost disk", {MISMATCHED: "0+1x60", REPLACED: "0+1x60"}, since(2)),
+        Case("removed member", {MISMATCHED: "0x9 3x50", REPLACED: "0x60"}),
+        *one_series(MISMATCHED, "0+1x60", since(2), "7x60"),
+    ],
     "DssDiskStalled":
         one_series('dss_node_problem{cause="disk_stalled"}', "0x9 1x50", since(11), "0x60"),
     "DssNodeImpaired": [
@@ -226,8 +315,8 @@ def promtool_case(alert, case, shared):
     one = [{"labels": '{cluster="a"}' if shared else "{}", "value": 1}]
     return {
         "name": case.name,
-        # This alert needs more term changes than one sample a minute can show.
-        "interval": "30s" if alert == "DssElectionsOften" else "1m",
+        # These alerts need more samples in their windows than one a minute.
+        "interval": "30s" if alert in ("DssElectionsOften", "DssServerErrors") else "1m",
         "input_series": [{"series": name, "values": values} for name, values in series.items()],
         "promql_expr_test": [
             {"expr": firing, "eval_time": f"{minute}m", "exp_samples": one if case.fires else []}
@@ -256,3 +345,37 @@ def test_rules__fire_only_in_the_firing_cases(tmp_path, shared):
     result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
     assert result.returncode == 0, re.sub(r"\n+", "\n", result.stdout + result.stderr)
     assert result.stdout.count("SUCCESS") == len(chosen)
+
+
+@pytest.mark.skipif(shutil.which("promtool") is None, reason="promtool is not installed")
+@pytest.mark.parametrize("rules", ["without operator", "one cluster", "many clusters"])
+def test_pending_pods_and_no_operator__one_named_alert_each_and_one_for_the_cache(tmp_path, rules):
+    shared = rules == "many clusters"
+    chosen = shared_alerts() if shared else alerts(DSSCluster(), operator=rules == "one cluster")
+    series = locks_up("1x60", "1x60") | {redis(1): "0x60"}
+    for number in (1, 2):
+        series[CACHE_UP % number] = "1x60"
+        series[f'dss_cache_store_reachable{{job="dss-cache",node="cache-{number}"}}'] = "0x60"
+        series[seen_by(f"lock-{number}", "lock-3")] = "0x60"
+    if shared:
+        series = {in_cluster(name, "a"): values for name, values in series.items()}
+        other = locks_up("1x60", "1x60", "1x60") | {CACHE_UP % 1: "1x60", redis(1): "1x60"}
+        other |= {READY % "lock-3": "1x60", READY % "redis-1": "1x60"}
+        series |= {in_cluster(name, "b"): values for name, values in other.items()}
+    expected = [
+        '{alertname="DssNodeDown",job="dss-lock",node="lock-3"}',
+        '{alertname="DssStoreServerDown",node="redis-1"}',
+        '{alertname="DssStoreUnreachable",job="dss-cache"}',
+    ]
+    check = {
+        "expr": 'count by (alertname, job, node) (ALERTS{alertstate="firing"})',
+        "eval_time": "5m",
+        "exp_samples": [{"labels": labels, "value": 1} for labels in expected],
+    }
+    inputs = [{"series": name, "values": values} for name, values in series.items()]
+    test = {"interval": "1m", "input_series": inputs, "promql_expr_test": [check]}
+    (tmp_path / "rules").write_text(yaml.safe_dump(rule_groups(chosen)))
+    (tmp_path / "test.yml").write_text(yaml.safe_dump({"rule_files": ["rules"], "tests": [test]}))
+    command = ["promtool", "test", "rules", "test.yml"]
+    result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
+    assert result.returncode == 0, result.stdout + result.stderr

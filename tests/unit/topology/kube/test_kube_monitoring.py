@@ -113,6 +113,6 @@ def test_shared_alerts__distinguish_clusters() -> None:
         assert "QUORUM" not in alert.expr + alert.summary
         assert alert.summary.startswith("{{ $labels.namespace }}/{{ $labels.cluster }}: ")
         for aggregation in re.findall(
-            r"\b(?:sum|max|min|count|avg)\b\s*(\S+ \(\w+, \w+)?", alert.expr
+            r"\b(?:sum|max|min|count|avg|group)\b\s*(?=by|\()(\S+ \(\w+, \w+)?", alert.expr
         ):
             assert aggregation == "by (namespace, cluster", alert.expr

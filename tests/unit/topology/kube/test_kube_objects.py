@@ -14,6 +14,7 @@ import pytest
 import yaml
 
 from dss.base.errors import ConfigProblem
+from dss.topology.alerts import ALERTS
 from dss.topology.config import load_node_config
 from dss.topology.crd import cluster_of_resource
 from dss.topology.kube import MANAGED_KINDS, OPTIONAL_KINDS, ClusterRef, render_objects
@@ -464,7 +465,7 @@ def test_prometheus__keeps_only_this_clusters_operator_series() -> None:
     assert {"DssElectionStuck", "DssRemediationGaveUp"} < set(alerts)
     bare, fewer = prometheus_config(ClusterRef(name="demo", namespace="team", uid="u"))
     assert [job["job_name"] for job in bare["scrape_configs"]] == [f"dss-{role}" for role in ROLES]
-    assert set(alerts) - set(fewer) == {"DssElectionStuck", "DssRemediationGaveUp"}
+    assert set(alerts) - set(fewer) == {alert.name for alert in ALERTS if alert.operator}
 
 
 def test_prometheus__restarts_for_new_files_and_only_then() -> None:
