@@ -21,7 +21,7 @@ def test_page__has_every_field_of_the_model() -> None:
     spec = msgspec.to_builtins(KUBE_DEFAULTS)
     del spec["name"]
     for path in leaves(spec, ""):
-        listed = re.sub(r".+\.(storage|resources)\.", r"<component>.\1.", path)
+        listed = re.sub(r".+\.(storage|resources|service|podTemplate)\b", r"<component>.\1", path)
         assert f"| `{listed}" in PAGE, path
 
 

@@ -106,7 +106,8 @@ def _web(cluster: DSSCluster, ref: ClusterRef, component: str, port: int) -> Obj
 
     Users outside the namespace connect with `kubectl port-forward`, or an external Service.
     """
-    sources = {} if cluster.service(component).is_external else {"from": [{"podSelector": {}}]}
+    is_external = cluster.service(component).is_external
+    sources: Object = {} if is_external else {"from": [{"podSelector": {}}]}
     spec = {
         "podSelector": {"matchLabels": selector(ref, component)},
         "policyTypes": ["Ingress"],
