@@ -5,11 +5,13 @@ from __future__ import annotations
 import base64
 import subprocess
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import pytest
 import yaml
 from admission_webhook import UID
 from e2e_dss import ROLES, Cluster, Ledger, small_spec
+from e2e_faults import ingress_url
 from e2e_kubectl import ROOT, assert_holds, condition
 from e2e_operator import DEPLOYMENT, NODE_IMAGE, SYSTEM, TICK_S
 from waiting import wait_until
@@ -215,7 +217,9 @@ def test_node_port_services__reachable_with_the_sdk_and_reverted_without_a_resta
     service = {"type": "NodePort", "annotations": {"example.com/owner": "a"}}
     cluster.patch({role: {"service": service} for role in ROLES})
     cluster.wait_settled()
-    machine = cluster.pods()["exposed-lock-1"]["status"]["hostIP"]
+    # A test cluster may open its node ports only on the ingress's address.
+    host_ip = cluster.pods()["exposed-lock-1"]["status"]["hostIP"]
+    machine = urlsplit(ingress_url()).hostname or host_ip
     specs = [cluster.owned("services")["Service", f"exposed-{role}"]["spec"] for role in ROLES]
     endpoints = [f"http://{machine}:{spec['ports'][0]['nodePort']}" for spec in specs]
     with sync.connect(endpoints, token=cluster.token("client")) as client:
