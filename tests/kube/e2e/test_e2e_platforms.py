@@ -225,6 +225,7 @@ def test_node_port_services__reachable_with_the_sdk_and_reverted_without_a_resta
     with sync.connect(endpoints, token=cluster.token("client")) as client:
         with client.lock("report", ttl=30, wait=30) as held:
             assert held.token > 0
+        client.queue("jobs").create()
         client.queue("jobs").send({"n": 1})
         client.cache.set("key", "value")
         assert client.cache.get("key") == "value"
