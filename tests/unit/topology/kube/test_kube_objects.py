@@ -7,49 +7,24 @@ import re
 import subprocess
 import sys
 from pathlib import Path
-from typing import Any
 
 import msgspec
 import pytest
 import yaml
+from kube_rendering import REF, Object, cluster, env_of, pod_of, rendered
 
 from dss.base.errors import ConfigProblem
 from dss.topology.alerts import ALERTS
 from dss.topology.config import load_node_config
-from dss.topology.crd import cluster_of_resource
 from dss.topology.kube import MANAGED_KINDS, OPTIONAL_KINDS, ClusterRef, render_objects
 from dss.topology.kube.pods import without_spreading
-from dss.topology.model import ROLES, DSSCluster, LockSpec
+from dss.topology.model import ROLES, LockSpec
 from dss.topology.variables import BY_NAME
 
-REF = ClusterRef(name="demo", namespace="team", uid="u-1", operator_namespace="dss-system")
 ALL = {
     "ingress": {"enabled": True, "host": "dss.local"},
     "monitoring": {"serviceMonitor": True},
 }
-
-Object = dict[str, Any]
-
-
-def cluster(spec: Object | None = None, name: str = "demo") -> DSSCluster:
-    return cluster_of_resource({"metadata": {"name": name}, "spec": spec or {}})
-
-
-def rendered(spec: Object | None = None, ref: ClusterRef = REF) -> dict[tuple[str, str], Object]:
-    objects = render_objects(cluster(spec), ref)
-    found = {(obj["kind"], obj["metadata"]["name"]): obj for obj in objects}
-    assert len(found) == len(objects)
-    return found
-
-
-def pod_of(objects: dict[tuple[str, str], Object], component: str) -> Object:
-    pod: Object = objects["StatefulSet", f"demo-{component}"]["spec"]["template"]["spec"]
-    return pod
-
-
-def env_of(objects: dict[tuple[str, str], Object], role: str) -> dict[str, str]:
-    env = pod_of(objects, role)["containers"][0]["env"]
-    return {each["name"]: each["value"] for each in env if "value" in each}
 
 
 def stateful_sets(spec: Object | None = None) -> list[Object]:

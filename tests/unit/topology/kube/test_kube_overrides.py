@@ -8,7 +8,7 @@ from pathlib import Path
 import msgspec
 import pytest
 import yaml
-from test_kube_objects import REF, cluster, env_of, pod_of, rendered
+from kube_rendering import REF, cluster, env_of, pod_of, rendered
 
 from dss.topology.backup_crd import backup_of_resource
 from dss.topology.kube.backup import Backup, backup_job
