@@ -286,8 +286,7 @@ class Applier:
         essential = [
             each
             for each in remaining
-            if any(each.path[: len(field)] == field for field in ESSENTIAL_FIELDS)
-            and (not each.extra or "selector" in each.path)
+            if each.is_within(ESSENTIAL_FIELDS) and (not each.extra or "selector" in each.path)
         ]
         if essential:
             outcome.refused.append(

@@ -8,7 +8,7 @@ key, a container or a selector label, also count as differences and are marked `
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from itertools import takewhile
 from typing import Any, Final
 
@@ -57,6 +57,10 @@ class Difference(msgspec.Struct, frozen=True):
     path: Path
     extra: bool = False
     """True if the field exists only in the live object. Server-side apply does not remove it."""
+
+    def is_within(self, fields: Iterable[Path]) -> bool:
+        """Return True if the difference is in one of `fields`, or anywhere below one."""
+        return any(self.path[: len(field)] == field for field in fields)
 
     def __str__(self) -> str:
         text = ""

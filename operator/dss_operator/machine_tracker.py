@@ -17,7 +17,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from dss.topology.model import ROLES
-from dss_operator.members import replicas_of
+from dss_operator.members import pod_condition, replicas_of
 from dss_operator.node_client import MemberStatus
 from dss_operator.state import Object, Observed
 
@@ -101,7 +101,7 @@ def _has_lost_its_node(pod: Object) -> bool:
     That controller changes only the Ready condition. A kubelet changes ContainersReady as well,
     unless a readiness gate is the cause.
     """
-    ready = _condition(pod, "Ready")
+    ready = pod_condition(pod, "Ready")
     return (
         ready.get("status") == "False"
         and ready.get("reason") != "ReadinessGatesNotReady"
@@ -110,9 +110,4 @@ def _has_lost_its_node(pod: Object) -> bool:
 
 
 def _containers_ready(pod: Object) -> bool:
-    return _condition(pod, "ContainersReady").get("status") == "True"
-
-
-def _condition(pod: Object, kind: str) -> Object:
-    conditions = (pod.get("status") or {}).get("conditions") or []
-    return next((each for each in conditions if each["type"] == kind), {})
+    return pod_condition(pod, "ContainersReady").get("status") == "True"

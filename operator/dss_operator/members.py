@@ -112,18 +112,22 @@ def adoption_pending(observed: Observed) -> bool:
     )
 
 
+def pod_condition(pod: Object | None, kind: str) -> Object:
+    """Return the pod's condition of type `kind`, or an empty object."""
+    conditions = ((pod or {}).get("status") or {}).get("conditions") or []
+    return next((each for each in conditions if each["type"] == kind), {})
+
+
 def pod_ready(pod: Object | None) -> bool:
     if pod is None or pod["metadata"].get("deletionTimestamp"):
         return False
-    conditions = (pod.get("status") or {}).get("conditions") or []
-    return any(each["type"] == "Ready" and each["status"] == "True" for each in conditions)
+    return pod_condition(pod, "Ready").get("status") == "True"
 
 
 def unschedulable(pod: Object | None) -> Object:
     """Return the pod's condition PodScheduled if it is False, else an empty object."""
-    conditions = ((pod or {}).get("status") or {}).get("conditions") or []
-    refusals = (c for c in conditions if (c["type"], c["status"]) == ("PodScheduled", "False"))
-    return next(refusals, {})
+    scheduled = pod_condition(pod, "PodScheduled")
+    return scheduled if scheduled.get("status") == "False" else {}
 
 
 def unready_for(pod: Object, now: float) -> float:
@@ -136,10 +140,9 @@ def unready_for(pod: Object, now: float) -> float:
         return 0.0
     meta = pod["metadata"]
     since = meta.get("creationTimestamp")
-    for condition in (pod.get("status") or {}).get("conditions") or []:
-        if condition["type"] == "Ready":
-            ready = condition["status"] == "True"  # if so, it was ready until its deletion began
-            since = meta.get("deletionTimestamp") if ready else condition.get("lastTransitionTime")
+    if condition := pod_condition(pod, "Ready"):
+        ready = condition["status"] == "True"  # if so, it was ready until its deletion began
+        since = meta.get("deletionTimestamp") if ready else condition.get("lastTransitionTime")
     return max(0.0, now - datetime.fromisoformat(since).timestamp()) if since else 0.0
 
 

@@ -217,8 +217,7 @@ def _requires_recreate(kind: str, difference: Difference, live: Object) -> bool:
         # `rollingUpdate` is valid only with the RollingUpdate strategy, and server-side apply
         # cannot remove it if another manager set it.
         return bool(live["spec"]["updateStrategy"].get("rollingUpdate"))
-    immutable = IMMUTABLE_FIELDS.get(kind, ())
-    return any(difference.path[: len(field)] == field for field in immutable)
+    return difference.is_within(IMMUTABLE_FIELDS.get(kind, ()))
 
 
 def _fields(diffs: Sequence[Difference]) -> str:

@@ -55,10 +55,10 @@ def with_restore(objects: list[Object], cluster: DSSCluster, ref: ClusterRef) ->
     # restore".
     data = {"state": "done" if ref.served else "pending"}
     found = [manifest(ref, "v1", "ConfigMap", resource_name(ref, RESTORE), RESTORE, data=data)]
-    sets = {("StatefulSet", resource_name(ref, role)): role for role in RESTORED_ROLES}
+    sets = {("StatefulSet", resource_name(ref, role)) for role in RESTORED_ROLES}
     for obj in objects:
-        role = sets.get((obj["kind"], obj["metadata"]["name"]))
-        found.append(_with_init_container(obj, cluster, ref, role) if role else obj)
+        restored = (obj["kind"], obj["metadata"]["name"]) in sets
+        found.append(_with_init_container(obj, cluster, ref) if restored else obj)
     return found if ref.served else found + _courier(cluster, ref)
 
 
@@ -78,12 +78,11 @@ def predates_session_token(objects: Iterable[Object]) -> bool:
     return bool(has_token) and not any(has_token)
 
 
-def _with_init_container(nodes: Object, cluster: DSSCluster, ref: ClusterRef, role: str) -> Object:
+def _with_init_container(nodes: Object, cluster: DSSCluster, ref: ClusterRef) -> Object:
     """Return a copy of a lock or queue StatefulSet with the restore init container added."""
     nodes = copy.deepcopy(nodes)
     pod, place = nodes["spec"]["template"]["spec"], cluster.restore_from
-    node = next(each for each in pod["containers"] if each["name"] == role)
-    name = resource_name(ref, RESTORE)
+    node, name = pod["containers"][0], resource_name(ref, RESTORE)
     command = ["dss", "restore", "--from", location(place, place.path), "--node"]
     if place.claim_name:
         server = f"https://{service_host(ref, RESTORE)}" if ref.tls else f"http://{name}"
