@@ -14,8 +14,8 @@ import dss
 # In TLS 1.3, the server's handshake ends only after the client has accepted the certificate.
 PROGRAM = """
 import asyncio, os, socket, ssl, threading
-import dss
 from dss.cli.http import HttpClient
+from dss.client import connect
 from dss.memory.redis_tls import load_context
 from dss.pki import pem
 from dss.pki.contexts import mutual_context, server_context
@@ -26,7 +26,7 @@ certificate, key, trusted = (open(name).read() for name in ("tls.crt", "tls.key"
 identity, listeners = pem.parse_identity(certificate, key), []
 
 async def sdk(port, ca_file):
-    async with dss.connect(f"https://{HOST}:{port}", ca_file=ca_file) as client:
+    async with connect(f"https://{HOST}:{port}", ca_file=ca_file) as client:
         await client.cache.get("key")
 
 async def cli(port, ca_file):
