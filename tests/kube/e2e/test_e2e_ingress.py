@@ -52,7 +52,8 @@ def test_paths__each_service_and_each_colon_route_reaches_a_node_of_its_role(
     assert {"/v1/sessions", "/v1/locks", "/v1/queues", "/v1/cache"} <= set(paths)
     assert "/v1/locks:stream" in paths
     for path, described in paths.items():
-        assert described["pathType"] == ("Exact" if ":" in path else "Prefix"), path
+        exact = ":" in path or path == "/"
+        assert described["pathType"] == ("Exact" if exact else "Prefix"), path
         status, body = probe(ingress + path, demo.token("client"))
         # A node must respond. The controller's own 404 would have no DSS error body.
         assert status in (200, 400, 404, 405, 422, 426), (path, status, body)
