@@ -16,20 +16,22 @@ from e2e_kubectl import ROOT, Kubectl, dump, log, log_banner
 from e2e_operator import NODE_IMAGE, SYSTEM, TICK_S, Operator
 
 ORDER = (
-    "test_e2e_install", "test_e2e_apply", "test_e2e_status", "test_e2e_ingress",
-    "test_e2e_quick_start", "test_e2e_backup", "test_e2e_backup_platforms", "test_e2e_platforms",
-    "test_e2e_rollout", "test_e2e_reconcile", "test_e2e_prune", "test_e2e_deletion",
-    "test_e2e_bad_input", "test_e2e_changes", "test_e2e_tls", "test_e2e_volumes",
-    "test_e2e_own_certificates", "test_e2e_remediation",
-    "test_e2e_many", "test_e2e_kill_points", "test_e2e_nodes", "test_e2e_redis_pair",
-    "test_e2e_alerts", "test_e2e_recovery",
-    "test_e2e_outage", "test_e2e_rbac", "test_e2e_namespaced",
+    "test_e2e_install", "test_e2e_prune", "test_e2e_deletion", "test_e2e_platforms",
+    "test_e2e_own_certificates", "test_e2e_changes", "test_e2e_tls", "test_e2e_volumes",
+    "test_e2e_redis_pair", "test_e2e_alerts", "test_e2e_many", "test_e2e_kill_points",
+    # The demo cluster runs from here on.
+    "test_e2e_apply", "test_e2e_status", "test_e2e_ingress", "test_e2e_console",
+    "test_e2e_quick_start", "test_e2e_backup", "test_e2e_backup_platforms", "test_e2e_rollout",
+    "test_e2e_reconcile", "test_e2e_bad_input", "test_e2e_remediation", "test_e2e_nodes",
+    "test_e2e_recovery", "test_e2e_outage", "test_e2e_rbac", "test_e2e_namespaced",
 )  # fmt: skip
-"""The order of the test modules: cheap ones first, disruptive ones last.
+"""The order of the test modules.
 
-The API server outage follows the node tests, because a scheduler that has lost its watch may not
-know for a minute which nodes are cordoned. The RBAC tests examine the API calls of all earlier
-tests. The namespaced test is last because it reinstalls the operator.
+Modules with clusters of their own come first, so that they do not compete with the demo cluster for
+CPU, nor drain its pods along with theirs. The API server outage follows the node tests, because a
+scheduler that has lost its watch may not know for a minute which nodes are cordoned. The RBAC tests
+examine the API calls of all earlier tests. The namespaced test is last because it reinstalls the
+operator.
 """
 
 

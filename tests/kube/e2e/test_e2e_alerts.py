@@ -31,7 +31,9 @@ def cluster(kubectl, operator, machines):
     kubectl.namespace(NAMESPACE)
     found = Cluster(kubectl, "shop", NAMESPACE)
     monitoring = {"grafana": {"enabled": False}}
-    found.apply(small_spec(image=NODE_IMAGE, lock={"replicas": 3}, monitoring=monitoring))
+    # A pair would fail over, and the cache would keep working.
+    counts = {"lock": {"replicas": 3}, "redis": {"replicas": 1}}
+    found.apply(small_spec(image=NODE_IMAGE, monitoring=monitoring, **counts))
     found.wait_settled()
     yield found
     kubectl("uncordon", *machines)
