@@ -2320,7 +2320,8 @@ spec:
                     - Fixed
                     - Platform
                     description: With Platform, the pods set no user or group IDs, so that a policy
-                      such as OpenShift's can assign them. Empty means Fixed.
+                      such as OpenShift's can assign them. Without such a policy, Redis cannot start.
+                      Empty means Fixed.
                     default: ''
                 default:
                   imagePullPolicy: IfNotPresent
@@ -2455,10 +2456,10 @@ spec:
                   disruptionBudgets:
                     type: boolean
                     description: If false, create no PodDisruptionBudgets. Drains can then evict several
-                      members at once.
+                      members at once. Unset means true.
                   networkPolicies:
                     type: boolean
-                    description: If false, create no NetworkPolicies.
+                    description: If false, create no NetworkPolicies. Unset means true.
                 default: {}
             x-kubernetes-validations:
             - rule: self.remediation.windowSeconds * 1000 >= 10 * self.lock.electionTimeoutMs.max

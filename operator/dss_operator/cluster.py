@@ -666,6 +666,12 @@ class ClusterReconciler:
         assert self._observed is not None
         self._machines.update(self._observed, self._observed_at, self._poller.statuses)
         mode, refused = self._test_mode(resource)
+        # A pod on an unresponsive machine never terminates, so its restart is not under way.
+        stranded = {
+            f"{resource.name}-{member}"
+            for members in self._machines.unresponsive.values()
+            for member in members
+        }
         return StatusInputs(
             resource=resource,
             observed=self._observed,
@@ -677,10 +683,11 @@ class ClusterReconciler:
             failed_reconciles=self.failures,
             rollout=self._roller.rollout,
             lost_disks=self._replacer.messages,
-            restarting=self._roller.restarting(self._observed),
+            restarting=self._roller.restarting(self._observed) - stranded,
             pod_problems=self._pod_problems.problems,
             failing=self._pod_problems.failing,
-            oom_killed=self._pod_problems.oom_killed,
+            starting=self._pod_problems.starting,
+            broken=self._pod_problems.broken,
             changes=self._changes,
             placement=self._machines.placement,
             unresponsive=self._machines.unresponsive,

@@ -31,6 +31,12 @@ STARTUP_GRACE_S: Final = 15.0
 
 Binding volumes and mounting Secrets take time.
 """
+SLOW_START_S: Final = 120.0
+"""How long a new cluster's pods may wait for their process, or for their peers to start.
+
+On another machine, the image may still be downloading.
+"""
+_STARTUP_PROBE: Final = "Unhealthy: Startup probe"
 STARTING: Final = ("ContainerCreating", "PodInitializing")
 PULL_ERRORS: Final = ("ErrImagePull", "ImagePullBackOff")
 _PREEMPTION: Final = re.compile(r" (no new claims to deallocate, )?preemption: .*")
@@ -54,8 +60,10 @@ class PodProblems:
         """When each pod was first found unready, by pod name."""
         self.problems: dict[str, str] = {}
         """Why each pod is not ready, by pod name. Pods with no known cause are omitted."""
-        self.oom_killed: frozenset[str] = frozenset()
-        """The pods in `problems` that ran out of memory and have not started since."""
+        self.broken: frozenset[str] = frozenset()
+        """The pods in `problems` that cannot be created or started, so that waiting is no help."""
+        self.starting = False
+        """True if all `failing` pods may just be slow to start."""
 
     @property
     def failing(self) -> dict[str, str]:
@@ -98,8 +106,13 @@ class PodProblems:
         self.problems = {
             pod: problem for pod, problem in zip(missing, descriptions, strict=False) if problem
         }
-        self.oom_killed = frozenset(
-            name for name in self.problems if _out_of_memory(observed.pods.get(name, {}))
+        self.broken = frozenset(
+            name for name in self.problems if _is_broken(observed.pods.get(name))
+        )
+        self.starting = all(
+            self._clock() < self._since[name] + SLOW_START_S
+            and _is_part_of_a_start(observed.pods.get(name), problem)
+            for name, problem in self.failing.items()
         )
 
     async def _investigate(
@@ -189,6 +202,21 @@ def describe_pod(pod: Object) -> tuple[str, str]:
     return "", "events" if is_idle(pod) else "node"
 
 
+def _is_broken(pod: Object | None) -> bool:
+    """Return True if a pod with a problem is missing, or has the problem in its own status.
+
+    An Event alone does not count, because a volume that moves to another machine causes some.
+    """
+    return pod is None or bool(describe_pod(pod)[0])
+
+
+def _is_part_of_a_start(pod: Object | None, problem: str) -> bool:
+    """Return True if the pod's process does not listen yet, or reports that it is not ready."""
+    return problem.startswith(_STARTUP_PROBE) or (
+        pod is not None and describe_pod(pod)[1] == "node"
+    )
+
+
 def _out_of_memory(pod: Object) -> str:
     """Return advice for the administrator if a container was OOMKilled and is still down."""
     labels, status = pod.get("metadata", {}).get("labels") or {}, pod.get("status") or {}
@@ -210,7 +238,8 @@ def _describe_waiting(container: Object, waiting: Object) -> str:
         reason, message = "ImagePullBackOff", message.rpartition("ErrImagePull: ")[2]
     ended = (container.get("lastState") or {}).get("terminated")
     if reason == "CrashLoopBackOff" and ended:  # its message changes with every backoff
-        message = f"the container exited with code {ended.get('exitCode')} ({ended.get('reason')})"
+        code = ended.get("exitCode")
+        message = f"container {container['name']} exited with code {code} ({ended.get('reason')})"
     return _short(f"{reason}: {message}")
 
 

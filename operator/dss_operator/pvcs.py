@@ -125,6 +125,22 @@ def _next_request(pvc: Object, template: Object) -> str:
     return lowered if value_of(lowered) < size_of(pvc) else ""
 
 
+def with_other_storage_class(observed: Observed) -> list[str]:
+    """Return the bound PVCs whose StorageClass is not the one that their StatefulSet names.
+
+    A cluster that is recreated with another StorageClass reuses such PVCs.
+    """
+    return [
+        pvc["metadata"]["name"]
+        for (kind, name), live in sorted(observed.owned.items())
+        if kind == "StatefulSet"
+        for template in live["spec"].get("volumeClaimTemplates") or []
+        if (desired := template["spec"].get("storageClassName"))
+        for pvc in pvcs_of(observed, name)
+        if is_bound(pvc) and pvc["spec"].get("storageClassName") != desired
+    ]
+
+
 def plan_pvcs(desired: Iterable[Object], observed: Observed) -> list[Action]:
     """Plan to delete outdated pending PVCs, and to remove a label that Argo CD would act on.
 

@@ -2142,7 +2142,7 @@ spec:
                     - ''
                     - Fixed
                     - Platform
-                    description: With Platform, the pods set no user or group IDs, so that a policy such as OpenShift's can assign them. Empty means Fixed.
+                    description: With Platform, the pods set no user or group IDs, so that a policy such as OpenShift's can assign them. Without such a policy, Redis cannot start. Empty means Fixed.
                     default: ''
                 default:
                   imagePullPolicy: IfNotPresent
@@ -2263,10 +2263,10 @@ spec:
                 properties:
                   disruptionBudgets:
                     type: boolean
-                    description: If false, create no PodDisruptionBudgets. Drains can then evict several members at once.
+                    description: If false, create no PodDisruptionBudgets. Drains can then evict several members at once. Unset means true.
                   networkPolicies:
                     type: boolean
-                    description: If false, create no NetworkPolicies.
+                    description: If false, create no NetworkPolicies. Unset means true.
                 default: {}
             x-kubernetes-validations:
             - rule: self.remediation.windowSeconds * 1000 >= 10 * self.lock.electionTimeoutMs.max

@@ -468,11 +468,11 @@ class PoliciesSpec(SpecSection, frozen=True, kw_only=True):
         bool | None,
         Meta(
             description="If false, create no PodDisruptionBudgets. Drains can then evict several "
-            "members at once."
+            "members at once. Unset means true."
         ),
     ] = None
     network_policies: Annotated[
-        bool | None, Meta(description="If false, create no NetworkPolicies.")
+        bool | None, Meta(description="If false, create no NetworkPolicies. Unset means true.")
     ] = None
 
 
@@ -648,6 +648,7 @@ class PodSpec(SpecSection, frozen=True, kw_only=True):
         Literal["", "Fixed", "Platform"],
         Meta(
             description="With Platform, the pods set no user or group IDs, so that a policy such "
-            "as OpenShift's can assign them. Empty means Fixed."
+            "as OpenShift's can assign them. Without such a policy, Redis cannot start. Empty "
+            "means Fixed."
         ),
     ] = ""

@@ -132,7 +132,8 @@ def _scheduling_hint(pod: Object, machine: Machine) -> str:
     if machine.state == "up":
         return (
             f"Its volume is on {machine.name}, which is ready: free up capacity there, or revert "
-            "the change that keeps the pod off it"
+            "the change that keeps the pod off it. If the other members have the data, you can "
+            f"move this one: {_discard_command(pod)}"
         )
     return (
         "Its volume is kept: the operator has no evidence that it is lost. If it is, and the other "

@@ -157,8 +157,9 @@ def _rolls_to(context: ReconcileContext, role: str, image: str) -> bool:
     """Return True if the pods of `role` are still being restarted to run `image`.
 
     Some pod must have a different image name, and the StatefulSet must also be in a rollout. The
-    name alone proves nothing, because an admission webhook may rewrite image names.
+    name alone proves nothing, because an admission webhook may rewrite image names. The registry
+    is ignored, because such a webhook usually redirects images to a mirror.
     """
     pods = [pod for m, pod in pods_by_member(context.observed).items() if m.startswith(role)]
-    differs = any(image_of(pod) != image for pod in pods)
+    differs = any(image_of(pod).rpartition("/")[2] != image.rpartition("/")[2] for pod in pods)
     return differs and is_rolling(context.observed, f"{context.ref.name}-{role}")

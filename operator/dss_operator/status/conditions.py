@@ -23,6 +23,7 @@ from dss_operator.members import (
     unschedulable,
     view_roles,
 )
+from dss_operator.pvcs import with_other_storage_class
 from dss_operator.redis_pair import newest_report, redis_pods
 from dss_operator.state import Resource
 from dss_operator.status.degraded import degraded
@@ -85,7 +86,8 @@ def compute(inputs: StatusInputs, now: str) -> dict[str, Any]:
         verdicts["Restored"] = restored
     if placement := spread(inputs):
         verdicts["Spread"] = placement
-    if inputs.outcome.refused and verdicts["Degraded"].reason != "ApplyRefused":
+    settled = verdicts["Progressing"].reason == "Settled"
+    if inputs.outcome.refused and (settled or verdicts["Degraded"].reason != "ApplyRefused"):
         # The CRD lets the user revert a volume size only while some condition has this reason.
         refused = summarize([*inputs.outcome.refused, *inputs.changes.refused])
         verdicts["Progressing"] = Verdict("False", "ApplyRefused", refused)
@@ -310,7 +312,10 @@ def _progressing(inputs: StatusInputs) -> Verdict:
     unready = sorted(name for name in stateful_sets(inputs) if not set_ready(inputs.observed, name))
     if unready and previously_had(resource, "Progressing", "True", default=True):
         return Verdict("True", "RollingOut", f"waiting for ready pods: {summarize(unready)}")
-    return Verdict("False", "Settled", "everything is as declared")
+    message = "everything is as declared"
+    if retained := with_other_storage_class(inputs.observed):
+        message += f", but these PVCs keep their earlier StorageClass: {summarize(retained)}"
+    return Verdict("False", "Settled", message)
 
 
 def _unschedulable(inputs: StatusInputs) -> list[str]:

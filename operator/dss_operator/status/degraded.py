@@ -30,7 +30,7 @@ Problems = dict[str, list[str]]
 def degraded(inputs: StatusInputs, roles: Mapping[str, RoleView]) -> Verdict:
     missing = _missing(inputs, roles)
     found = _member_problems(inputs, missing) | _minor_problems(inputs)
-    if not ever_ready(inputs.resource):
+    if not ever_ready(inputs.resource) and not inputs.starting:
         found["PodsFailing"] = describe_failing(inputs)
     if problems := [(reason, summarize(texts)) for reason, texts in found.items() if texts]:
         (reason, message), *others = problems
@@ -115,12 +115,13 @@ def _missing(inputs: StatusInputs, roles: Mapping[str, RoleView]) -> list[str]:
     """Describe the members that are not ready, except those that are restarting as planned."""
     pods = [each["pod"] for view in roles.values() for each in view.members if not each["healthy"]]
     for redis in (f"{inputs.resource.name}-{server}" for server in REDIS_SERVERS):
-        if redis in inputs.failing or unschedulable(inputs.observed.pods.get(redis)):
+        failing = redis in inputs.failing or redis in inputs.broken
+        if failing or unschedulable(inputs.observed.pods.get(redis)):
             pods.append(redis)
     descriptions = []
     for pod in pods:
         problem = inputs.pod_problems.get(pod, "")
-        stuck = unschedulable(inputs.observed.pods.get(pod)) or pod in inputs.oom_killed
+        stuck = unschedulable(inputs.observed.pods.get(pod)) or pod in inputs.broken
         if stuck or pod not in inputs.restarting:
             member = pod.removeprefix(f"{inputs.resource.name}-")
             problem = " ".join(filter(None, (problem, inputs.changes.hints.get(pod))))

@@ -51,8 +51,10 @@ class StatusInputs(msgspec.Struct, frozen=True, kw_only=True):
     """Why each unready pod is not ready, by pod name."""
     failing: Mapping[str, str] = {}
     """The entries of `pod_problems` that have outlasted the grace period for starting pods."""
-    oom_killed: frozenset[str] = frozenset()
-    """The pods that ran out of memory and have not started since."""
+    starting: bool = False
+    """True if all `failing` pods may just be slow to start."""
+    broken: frozenset[str] = frozenset()
+    """The pods that cannot be created or started, for example because a container crashes."""
     changes: Findings = msgspec.field(default_factory=Findings)
     """The progress of upgrades, scaling and other multi-step changes, and any refusals."""
     placement: Mapping[str, str] = {}

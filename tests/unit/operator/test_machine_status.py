@@ -267,3 +267,22 @@ async def test_another_replica_holds_the_lease__this_one_drops_its_gauges():
     runtime.start()
     await until(lambda: not series(runtime, "member_ready"), 10)
     await runtime.close()
+
+
+@scenario
+async def test_rollout_reaches_a_pod_on_an_unresponsive_machine__waits_and_names_it():
+    lab = await on_machines()
+    lab.nodes.silent = set(ON_M2)
+    report(lab, ON_M2, ready=False, containers_ready=True)
+    lab.api.graceful = set(lab.api.names("pods"))
+    template = {"podTemplate": {"spec": {"tolerations": [{"key": "change"}]}}}
+    lab.api.edit("dssclusters", "demo", lambda obj: obj["spec"].update(lock=template))
+    await lab.reconcile()
+    live = lab.api.get("statefulsets", "demo-lock")
+    live["status"] |= {"observedGeneration": live["metadata"]["generation"]}
+    live["status"] |= {"updateRevision": "new"}
+    for _ in range(3):
+        await lab.reconcile()
+    assert "deletionTimestamp" in pod(lab, "lock-2")["metadata"]
+    assert lab.condition("Progressing") == ("True", "Waiting")
+    assert "demo-lock-2 is terminating" in lab.message("Progressing")

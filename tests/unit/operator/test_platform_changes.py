@@ -89,6 +89,7 @@ def test_webhook_changes_the_stateful_sets__tolerated_and_changes_still_roll_out
         await lab.settle(30)
         assert [pod for pod, _ in lab.api.evictions] == [f"demo-lock-{n}" for n in (3, 2, 1)]
         assert lab.condition("Degraded") == ("False", "AsDeclared")
+        assert "Upgrading" not in lab.api.reasons()
 
     run(scenario())
 

@@ -66,7 +66,7 @@ CASES = [
      f"ImagePullBackOff: {_PULL}"),
     (_container({"waiting": {"reason": "CrashLoopBackOff", "message": "back-off 10s"}},
                 lastState={"terminated": {"exitCode": 78, "reason": "Error"}}),
-     "CrashLoopBackOff: the container exited with code 78 (Error)"),
+     "CrashLoopBackOff: container lock exited with code 78 (Error)"),
 ]  # fmt: skip
 
 
@@ -123,6 +123,26 @@ def test_mistyped_image_of_a_new_cluster__reported_and_corrected_in_place() -> N
         lab.api.edit("dssclusters", "demo", lambda obj: obj["spec"].update(image="dss-node:9"))
         await lab.reconcile()
         assert lab.condition("Progressing") == ("True", "Upgrading")
+
+    run(scenario())
+
+
+def _not_listening(lab: Lab) -> None:
+    _container({"running": {}})(lab)
+    _event(lab, "Pod", "pods", "demo-lock-2", "Unhealthy", "Startup probe failed: refused")
+
+
+@pytest.mark.parametrize("slow", [_not_listening, _container({"running": {}}, started=True)])
+def test_new_cluster_starts_slowly__not_degraded_for_two_minutes(slow: Any) -> None:
+    async def scenario() -> None:
+        lab = Lab()
+        for _ in range(10):
+            await lab.reconcile()
+            lab.api.run_sets(ready=lambda pod: "lock" not in pod)
+            slow(lab)
+        assert "PodsFailing" not in lab.api.reasons()
+        await lab.reconcile(after_s=60)
+        assert lab.condition("Degraded") == ("True", "PodsFailing")
 
     run(scenario())
 
@@ -199,5 +219,19 @@ def test_pod_out_of_memory__degraded_names_the_limit_to_raise(pod: str, state: s
         await lab.reconcile()
         await lab.reconcile(20)
         assert f"raise spec.{role}.resources.limits.memory" in lab.message("Degraded")
+
+    run(scenario())
+
+
+def test_reused_pvc_has_another_storage_class__progressing_names_it() -> None:
+    async def scenario() -> None:
+        lab = Lab(pod={"storageClassName": "fast"})
+        await lab.formed()
+        assert lab.message("Progressing") == "everything is as declared"
+        lab.api.get("persistentvolumeclaims", "data-demo-queue-2")["spec"]["storageClassName"] = (
+            "old"
+        )
+        await lab.reconcile()
+        assert lab.message("Progressing").endswith("earlier StorageClass: data-demo-queue-2")
 
     run(scenario())

@@ -12,6 +12,7 @@ from operator_lab import NS, SCHEDULER, Lab
 from waiting import run
 
 from dss_operator.observe import api_of
+from dss_operator.pod_problems import SLOW_START_S
 
 Object = dict[str, Any]
 ROLES = {"lock": 3, "queue": 3, "cache": 2}
@@ -454,6 +455,7 @@ def test_every_node_unready_by_a_bad_setting__the_corrected_one_reaches_them() -
             await lab.round()
         assert lab.condition("Ready") == ("False", "Forming")
         assert "the backing store is unreachable" in lab.message("Ready")
+        await lab.reconcile(after_s=SLOW_START_S)
         assert lab.condition("Degraded") == ("True", "PodsFailing")
         lab.change("good")
         for _ in range(4):
@@ -559,5 +561,34 @@ def test_restarted_pod_runs_out_of_memory__degraded_without_waiting_for_it() -> 
         await lab.reconcile(6)
         assert lab.condition("Degraded") == ("True", "MembersNotReady")
         assert "raise spec.queue.resources.limits.memory" in lab.message("Degraded")
+
+    run(scenario())
+
+
+@pytest.mark.parametrize(
+    ("reason", "degraded"),
+    [("CreateContainerConfigError", "MembersNotReady"), ("ContainerCreating", "RollingOut")],
+)
+@pytest.mark.parametrize("component", ["lock", "redis"])
+def test_restarted_pod_does_not_start__degraded_at_once_if_it_cannot(component, reason, degraded):
+    async def scenario() -> None:
+        lab = await _ready_lab()
+        before = {
+            name: lab.api.get("pods", name)["metadata"]["uid"] for name in lab.api.names("pods")
+        }
+        template = {"podTemplate": {"spec": {"tolerations": [{"key": "change"}]}}}
+        lab.api.edit("dssclusters", "demo", lambda obj: obj["spec"].update({component: template}))
+        new = []
+        for _ in range(10):
+            await lab.round()
+            pods = (lab.api.get("pods", name) for name in lab.api.names("pods"))
+            if new := [pod for pod in pods if pod["metadata"]["uid"] not in before.values()]:
+                break
+        (pod,) = new
+        container = {"name": component, "started": False, "state": {"waiting": {"reason": reason}}}
+        pod["status"] = {"phase": "Pending", "containerStatuses": [container]}
+        await lab.reconcile()
+        assert lab.condition("Degraded")[1] == degraded
+        assert (reason in lab.message("Degraded")) == (degraded == "MembersNotReady")
 
     run(scenario())
