@@ -57,14 +57,22 @@ def kubeconfig(kubectl: Kubectl, operator: Operator, tmp_path: Path) -> Path:
 def namespaces(kubectl: Kubectl, operator: Operator) -> Iterator[list[str]]:
     """Create a namespace for each kill point and, last, one for the reference cluster."""
     names = [f"{NAMESPACE}-{point}" for point in (*points(), 0)]
-    kubectl("delete", "namespace", "-l", "dss.io/test-kill", "--ignore-not-found", timeout_s=300)
+    delete_namespaces(kubectl)
     labels = {"dss.io/test": "e2e", "dss.io/test-kill": "true"}
     spaces = [{"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name,
                "labels": labels}} for name in names]  # fmt: skip
     kubectl.apply(*spaces)
     yield names
     operator.scale(1)
-    kubectl("delete", "namespace", "-l", "dss.io/test-kill", "--wait=false")
+    delete_namespaces(kubectl)
+
+
+def delete_namespaces(kubectl: Kubectl) -> None:
+    """Delete the namespaces and wait, because their removal occupies the control plane."""
+    selected = ("namespaces", "-l", "dss.io/test-kill")
+    kubectl("delete", *selected, "--wait=false", timeout_s=300)
+    log("waiting for the namespaces to be deleted")
+    wait_until("the namespaces are gone", lambda: not kubectl.items(*selected), 1_800, every_s=5)
 
 
 def run_until_killed(kubectl: Kubectl, kubeconfig: Path, namespace: str, point: int) -> bool:

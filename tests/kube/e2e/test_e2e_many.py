@@ -24,7 +24,7 @@ def namespace(kubectl: Kubectl) -> Iterator[str]:
     kubectl.delete_namespace(NAMESPACE)
     kubectl.namespace(NAMESPACE)
     yield NAMESPACE
-    kubectl("delete", "namespace", NAMESPACE, "--wait=false")
+    kubectl.delete_namespace(NAMESPACE)
 
 
 def seen(kubectl: Kubectl) -> int:
