@@ -110,7 +110,8 @@ class AuditLog:
 
     def __init__(self, file: Path, offset: int | None = None) -> None:
         self._file = file
-        self._offset = file.stat().st_size if offset is None else offset
+        size = sum(each.stat().st_size for each in self._files())
+        self._offset = size if offset is None else offset
         self._without: list[tuple[int, int]] = []
 
     def since(self, user: str) -> list[Call]:
@@ -133,23 +134,35 @@ class AuditLog:
         yield
         self._without.append((begin, self.settle()._offset))
 
+    def _files(self) -> list[Path]:
+        """Return the log's files, oldest first. The API server starts a new one every 100 MB."""
+        rotated = self._file.parent.glob(f"{self._file.stem}-*{self._file.suffix}")
+        return [*sorted(rotated), self._file]
+
+    def _lines(self) -> Iterator[bytes]:
+        skip = self._offset
+        for path in self._files():
+            with open(path, "rb") as file:
+                size = os.fstat(file.fileno()).st_size
+                file.seek(min(skip, size))
+                skip = max(skip - size, 0)
+                yield from file
+
     def _read(self, expected: Callable[[str], bool]) -> Iterator[Call]:
-        with open(self._file, "rb") as file:
-            file.seek(self._offset)
-            end = self._offset
-            for line in file:
-                at, end = end, end + len(line)
-                if not line.endswith(b"\n"):
-                    return
-                if any(first <= at < last for first, last in self._without):
-                    continue
-                event = json.loads(line)
-                # A watch is logged twice: when it starts and when it ends.
-                if event["stage"] not in ("ResponseComplete", "ResponseStarted", "Panic"):
-                    continue
-                call = _call(event)
-                if expected(call.user):
-                    yield call
+        end = self._offset
+        for line in self._lines():
+            at, end = end, end + len(line)
+            if not line.endswith(b"\n"):
+                return
+            if any(first <= at < last for first, last in self._without):
+                continue
+            event = json.loads(line)
+            # A watch is logged twice: when it starts and when it ends.
+            if event["stage"] not in ("ResponseComplete", "ResponseStarted", "Panic"):
+                continue
+            call = _call(event)
+            if expected(call.user):
+                yield call
 
 
 def _call(event: dict[str, Any]) -> Call:
