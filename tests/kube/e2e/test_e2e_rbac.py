@@ -71,5 +71,7 @@ def test_each_granted_permission__was_used(
     used |= {(c.group, c.resource, "create") for c in calls if (c.verb, c.code) == ("patch", 201)}
     # This is needed for the PVCs of clusters created by release 0.1.0, which this suite lacks.
     used.add(("", "persistentvolumeclaims", "patch"))
+    # OwnerReferencesPermissionEnforcement requires this for an adoption, which is a patch.
+    used.add(("batch", "cronjobs", "delete"))
     unused = sorted(right for right in granted(kubectl) if right not in used)
     assert unused == [], "granted, but never used in the suite"
