@@ -143,6 +143,7 @@ def _applied_generation(inputs: StatusInputs) -> int:
 def transitions(before: Mapping[str, Any], after: Mapping[str, Any]) -> list[Event]:
     """Return an Event for each condition whose status or reason changed."""
     old = {each["type"]: each for each in before.get("conditions") or []}
+    reasons = {each["type"]: each["reason"] for each in after["conditions"]}
     events = []
     for condition in after["conditions"]:
         kind, status, reason = condition["type"], condition["status"], condition["reason"]
@@ -151,6 +152,8 @@ def transitions(before: Mapping[str, Any], after: Mapping[str, Any]) -> list[Eve
             continue
         if previous is None and status == GOOD[kind] and kind != "Restored":
             continue  # a new cluster's healthy conditions need no Event
+        if kind == "Progressing" and reason == reasons.get("Degraded") == "ApplyRefused":
+            continue  # the Degraded condition's Event reports the same refusal
         warns = status != GOOD[kind] and kind != "Progressing"
         warns = warns and reason not in ("Forming", "Off", "Unseen", "Restoring", "Unscheduled")
         warns = warns or reason in ("NotSupported", "InvalidSpec", "ApplyRefused")
