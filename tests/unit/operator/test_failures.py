@@ -63,6 +63,7 @@ def test_persistently_refused_then_allowed__reported_then_converges(status: int)
             await lab.sample()
         assert lab.condition("Degraded") == ("True", "ApplyRefused")
         assert "Ingress demo" in lab.message("Degraded")
+        assert lab.condition("Progressing") == ("False", "ApplyRefused")
         assert lab.condition("Ready") == ("True", "Serving")  # the other objects were created
         lab.api.fault_by = lambda call: None
         await _converge(lab, wanted)
