@@ -149,11 +149,13 @@ def test_another_managers_edits__reported_and_not_fought_over(
 def test_key_added_repeatedly__reported_and_not_fought_over(
     demo: Cluster, kubectl: Kubectl, audit: AuditLog
 ) -> None:
+    key = "repeated"  # no other test adds it: the operator remembers each key that it has removed
+
     def add() -> None:
-        kubectl.patch(NAMESPACE, "configmap", "demo-peers", {"data": {"added": "by hand"}})
+        kubectl.patch(NAMESPACE, "configmap", "demo-peers", {"data": {key: "by hand"}})
 
     def added() -> bool:
-        return "added" in kubectl.get("-n", NAMESPACE, "configmap", "demo-peers")["data"]
+        return key in kubectl.get("-n", NAMESPACE, "configmap", "demo-peers")["data"]
 
     def add_until_reported() -> bool:
         if demo.condition("Degraded", "reason") == "FieldConflict":
@@ -163,12 +165,14 @@ def test_key_added_repeatedly__reported_and_not_fought_over(
         return False
 
     add()
-    wait_until("the added key is removed", lambda: not added())
-    wait_until("the conflict is reported", add_until_reported)
-    assert "demo-peers" in demo.condition("Degraded", "message")
-    calm = audit.settle()
-    assert_holds("the key stays", added, CALM_S, every_s=3)
-    assert_no_fight(calm, "demo-peers")
-    kubectl.patch(NAMESPACE, "configmap", "demo-peers", {"data": {"added": None}})
+    try:
+        wait_until("the added key is removed", lambda: not added())
+        wait_until("the conflict is reported", add_until_reported)
+        assert "demo-peers" in demo.condition("Degraded", "message")
+        calm = audit.settle()
+        assert_holds("the key stays", added, CALM_S, every_s=3)
+        assert_no_fight(calm, "demo-peers")
+    finally:
+        kubectl.patch(NAMESPACE, "configmap", "demo-peers", {"data": {key: None}})
     wait_until("Degraded is cleared", lambda: demo.condition("Degraded") == "False")
     demo.wait_settled()
