@@ -36,7 +36,7 @@ from dss_operator.kube import ApiError, Kube
 from dss_operator.observe import api_of
 from dss_operator.state import CLUSTER_LABEL, FIELD_MANAGER, Action, Key, Object, owner_uid
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("dss_operator.apply")
 
 ESSENTIAL_FIELDS: Final = (
     ("data",), ("spec", "ports"), ("spec", "replicas"), ("spec", "selector"),

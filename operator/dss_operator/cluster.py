@@ -70,9 +70,10 @@ from dss_operator.state import (
     Object,
     Observed,
     Resource,
+    ever_ready,
     owner_uid,
 )
-from dss_operator.status import StatusInputs, compute, ever_ready, transitions
+from dss_operator.status import StatusInputs, compute, transitions
 from dss_operator.status.gauges import set_gauges
 from dss_operator.status_writer import StatusWriter
 

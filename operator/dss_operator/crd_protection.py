@@ -17,7 +17,7 @@ from dss.topology.kube.crd_protection import OPERATOR_POLICY, POLICY_KINDS, prot
 from dss_operator.kube import Api, ApiError, Kube, LeaseNotHeld
 from dss_operator.lease import Leadership
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("dss_operator.crd_protection")
 
 RETRY_INTERVAL_S: Final = 10.0
 

@@ -16,7 +16,7 @@ import msgspec
 from dss_operator.kube import CLUSTERS, EVENTS, ApiError, Kube
 from dss_operator.state import FIELD_MANAGER, Object, Resource
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("dss_operator.events")
 
 DEDUP_WINDOW_S: Final = 300.0
 """An identical Event for the same cluster is emitted at most once in this time. A flapping

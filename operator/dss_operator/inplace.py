@@ -24,7 +24,7 @@ from dss_operator.rollout import (
 )
 from dss_operator.state import Object, Observed
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("dss_operator.inplace")
 
 RESTART_ANNOTATIONS: Final = (RESTARTED_AT, CONFIG_CHECKSUM)
 """The annotations whose purpose is to trigger a restart. They are never patched in place."""

@@ -17,7 +17,7 @@ from typing import Any, Final
 from dss_operator.kube import LEASES, ApiError, Kube
 from dss_operator.state import Object
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("dss_operator.lease")
 
 RENEWALS: Final = 3
 """The number of renewal attempts per Lease duration."""

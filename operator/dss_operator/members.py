@@ -10,7 +10,7 @@ import msgspec
 
 from dss.base.ids import LOCK_GROUP
 from dss.remediation import Diagnosis
-from dss.topology.model import ROLES
+from dss.topology.model import ROLES, SUPPORT_SERVICES
 from dss_operator.node_client import MemberStatus, member_of
 from dss_operator.state import CLUSTER_LABEL, Object, Observed, Resource, owner_uid
 
@@ -122,6 +122,16 @@ def pod_ready(pod: Object | None) -> bool:
     if pod is None or pod["metadata"].get("deletionTimestamp"):
         return False
     return pod_condition(pod, "Ready").get("status") == "True"
+
+
+def is_idle(pod: Object) -> bool:
+    """Return True if the pod's own container has not passed its startup probe."""
+    status = pod.get("status") or {}
+    states = status.get("containerStatuses")
+    if not states:
+        return bool(status.get("phase") == "Pending")
+    own = [each for each in states if each["name"] in (*ROLES, *SUPPORT_SERVICES)]
+    return not any(each.get("started") for each in own or states)
 
 
 def unschedulable(pod: Object | None) -> Object:

@@ -21,7 +21,7 @@ from dss_operator.kube import LEASES, Kube
 from dss_operator.settings import Settings
 from dss_operator.state import FIELD_MANAGER, Resource
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("dss_operator.ownership")
 
 TAKEOVER_AFTER_S: Final = 60.0
 """How long another operator's Lease must go unrenewed before this operator takes over its cluster.

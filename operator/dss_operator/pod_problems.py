@@ -15,9 +15,8 @@ from typing import Any, Final
 from dss.topology.kube.restore import RESTORE
 from dss.topology.model import ROLES, SUPPORT_SERVICES
 from dss_operator.kube import EVENTS, ApiError, Kube
-from dss_operator.members import pod_ready, unschedulable
+from dss_operator.members import is_idle, pod_ready, unschedulable
 from dss_operator.node_client import NodeClient, NodeError
-from dss_operator.rollout import is_idle
 from dss_operator.state import Object, Observed
 
 CHARS_MAX: Final = 300

@@ -33,7 +33,7 @@ from dss_operator.members import pod_ready
 from dss_operator.node_client import MemberStatus, NodeClient, NodeError
 from dss_operator.state import Object
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("dss_operator.remediator")
 
 REASONS: Final[Mapping[str, str]] = {
     "backoff": "RemediationBackoff",

@@ -21,7 +21,7 @@ import msgspec
 from dss.base.store_status import PairStatus
 from dss.topology.kube.pods import without_spreading
 from dss.topology.model import ROLES, SUPPORT_SERVICES, DSSCluster
-from dss_operator.members import LAG_MAX, groups_of, pod_ready, unschedulable
+from dss_operator.members import LAG_MAX, groups_of, is_idle, pod_ready, unschedulable
 from dss_operator.node_client import MemberStatus
 from dss_operator.redis_pair import newest_report, serving_primary
 from dss_operator.state import Object, Observed, owner_uid
@@ -384,16 +384,6 @@ def is_needed_for_quorum(member: str, statuses: Mapping[str, MemberStatus]) -> b
             if group.get("leader") and member in voters and 2 * len(rest) <= len(voters) > 1:
                 return True
     return False
-
-
-def is_idle(pod: Object) -> bool:
-    """Return True if the pod's own container has not passed its startup probe."""
-    status = pod.get("status") or {}
-    states = status.get("containerStatuses")
-    if not states:
-        return bool(status.get("phase") == "Pending")
-    own = [each for each in states if each["name"] in (*ROLES, *SUPPORT_SERVICES)]
-    return not any(each.get("started") for each in own or states)
 
 
 def _restart(state: MemberState, *, idle: bool, skips_budget: bool = False) -> Restart:

@@ -118,3 +118,21 @@ class Action(msgspec.Struct, frozen=True, kw_only=True):
     """The paths of the undeclared fields that a strip action removes."""
     observed: str = ""
     """A digest of the live object for which the action was planned (apply, strip)."""
+
+
+def previous_condition(resource: Resource, kind: str) -> dict[str, Any] | None:
+    for condition in resource.status.get("conditions") or []:
+        if condition["type"] == kind:
+            found: dict[str, Any] = condition
+            return found
+    return None
+
+
+def ever_ready(resource: Resource) -> bool:
+    """Return True if the cluster has ever been ready, so that it is no longer bootstrapping."""
+    return ever_true(resource, "Ready")
+
+
+def ever_true(resource: Resource, kind: str) -> bool:
+    previous = previous_condition(resource, kind)
+    return previous is not None and previous["reason"] != "Forming"

@@ -22,15 +22,12 @@ from dss.base.limits import (
     SCOPE_PREFIXES_MAX,
 )
 from dss.topology.scopes import ACTION_PATTERNS
+from dss.topology.variables import REDIS_MIB, REDIS_MIB_MIN, RedisPolicy
 
 REDIS_IMAGE: Final = "redis:7.2.15-bookworm"
 PROMETHEUS_IMAGE: Final = "prom/prometheus:v2.53.3"
 GRAFANA_IMAGE: Final = "grafana/grafana:12.4.15"
 
-REDIS_MIB: Final = 256
-REDIS_MIB_MIN: Final = 32
-"""The smallest `maxmemory`. Redis counts its own buffers, which must fit a batch of writes."""
-RedisPolicy = Literal["noeviction", "volatile-lru", "allkeys-lru"]
 
 QUANTITY: Final = r"^[1-9][0-9]{0,5}(Mi|Gi|Ti)$"
 """The pattern of a volume size. Units below Mi are too small for a Raft log."""

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from typing import Any, Final, get_args
+from typing import Any, Final, Literal, get_args
 
 import msgspec
 
@@ -21,7 +21,6 @@ from dss.base.limits import (
 from dss.topology.jsonlist import show
 from dss.topology.memory_url import parse_memory_url
 from dss.topology.peers import ID_EXPECTED, ID_PATTERN
-from dss.topology.spec import REDIS_MIB, REDIS_MIB_MIN, RedisPolicy
 
 TEST_MODES: Final = ("split-vote", "split-vote-no-backoff")
 """The values of TEST_MODE, which forces a split vote in tests (consensus/split_vote.py).
@@ -31,6 +30,10 @@ With `split-vote-no-backoff`, the node also ignores requests to stop campaigning
 _LEVEL: Final = f"newest, or a level from {BASE_LEVEL} to {FEATURE_LEVEL}"
 QUEUE_MIB: Final = 512
 """The default QUEUE_MEMORY_MIB under `dss up` and Compose."""
+REDIS_MIB: Final = 256
+REDIS_MIB_MIN: Final = 32
+"""The smallest `maxmemory`. Redis counts its own buffers, which must fit a batch of writes."""
+RedisPolicy = Literal["noeviction", "volatile-lru", "allkeys-lru"]
 PEERS_EXAMPLE: Final = '[{"id": "lock-1", "host": "lock-1", "port": 8000, "peer_port": 9000}]'
 
 

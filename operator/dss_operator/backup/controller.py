@@ -33,8 +33,8 @@ from dss_operator.members import pod_ready
 from dss_operator.observe import read_resource
 from dss_operator.plan import DECLARED, DIGEST_CHARS
 from dss_operator.pod_problems import STARTUP_GRACE_S, describe_event
-from dss_operator.state import CLUSTER_LABEL, FIELD_MANAGER, Object, Resource, owner_uid
-from dss_operator.status import ever_ready, uses_https
+from dss_operator.state import CLUSTER_LABEL, FIELD_MANAGER, Object, Resource, ever_ready, owner_uid
+from dss_operator.status import uses_https
 
 log = logging.getLogger(__name__)
 

@@ -40,8 +40,7 @@ from dss_operator.redis_pair import (
     redis_pods,
     serving_primary,
 )
-from dss_operator.state import Object, Observed, Resource
-from dss_operator.status import ever_ready
+from dss_operator.state import Object, Observed, Resource, ever_ready
 
 PAIR_LEVEL: Final = 5
 """The lowest feature level at which the lock nodes record the roles of a pair."""

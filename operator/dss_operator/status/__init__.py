@@ -5,6 +5,6 @@ every change of the status costs an API write.
 """
 
 from dss_operator.status.conditions import CONDITIONS, compute, transitions, uses_https
-from dss_operator.status.inputs import StatusInputs, ever_ready
+from dss_operator.status.inputs import StatusInputs
 
-__all__ = ["CONDITIONS", "StatusInputs", "compute", "ever_ready", "transitions", "uses_https"]
+__all__ = ["CONDITIONS", "StatusInputs", "compute", "transitions", "uses_https"]

@@ -25,16 +25,13 @@ from dss_operator.members import (
 )
 from dss_operator.pvcs import with_other_storage_class
 from dss_operator.redis_pair import newest_report, redis_pods
-from dss_operator.state import Resource
+from dss_operator.state import Resource, ever_ready, ever_true, previous_condition
 from dss_operator.status.degraded import degraded
 from dss_operator.status.inputs import (
     State,
     StatusInputs,
     Verdict,
     describe_failing,
-    ever_ready,
-    ever_true,
-    previous_condition,
     previously_had,
     queue_layout,
     stateful_sets,

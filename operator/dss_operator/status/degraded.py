@@ -13,11 +13,11 @@ from dss_operator.members import (
     replicas_of,
     unschedulable,
 )
+from dss_operator.state import ever_ready
 from dss_operator.status.inputs import (
     StatusInputs,
     Verdict,
     describe_failing,
-    ever_ready,
     queue_layout,
     summarize,
     updating_sets,

@@ -11,10 +11,8 @@ from dss_operator.members import (
     replicas_of,
 )
 from dss_operator.metrics import Metrics
-from dss_operator.status.inputs import (
-    StatusInputs,
-    ever_ready,
-)
+from dss_operator.state import ever_ready
+from dss_operator.status.inputs import StatusInputs
 from dss_operator.status.placement import COMPONENTS, shared_machines
 
 

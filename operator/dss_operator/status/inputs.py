@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, Final, Literal
+from typing import Final, Literal
 
 import msgspec
 
@@ -13,7 +13,7 @@ from dss_operator.apply import Outcome
 from dss_operator.changes.context import Findings
 from dss_operator.node_client import MemberStatus
 from dss_operator.rollout import Rollout, is_rolling
-from dss_operator.state import Observed, Resource
+from dss_operator.state import Observed, Resource, previous_condition
 
 State = Literal["True", "False", "Unknown"]
 
@@ -93,27 +93,9 @@ def queue_layout(inputs: StatusInputs) -> dict[str, int]:
     return {key: known[key] for key in ("partitions", "replicationFactor") if key in known}
 
 
-def previous_condition(resource: Resource, kind: str) -> dict[str, Any] | None:
-    for condition in resource.status.get("conditions") or []:
-        if condition["type"] == kind:
-            found: dict[str, Any] = condition
-            return found
-    return None
-
-
 def previously_had(resource: Resource, kind: str, status: State, *, default: bool = False) -> bool:
     previous = previous_condition(resource, kind)
     return default if previous is None else previous["status"] == status
-
-
-def ever_ready(resource: Resource) -> bool:
-    """Return True if the cluster has ever been ready, so that it is no longer bootstrapping."""
-    return ever_true(resource, "Ready")
-
-
-def ever_true(resource: Resource, kind: str) -> bool:
-    previous = previous_condition(resource, kind)
-    return previous is not None and previous["reason"] != "Forming"
 
 
 def describe_failing(inputs: StatusInputs) -> list[str]:

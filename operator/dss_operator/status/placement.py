@@ -9,10 +9,10 @@ from dss.topology.model import ROLES
 from dss_operator.members import (
     replicas_of,
 )
+from dss_operator.state import previous_condition
 from dss_operator.status.inputs import (
     StatusInputs,
     Verdict,
-    previous_condition,
     previously_had,
     queue_layout,
     summarize,

@@ -8,7 +8,7 @@ from backup_lab import BackupLab
 from operator_lab import Lab
 from waiting import run
 
-from dss_operator.rollout import is_idle
+from dss_operator.members import is_idle
 
 
 def _containers(obj):

@@ -40,7 +40,8 @@ from dss.topology.kube.tls import (
     tls_mount,
 )
 from dss.topology.model import REDIS_PORT, DSSCluster
-from dss.topology.spec import REDIS_IMAGE, REDIS_MIB, RedisSpec
+from dss.topology.spec import REDIS_IMAGE, RedisSpec
+from dss.topology.variables import REDIS_MIB
 
 REDIS_UID: Final = 999
 PASSWORD_PATH: Final = "/etc/dss/redis"  # noqa: S105 - a path
