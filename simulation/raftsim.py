@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any, Final
 
 from dss.core.machine import Machine, PiecewiseMachine
-from dss.core.queueing.machine import QueueMachine
+from dss.core.queues.machine import QueueMachine
 from dss.core.raft.messages import Configuration, Member
 from dss.engine.engine import Engine
 from simulation.chaos import Chaos

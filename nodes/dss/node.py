@@ -48,7 +48,7 @@ from dss.consensus.seeding import Seeding, check_restorable, recover_interrupted
 from dss.consensus.split_vote import SplitVote, split_vote_settings
 from dss.consensus.wall_clock import WallClock
 from dss.core.locks.machine import LockMachine
-from dss.core.meta.machine import MetaMachine
+from dss.core.metadata.machine import MetaMachine
 from dss.core.raft.settings import RaftSettings
 from dss.observe import logs, resources
 from dss.observe.metrics import ProcessMonitor, Registry

@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple, TypeVar, get_args
 
 from msgspec.structs import replace
 
-from dss.core.meta.commands import StoreRoles
+from dss.core.metadata.commands import StoreRoles
 from dss.memory.pair.decide import Link, Step, View, decide, promotion_refusal
 
 BUGS: Final = (

@@ -13,8 +13,8 @@ import msgspec
 
 from dss.base.errors import NoQuorum
 from dss.base.levels import FEATURE_LEVEL
-from dss.core.meta.commands import RegisterNode
-from dss.core.meta.machine import MetaMachine
+from dss.core.metadata.commands import RegisterNode
+from dss.core.metadata.machine import MetaMachine
 from dss.services.metadata.calls import REGISTER, WATCH, Response
 from dss.services.metadata.service import make_table
 from dss.topology.nodes import NodeConfig

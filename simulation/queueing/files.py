@@ -20,9 +20,9 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from dss.core.payloads import LivePayloads, Payloads
-from dss.core.queueing.commands import Expire
-from dss.core.queueing.machine import QueueMachine
-from dss.core.queueing.snapshots import LiveBlocks
+from dss.core.queues.commands import Expire
+from dss.core.queues.machine import QueueMachine
+from dss.core.queues.snapshots import LiveBlocks
 from dss.engine.engine import Engine
 from dss.engine.group import NULL_SINK, Group
 from dss.engine.payload_files import GroupFiles, Range, Shortfall

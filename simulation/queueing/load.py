@@ -21,7 +21,7 @@ import msgspec
 
 from dss.core.machine import Machine
 from dss.core.payloads import Payloads
-from dss.core.queueing.commands import (
+from dss.core.queues.commands import (
     Configure,
     Delivered,
     DropDead,
@@ -30,9 +30,9 @@ from dss.core.queueing.commands import (
     Send,
     SendWithOptions,
 )
-from dss.core.queueing.machine import QueueMachine
-from dss.core.queueing.receives import with_payload
-from dss.core.queueing.records import CAUSES
+from dss.core.queues.machine import QueueMachine
+from dss.core.queues.receives import with_payload
+from dss.core.queues.records import CAUSES
 from simulation.plan import DRIFT_TOLERATED
 from simulation.queueing import users
 from simulation.queueing.model import PartitionModel

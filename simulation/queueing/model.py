@@ -22,7 +22,7 @@ from dss.base.limits import (
     SWEEP_ITEMS_MAX,
 )
 from dss.core.machine import Result, Wake
-from dss.core.queueing.commands import (
+from dss.core.queues.commands import (
     Ack,
     AckRanges,
     AckReceiptRanges,
@@ -52,7 +52,7 @@ from dss.core.queueing.commands import (
     decode_payload,
     encode_payloads,
 )
-from dss.core.queueing.records import BACKLOG_LEVEL, QUEUES_LEVEL, with_dead_headers
+from dss.core.queues.records import BACKLOG_LEVEL, QUEUES_LEVEL, with_dead_headers
 from simulation.queueing.queue_model import (
     ModelDeadLetter,
     ModelMessage,

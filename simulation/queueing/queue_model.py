@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import msgspec
 
-from dss.core.queueing.commands import QueueSettings
+from dss.core.queues.commands import QueueSettings
 
 
 class ModelMessage(msgspec.Struct):

@@ -13,10 +13,10 @@ import msgspec
 
 from dss.core.machine import Result, SnapshotData
 from dss.core.payloads import LivePayloads, PayloadBuffer
-from dss.core.queueing.commands import Delivered
-from dss.core.queueing.machine import QueueMachine
-from dss.core.queueing.receives import with_payload
-from dss.core.queueing.records import QUEUES_LEVEL, Record
+from dss.core.queues.commands import Delivered
+from dss.core.queues.machine import QueueMachine
+from dss.core.queues.receives import with_payload
+from dss.core.queues.records import QUEUES_LEVEL, Record
 from simulation.witness import ObservedInPieces, Witness
 
 

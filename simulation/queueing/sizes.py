@@ -10,7 +10,7 @@ from unittest import mock
 
 from dss.base.levels import BASE_LEVEL
 from dss.base.limits import MIB
-from dss.core.queueing.records import BACKLOG_LEVEL, QUEUES_LEVEL
+from dss.core.queues.records import BACKLOG_LEVEL, QUEUES_LEVEL
 from dss.engine.payloads import PayloadManager
 
 FILE_OVERHEAD_BYTES: Final = 64
@@ -57,11 +57,11 @@ class QueuePlan:
             "base.limits.PAYLOAD_CACHE_BYTES": self.cache_bytes,
             "base.limits.PAYLOAD_SCRUB_EVERY_MS": 5_000,
             "base.limits.SNAPSHOT_KEEP_MS": 10_000,
-            "core.queueing.index.BLOCK_ROWS": self.block_rows,
-            "core.queueing.settlements.DUE_ITEMS_MAX": self.due_items_max,
-            "core.queueing.receives.DUE_ITEMS_MAX": self.due_items_max,
-            "core.queueing.sends.SWEEP_ITEMS_MAX": self.sweep_items_max,
-            "core.queueing.dead_letters.SWEEP_ITEMS_MAX": self.sweep_items_max,
+            "core.queues.index.BLOCK_ROWS": self.block_rows,
+            "core.queues.settlements.DUE_ITEMS_MAX": self.due_items_max,
+            "core.queues.receives.DUE_ITEMS_MAX": self.due_items_max,
+            "core.queues.sends.SWEEP_ITEMS_MAX": self.sweep_items_max,
+            "core.queues.dead_letters.SWEEP_ITEMS_MAX": self.sweep_items_max,
             "engine.payloads.MAINTAIN_EVERY_MS": self.maintain_every_ms,
             "engine.payloads.RETRY_MS": 1_000,
             "engine.payloads.SCRUB_PAUSE_MS": 100,

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from dss.core.queueing.commands import (
+from dss.core.queues.commands import (
     Ack,
     AckRanges,
     AckReceiptRanges,
@@ -35,7 +35,7 @@ from dss.core.queueing.commands import (
     SendWithOptions,
     Withdraw,
 )
-from dss.core.queueing.receipts import SECRET_MIN
+from dss.core.queues.receipts import SECRET_MIN
 
 if TYPE_CHECKING:
     from simulation.queueing.load import QueueWorkload

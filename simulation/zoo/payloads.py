@@ -8,10 +8,10 @@ from typing import Any, Final
 from unittest import mock
 
 from dss.core.payloads import LivePayloads, Payloads
-from dss.core.queueing import receives
-from dss.core.queueing.commands import Delivered, Message
-from dss.core.queueing.machine import QueueMachine
-from dss.core.queueing.snapshots import LiveBlocks
+from dss.core.queues import receives
+from dss.core.queues.commands import Delivered, Message
+from dss.core.queues.machine import QueueMachine
+from dss.core.queues.snapshots import LiveBlocks
 from dss.engine import payload_files
 from dss.engine.group import Group
 from dss.engine.payload_builder import BuildDone, FileBuilder

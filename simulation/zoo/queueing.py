@@ -10,16 +10,16 @@ from unittest import mock
 import msgspec
 
 from dss.core.machine import Result
-from dss.core.queueing import blocks, receives, settlements
-from dss.core.queueing.blocks import Block
-from dss.core.queueing.commands import Ack, Delivery, Nack, Release, Withdraw
-from dss.core.queueing.index import MessageIndex, Span
-from dss.core.queueing.machine import QueueMachine
-from dss.core.queueing.queue import Queue
-from dss.core.queueing.receipts import SECRET_MIN
-from dss.core.queueing.records import BACKLOG_LEVEL, LEASED, NO_FAILURE, READY, Record
-from dss.core.queueing.settlements import AnyAck
-from dss.core.queueing.timers import TimerHeap
+from dss.core.queues import blocks, receives, settlements
+from dss.core.queues.blocks import Block
+from dss.core.queues.commands import Ack, Delivery, Nack, Release, Withdraw
+from dss.core.queues.index import MessageIndex, Span
+from dss.core.queues.machine import QueueMachine
+from dss.core.queues.queue import Queue
+from dss.core.queues.receipts import SECRET_MIN
+from dss.core.queues.records import BACKLOG_LEVEL, LEASED, NO_FAILURE, READY, Record
+from dss.core.queues.settlements import AnyAck
+from dss.core.queues.timers import TimerHeap
 
 
 def _after_restore(damage: Callable[[QueueMachine, Queue], None]) -> Any:
@@ -123,7 +123,7 @@ def one_attempt_too_few() -> Iterator[None]:
 @contextlib.contextmanager
 def unstarted_lease_uses_an_attempt() -> Iterator[None]:
     """Planted bug: count the expiry of a provisional lease as a failed attempt."""
-    with mock.patch("dss.core.queueing.settlements.LOST_LEASES_MAX", 0):
+    with mock.patch("dss.core.queues.settlements.LOST_LEASES_MAX", 0):
         yield
 
 

@@ -9,7 +9,7 @@ from unittest import mock
 
 from dss.core.locks.machine import LockMachine
 from dss.core.machine import Wake
-from dss.core.queueing.machine import QueueMachine
+from dss.core.queues.machine import QueueMachine
 from dss.engine.waits import Waits
 
 

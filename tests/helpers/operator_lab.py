@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 from fake_api import FakeApi
 
-from dss.core.meta.commands import Origin, State
+from dss.core.metadata.commands import Origin, State
 from dss_operator.cluster import ClusterReconciler, Deps
 from dss_operator.kube import Kube
 from dss_operator.lease import Leadership

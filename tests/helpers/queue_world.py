@@ -21,7 +21,7 @@ from dss.base.ids import META_GROUP
 from dss.base.levels import FEATURE_LEVEL
 from dss.base.limits import MIB
 from dss.core.machine import join_items
-from dss.core.meta.machine import MetaMachine
+from dss.core.metadata.machine import MetaMachine
 from dss.core.payloads import Payloads
 from dss.core.raft.messages import Configuration, Member
 from dss.engine.levels import refusal

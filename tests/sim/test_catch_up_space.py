@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from dss.base.limits import DISK_RESERVE_DIVISOR, SNAPSHOT_KEEP_MS
-from dss.core.queueing.commands import Configure, Message, Purge, QueueSettings, Send
+from dss.core.queues.commands import Configure, Message, Purge, QueueSettings, Send
 from dss.engine.group import NULL_SINK
 from simulation.plan import Plan
 from simulation.raftsim import Simulation

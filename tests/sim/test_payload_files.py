@@ -9,7 +9,7 @@ from itertools import islice
 import pytest
 
 from dss.base.limits import BACKUP_IDLE_MS_MAX
-from dss.core.queueing.commands import Configure, Message, Purge, QueueSettings, Send
+from dss.core.queues.commands import Configure, Message, Purge, QueueSettings, Send
 from dss.engine.group import NULL_SINK
 from dss.engine.payload_files import FILE_OVERHEAD_BYTES
 from simulation.plan import Plan, seeds_with

@@ -5,7 +5,7 @@ from raft_world import Sink
 
 from dss.base.limits import CHECKPOINT_EVERY_MS, IDEMPOTENCY_KEEP_MS
 from dss.core.locks.commands import SessionCreate, SessionEnd
-from dss.core.queueing import commands as c
+from dss.core.queues import commands as c
 from dss.core.raft.settings import RaftSettings
 from simulation.locks.load import keyed
 from simulation.plan import Plan

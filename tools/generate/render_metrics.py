@@ -15,7 +15,7 @@ from dss.api.app import latency_histogram
 from dss.api.tls_status import register_metrics as register_tls_metrics
 from dss.api.token_monitor import TokenMonitor
 from dss.consensus import metrics as raft_metrics
-from dss.core.queueing.views import STATES
+from dss.core.queues.views import STATES
 from dss.observe.metrics import ProcessMonitor, Registry
 from dss.observe.traffic import StreamMetrics
 from dss.services import member_metrics

@@ -19,10 +19,10 @@ from dss.base.limits import (
     PARTITIONS_MAX,
 )
 from dss.core.machine import Result
-from dss.core.queueing.commands import Name, Reason
-from dss.core.queueing.failures import pattern_of
-from dss.core.queueing.receipts import message_id, parse_id
-from dss.core.queueing.search import EVERYTHING, Filter
+from dss.core.queues.commands import Name, Reason
+from dss.core.queues.failures import pattern_of
+from dss.core.queues.receipts import message_id, parse_id
+from dss.core.queues.search import EVERYTHING, Filter
 from dss.services.queues import peek
 from dss.services.queues.letters import Group
 from dss.services.queues.management import Selection

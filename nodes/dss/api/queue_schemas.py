@@ -25,8 +25,8 @@ from dss.base.limits import (
     WAIT_MS_MAX,
 )
 from dss.core.machine import Result
-from dss.core.meta.commands import QueueEntry
-from dss.core.queueing.commands import (
+from dss.core.metadata.commands import QueueEntry
+from dss.core.queues.commands import (
     BatchSize,
     DedupId,
     Key,
@@ -40,8 +40,8 @@ from dss.core.queueing.commands import (
     TtlMs,
     VisibilityMs,
 )
-from dss.core.queueing.receipts import message_id, receipt
-from dss.core.queueing.records import DEAD_HEADERS
+from dss.core.queues.receipts import message_id, receipt
+from dss.core.queues.records import DEAD_HEADERS
 from dss.services.queues.base import Outcome
 from dss.services.queues.leased import Leased
 

@@ -19,8 +19,8 @@ from dss.api.queue_schemas import (
 )
 from dss.base.errors import Invalid
 from dss.base.limits import BATCH_ITEMS_MAX
-from dss.core.queueing.commands import Message
-from dss.core.queueing.receipts import message_id, receipt
+from dss.core.queues.commands import Message
+from dss.core.queues.receipts import message_id, receipt
 from dss.services.queues.base import AnyMessage, Bodies
 from dss.services.queues.leased import Leased
 

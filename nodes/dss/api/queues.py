@@ -59,7 +59,7 @@ from dss.api.queue_stream import stream_route
 from dss.api.queue_stream_schemas import SettingsArgs
 from dss.api.routes import Handler, Route
 from dss.base.client_identity import parse_identity
-from dss.core.queueing.commands import QueueSettings
+from dss.core.queues.commands import QueueSettings
 from dss.services.queues.consumers import Client, ConsumerList
 from dss.services.queues.service import QueueService
 from dss.topology.scopes import (

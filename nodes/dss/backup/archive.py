@@ -23,10 +23,10 @@ from dss.base.ids import FIRST_PARTITION_GROUP, META_GROUP
 from dss.base.levels import BASE_LEVEL, FEATURE_LEVEL
 from dss.base.limits import BACKUP_CACHE_FILE_BYTES, BATCH_ITEMS_MAX
 from dss.core.locks.machine import LockMachine
-from dss.core.meta.machine import MetaMachine
+from dss.core.metadata.machine import MetaMachine
 from dss.core.payloads import LivePayloads, Payloads
-from dss.core.queueing.machine import QueueMachine
-from dss.core.queueing.snapshots import LiveBlocks
+from dss.core.queues.machine import QueueMachine
+from dss.core.queues.snapshots import LiveBlocks
 from dss.core.restoring import loaded
 from dss.storage.cache_files import SavedValue, decode_values
 from dss.storage.manifest import (

@@ -31,8 +31,8 @@ from dss.base.ids import LOCK_GROUP, META_GROUP
 from dss.consensus.host import Host
 from dss.consensus.seeding import Seeding
 from dss.core.machine import Machine
-from dss.core.meta.commands import Origin
-from dss.core.meta.machine import MetaMachine
+from dss.core.metadata.commands import Origin
+from dss.core.metadata.machine import MetaMachine
 from dss.core.raft.messages import Configuration, Member
 from dss.observe.logs import log_unexpected
 from dss.topology.nodes import NodeConfig

@@ -25,7 +25,7 @@ from dss.base.errors import ConfigProblem, DssError
 from dss.base.limits import TOKEN_FLOOR_MAX
 from dss.consensus.host import Host
 from dss.core.machine import Machine, PreparedMachine
-from dss.core.meta.commands import Origin
+from dss.core.metadata.commands import Origin
 from dss.core.raft.messages import Configuration
 from dss.core.restoring import RESTORED_LEVEL, initial_state, machine_from
 from dss.storage.manifest import Manifest

@@ -7,8 +7,8 @@ rule.
 * `machine.py`: the interface of a replicated state machine, and the command codec
 * `raft/`: consensus for one group
 * `locks/`: the state machine of the lock group
-* `queueing/`: the state machine of a queue partition
-* `meta/`: the state machine of the cluster metadata
+* `queues/`: the state machine of a queue partition
+* `metadata/`: the state machine of the cluster metadata
 * `restoring.py`: converts the states in a backup into the initial states of a new cluster
 * `ring/`: consistent hashing and partition placement
 * `mesi/`: the cache coherence protocol

@@ -13,9 +13,9 @@ from typing import Final
 
 from dss.base.ids import LOCK_GROUP, META_GROUP, GroupId, group_partition
 from dss.core.locks.machine import LockMachine
-from dss.core.meta.commands import Origin
-from dss.core.meta.machine import MetaMachine
-from dss.core.queueing.machine import QueueMachine
+from dss.core.metadata.commands import Origin
+from dss.core.metadata.machine import MetaMachine
+from dss.core.queues.machine import QueueMachine
 
 AnyMachine = MetaMachine | LockMachine | QueueMachine
 

@@ -13,7 +13,7 @@ import msgspec
 
 from dss.base.socket_reads import ReadRunner
 from dss.core.machine import Machine, Result
-from dss.core.meta.commands import Origin
+from dss.core.metadata.commands import Origin
 from dss.core.payloads import Payloads
 from dss.core.raft.messages import Configuration, Member
 

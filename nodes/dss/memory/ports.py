@@ -22,7 +22,7 @@ import msgspec
 
 from dss.base.errors import Unavailable
 from dss.base.store_status import PairStatus
-from dss.core.meta.commands import StoreRoles
+from dss.core.metadata.commands import StoreRoles
 
 
 class MemoryUnavailable(Unavailable):

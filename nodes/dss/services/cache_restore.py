@@ -18,8 +18,8 @@ from typing import Final
 from dss.base.errors import DssError, Unavailable
 from dss.base.ids import META_GROUP
 from dss.base.limits import BACKUP_IDLE_MS_MAX
-from dss.core.meta.commands import Sync
-from dss.core.meta.machine import MetaMachine
+from dss.core.metadata.commands import Sync
+from dss.core.metadata.machine import MetaMachine
 from dss.engine.ports import Consensus
 from dss.storage.cache_files import CacheSeed
 from dss.topology.nodes import NodeConfig

@@ -25,7 +25,7 @@ from typing import Final
 import uvloop
 
 from dss.base.errors import RemoteError
-from dss.core.queueing.commands import Drop
+from dss.core.queues.commands import Drop
 from dss.node import SWITCH_INTERVAL_S, Node
 from dss.observe import logs
 from dss.services.queues.reconcile import configure

@@ -14,8 +14,8 @@ from dss.api.backup import routes
 from dss.base.ids import partition_group
 from dss.consensus import export
 from dss.consensus.level_upgrader import LevelUpgrader
-from dss.core.queueing.commands import Configure, Message, QueueSettings, Send, encode_payloads
-from dss.core.queueing.machine import QueueMachine
+from dss.core.queues.commands import Configure, Message, QueueSettings, Send, encode_payloads
+from dss.core.queues.machine import QueueMachine
 from dss.observe.metrics import Registry
 from dss.storage.payloads import decode_file
 from dss.topology.nodes import NodeConfig

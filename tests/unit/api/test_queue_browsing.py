@@ -9,10 +9,10 @@ import pytest
 from queue_servers import LONG_MS, run_with_queue_servers
 
 from dss.base.ids import partition_group
-from dss.core.queueing import index, search
-from dss.core.queueing.commands import Message, QueueSettings
-from dss.core.queueing.machine import QueueMachine
-from dss.core.queueing.receipts import parse_id, receipt
+from dss.core.queues import index, search
+from dss.core.queues.commands import Message, QueueSettings
+from dss.core.queues.machine import QueueMachine
+from dss.core.queues.receipts import parse_id, receipt
 from dss.services.queues import letters, peek
 
 REASONS = ["order 1 not found", "timeout", "order 22 not found", "", "order 333 not found"] * 3

@@ -10,7 +10,7 @@ from queue_servers import LONG_MS, run_with_queue_servers
 from waiting import until
 
 from dss.base.client_identity import identity_headers
-from dss.core.queueing.commands import Message, QueueSettings
+from dss.core.queues.commands import Message, QueueSettings
 from dss.observe.metrics import Registry
 from dss.services.queues import consumers, metrics, statistics
 

@@ -10,7 +10,7 @@ from queue_servers import LONG_MS, Setting, run_with_queue_servers
 from waiting import until
 
 from dss.base.limits import DELAY_MS_MAX
-from dss.core.queueing.commands import QueueSettings
+from dss.core.queues.commands import QueueSettings
 from dss.services.queues import maintenance
 
 

@@ -222,7 +222,7 @@ def test_metrics__sum_over_the_nodes_is_the_cluster_total() -> None:
         registries = [Registry() for _ in services]
         for registry, service in zip(registries, services, strict=True):
             queue_metrics.register(registry, service)
-        from dss.core.queueing.commands import Message, QueueSettings
+        from dss.core.queues.commands import Message, QueueSettings
 
         await services[0].put("q", QueueSettings())
         for number in range(20):

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from dss.core.locks.commands import Acquire, SessionCreate
 from dss.core.locks.machine import LockMachine
-from dss.core.meta.commands import Partition, PutQueue, RegisterNode, Replica, SetTable
-from dss.core.meta.machine import MetaMachine
+from dss.core.metadata.commands import Partition, PutQueue, RegisterNode, Replica, SetTable
+from dss.core.metadata.machine import MetaMachine
 from dss.core.payloads import Payloads
-from dss.core.queueing.commands import Configure, Message, QueueSettings, Receive, Send
-from dss.core.queueing.machine import QueueMachine
+from dss.core.queues.commands import Configure, Message, QueueSettings, Receive, Send
+from dss.core.queues.machine import QueueMachine
 from dss.storage.manifest import Part, digest
 
 LOG_MS = 5_000

@@ -21,9 +21,9 @@ from dss.base.errors import (
     StorageFailed,
     Unavailable,
 )
-from dss.core.meta.commands import Partition, Replica
-from dss.core.meta.machine import MetaMachine
-from dss.core.queueing.commands import Message, Send, Withdraw
+from dss.core.metadata.commands import Partition, Replica
+from dss.core.metadata.machine import MetaMachine
+from dss.core.queues.commands import Message, Send, Withdraw
 from dss.storage.manifest import MANIFEST_NAME, decode_manifest, encode_manifest
 from dss.storage.payloads import decode_file
 

@@ -19,8 +19,8 @@ from dss.base.limits import TOKEN_FLOOR_MAX
 from dss.cli.main import main
 from dss.consensus.seeding import origin_at, recover_interrupted_restore
 from dss.core.locks.commands import Acquire, SessionCreate
-from dss.core.meta.commands import Origin
-from dss.core.queueing.commands import Message, Receive, Send
+from dss.core.metadata.commands import Origin
+from dss.core.queues.commands import Message, Receive, Send
 from dss.core.raft.messages import Configuration, Member
 from dss.core.restoring import initial_state, machine_from
 from dss.storage.payloads import decode_file

@@ -13,10 +13,10 @@ from dss.base import levels
 from dss.base.errors import CorruptData
 from dss.core.locks.commands import SessionCreate
 from dss.core.locks.machine import LockMachine
-from dss.core.meta.commands import PutQueue
-from dss.core.meta.machine import MetaMachine
-from dss.core.queueing.commands import Configure, QueueSettings
-from dss.core.queueing.machine import QueueMachine
+from dss.core.metadata.commands import PutQueue
+from dss.core.metadata.machine import MetaMachine
+from dss.core.queues.commands import Configure, QueueSettings
+from dss.core.queues.machine import QueueMachine
 from simulation.tally import Add, Tally
 
 MAKERS: dict[str, Callable[[], Any]] = {

@@ -14,7 +14,7 @@ from dss.base import limits
 from dss.core.locks.commands import LOG_CODEC, Acquire, SessionCreate
 from dss.core.locks.machine import LockMachine
 from dss.core.machine import join_items
-from dss.core.queueing.commands import (
+from dss.core.queues.commands import (
     AckRanges,
     Configure,
     Message,
@@ -23,7 +23,7 @@ from dss.core.queueing.commands import (
     Send,
     SendBodies,
 )
-from dss.core.queueing.machine import QueueMachine
+from dss.core.queues.machine import QueueMachine
 from dss.core.raft import effects as fx
 from dss.core.raft import messages as msg
 from dss.core.raft.leadership import Leadership

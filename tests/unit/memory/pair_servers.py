@@ -14,8 +14,8 @@ from memory_servers import server_program
 from waiting import until
 
 from dss.base.errors import Unavailable
-from dss.core.meta.commands import SwapStoreRoles
-from dss.core.meta.machine import MetaMachine
+from dss.core.metadata.commands import SwapStoreRoles
+from dss.core.metadata.machine import MetaMachine
 from dss.memory import open_memory
 from dss.memory.ports import MemoryUnavailable, MemoryUnknown, Stored
 

@@ -13,7 +13,7 @@ from pair_servers import PAIRED, SINGLE, pair_lab, retry
 from waiting import run, until
 
 from dss.base.errors import Conflict, Invalid
-from dss.core.meta.commands import Origin
+from dss.core.metadata.commands import Origin
 from dss.memory.ports import MemoryUnavailable, MemoryUnknown
 
 slow = pytest.mark.slow

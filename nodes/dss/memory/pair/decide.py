@@ -37,7 +37,7 @@ from typing import Literal
 
 import msgspec
 
-from dss.core.meta.commands import StoreRoles
+from dss.core.metadata.commands import StoreRoles
 
 
 class View(msgspec.Struct, frozen=True):

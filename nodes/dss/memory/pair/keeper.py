@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from dss.base.errors import Conflict, DssError, Invalid, Unavailable
 from dss.base.store_status import PairStatus
-from dss.core.meta.commands import StoreRoles
+from dss.core.metadata.commands import StoreRoles
 from dss.memory.pair import actions
 from dss.memory.pair.actions import Fenced
 from dss.memory.pair.decide import Link, Step, View, Views, decide, promotion_refusal

@@ -6,7 +6,7 @@ import shlex
 from collections.abc import Mapping
 
 from dss.base.store_status import PairServer, PairState, PairStatus, ServerRole
-from dss.core.meta.commands import StoreRoles
+from dss.core.metadata.commands import StoreRoles
 from dss.memory.pair.probe import Probe
 
 

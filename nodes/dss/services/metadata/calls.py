@@ -7,7 +7,7 @@ from typing import Any, Final
 
 import msgspec
 
-from dss.core.meta.commands import Address, Member, Partition
+from dss.core.metadata.commands import Address, Member, Partition
 from dss.topology.nodes import NodeConfig, NodeSpec
 from dss.transport.ports import Transport
 

@@ -14,8 +14,8 @@ import msgspec
 
 from dss.base.errors import Conflict, DssError, Invalid, NotFound, RemoteError, Unavailable
 from dss.base.ids import META_GROUP
-from dss.core.meta.commands import Member, MoveTable, Partition, ReplaceDisk, Replica, Sync
-from dss.core.meta.machine import MetaMachine
+from dss.core.metadata.commands import Member, MoveTable, Partition, ReplaceDisk, Replica, Sync
+from dss.core.metadata.machine import MetaMachine
 from dss.core.ring.placement import rebalance
 from dss.engine.ports import Consensus
 from dss.services.metadata.calls import LED, assigned_nodes

@@ -17,7 +17,7 @@ import msgspec
 from dss.base.errors import Invalid, Unavailable
 from dss.base.ids import META_GROUP
 from dss.core.machine import join_items
-from dss.core.meta.commands import (
+from dss.core.metadata.commands import (
     Address,
     AnnounceAddress,
     ChangeQueue,
@@ -35,7 +35,7 @@ from dss.core.meta.commands import (
     Sync,
     meta_codec,
 )
-from dss.core.meta.machine import MetaMachine
+from dss.core.metadata.machine import MetaMachine
 from dss.core.ring.placement import place
 from dss.engine.ports import Consensus
 from dss.services.metadata.calls import (

@@ -10,7 +10,7 @@ from typing import Final
 import msgspec
 
 from dss.base.errors import DssError, Unavailable
-from dss.core.meta.commands import StoreRoles
+from dss.core.metadata.commands import StoreRoles
 from dss.services.metadata.calls import STORE_ROLES, Response
 from dss.topology.nodes import NodeSpec
 from dss.transport.ports import Transport

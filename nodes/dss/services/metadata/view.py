@@ -16,7 +16,7 @@ from typing import Any, Final
 import msgspec
 
 from dss.base.errors import DssError
-from dss.core.meta.commands import (
+from dss.core.metadata.commands import (
     Address,
     AnnounceAddress,
     ChangeQueue,

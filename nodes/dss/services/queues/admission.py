@@ -24,10 +24,10 @@ from dss.base.limits import (
     QUEUE_HEADROOM_RATIO,
 )
 from dss.core.machine import Result
-from dss.core.queueing import views
-from dss.core.queueing.commands import Send, SendBodies, SendWithOptions
-from dss.core.queueing.machine import QueueMachine
-from dss.core.queueing.sizes import send_memory
+from dss.core.queues import views
+from dss.core.queues.commands import Send, SendBodies, SendWithOptions
+from dss.core.queues.machine import QueueMachine
+from dss.core.queues.sizes import send_memory
 from dss.services.queues.capacity import Capacity, Report, Usage
 from dss.services.queues.partitions import Partitions
 

@@ -9,7 +9,7 @@ from typing import Any, Final, overload
 import msgspec
 
 from dss.base.errors import Invalid
-from dss.core.queueing.commands import Message, MessageWithOptions
+from dss.core.queues.commands import Message, MessageWithOptions
 from dss.services.metadata.view import MetadataView
 from dss.services.queues.admission import Admission
 from dss.services.queues.letters import Letters

@@ -12,8 +12,8 @@ import logging
 from typing import Protocol
 
 from dss.base.ids import partition_group
-from dss.core.meta.commands import Origin, Replica
-from dss.core.queueing.machine import QueueMachine
+from dss.core.metadata.commands import Origin, Replica
+from dss.core.queues.machine import QueueMachine
 from dss.core.raft.messages import Configuration, Member
 from dss.engine.ports import Consensus, Seeds
 from dss.observe.logs import log_unexpected

@@ -39,7 +39,7 @@ from dss.base.limits import (
     NODE_BASE_BYTES,
     PAYLOAD_BUFFER_DIVISOR,
 )
-from dss.core.queueing.machine import QueueMachine
+from dss.core.queues.machine import QueueMachine
 from dss.engine.ports import Consensus
 from dss.observe.resources import Resources
 from dss.services.queues.partitions import Partitions

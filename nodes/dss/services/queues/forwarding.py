@@ -11,7 +11,7 @@ from dss.base.errors import DssError, Unavailable
 from dss.base.ids import partition_group
 from dss.base.node_problems import DISK_STALLED
 from dss.core.machine import Result, join_items
-from dss.core.queueing.commands import (
+from dss.core.queues.commands import (
     queue_codec,
 )
 from dss.engine.ports import Consensus

@@ -7,7 +7,7 @@ from itertools import repeat
 
 import msgspec
 
-from dss.core.queueing.commands import Delivered
+from dss.core.queues.commands import Delivered
 
 
 class Leased(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -21,11 +21,11 @@ import msgspec
 
 from dss.base.errors import Unavailable
 from dss.base.limits import BATCH_ITEMS_MAX, DEAD_REASONS_MAX
-from dss.core.meta.commands import QueueEntry
-from dss.core.queueing.blocks import SEQUENCE
-from dss.core.queueing.failures import Death
-from dss.core.queueing.index import MessageIndex
-from dss.core.queueing.search import Filter, index_of
+from dss.core.metadata.commands import QueueEntry
+from dss.core.queues.blocks import SEQUENCE
+from dss.core.queues.failures import Death
+from dss.core.queues.index import MessageIndex
+from dss.core.queues.search import Filter, index_of
 from dss.services.queues.partitions import Partitions
 from dss.services.queues.peek import Search, require_partitions
 from dss.services.queues.peers import call_each, serve

@@ -15,7 +15,7 @@ import msgspec
 from dss.base.errors import DssError, RemoteError, Unavailable
 from dss.base.ids import partition_group
 from dss.base.levels import BASE_LEVEL
-from dss.core.queueing.commands import Configure, QueueSettings, queue_codec
+from dss.core.queues.commands import Configure, QueueSettings, queue_codec
 from dss.engine.levels import refusal
 from dss.services.metadata.calls import LED
 from dss.services.metadata.view import MetadataView

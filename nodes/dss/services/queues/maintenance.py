@@ -25,8 +25,8 @@ import msgspec
 
 from dss.base.errors import DssError
 from dss.base.limits import BATCH_ITEMS_MAX, QUEUE_EXPIRES_MS_MIN, QUEUE_LENGTH_MAX
-from dss.core.meta.commands import QueueEntry
-from dss.core.queueing.commands import DropDead
+from dss.core.metadata.commands import QueueEntry
+from dss.core.queues.commands import DropDead
 from dss.services.metadata.view import MetadataView
 from dss.services.queues.partitions import Partitions
 from dss.services.queues.peers import call_each

@@ -9,9 +9,9 @@ from typing import Final
 import msgspec
 
 from dss.base.errors import RemoteError
-from dss.core.queueing.commands import BulkResult, DropDead, Purge, Redrive, Withdraw, Withdrawn
-from dss.core.queueing.receipts import parse_id
-from dss.core.queueing.search import Filter
+from dss.core.queues.commands import BulkResult, DropDead, Purge, Redrive, Withdraw, Withdrawn
+from dss.core.queues.receipts import parse_id
+from dss.core.queues.search import Filter
 from dss.services.queues.base import Outcome, QueueBase, set_outcomes
 from dss.services.queues.receiver import as_kind
 

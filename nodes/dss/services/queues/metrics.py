@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from dss.core.queueing.machine import QueueMachine
-from dss.core.queueing.views import STATES
+from dss.core.queues.machine import QueueMachine
+from dss.core.queues.views import STATES
 from dss.observe.metrics import Registry
 from dss.services.queues.capacity import Usage
 from dss.services.queues.service import QueueService

@@ -12,8 +12,8 @@ from dss.base.errors import NoQuorum, Unavailable
 from dss.base.ids import FIRST_PARTITION_GROUP, GroupId, group_partition, partition_group
 from dss.base.slots import point
 from dss.core.machine import Result
-from dss.core.meta.commands import QueueEntry
-from dss.core.queueing.commands import (
+from dss.core.metadata.commands import QueueEntry
+from dss.core.queues.commands import (
     AckRanges,
     AckReceiptRanges,
     Delivered,
@@ -21,8 +21,8 @@ from dss.core.queueing.commands import (
     Release,
     SendBodies,
 )
-from dss.core.queueing.machine import QueueMachine
-from dss.core.queueing.views import STATES
+from dss.core.queues.machine import QueueMachine
+from dss.core.queues.views import STATES
 from dss.core.raft.messages import Configuration
 from dss.engine.levels import is_too_new
 from dss.engine.ports import Consensus, Seeds

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 
 from dss.base.ids import partition_group
 from dss.core.payloads import Payloads
-from dss.core.queueing.receipts import message_id
-from dss.core.queueing.receives import with_payload
+from dss.core.queues.receipts import message_id
+from dss.core.queues.receives import with_payload
 from dss.engine.ports import Consensus
 from dss.services.queues.leased import Leased
 

@@ -15,18 +15,18 @@ from msgspec.structs import replace
 
 from dss.base.errors import Unavailable
 from dss.base.limits import RECEIVE_BYTES_MAX
-from dss.core.meta.commands import QueueEntry
-from dss.core.queueing.commands import Message, decode_payload
-from dss.core.queueing.failures import moved_death
-from dss.core.queueing.machine import QueueMachine
-from dss.core.queueing.records import (
+from dss.core.metadata.commands import QueueEntry
+from dss.core.queues.commands import Message, decode_payload
+from dss.core.queues.failures import moved_death
+from dss.core.queues.machine import QueueMachine
+from dss.core.queues.records import (
     CAUSES,
     DEAD,
     STATES,
     Record,
     with_dead_headers,
 )
-from dss.core.queueing.search import EVERYTHING, Filter, index_of, search_step
+from dss.core.queues.search import EVERYTHING, Filter, index_of, search_step
 from dss.services.queues.partitions import Partitions
 from dss.services.queues.payloads import PayloadLoader
 from dss.services.queues.peers import call_each, serve

@@ -15,10 +15,10 @@ import msgspec
 
 from dss.base.errors import DssError, RemoteError
 from dss.base.limits import QUEUE_LENGTH_MAX
-from dss.core.meta.commands import QueueEntry
-from dss.core.queueing import views
-from dss.core.queueing.commands import MessageWithOptions
-from dss.core.queueing.sizes import payload_bytes
+from dss.core.metadata.commands import QueueEntry
+from dss.core.queues import views
+from dss.core.queues.commands import MessageWithOptions
+from dss.core.queues.sizes import payload_bytes
 from dss.services.queues.base import AnyMessage, Bodies, partition_key
 from dss.services.queues.partitions import Partitions
 from dss.transport.ports import Peer, Transport

@@ -25,8 +25,8 @@ from msgspec.structs import replace
 from dss.base.errors import DssError, NotFound, Unavailable
 from dss.base.limits import QUEUES_MAX, RECEIVE_BYTES_MAX, RECEIVE_PARTITIONS_MAX
 from dss.core.machine import Result
-from dss.core.meta.commands import QueueEntry
-from dss.core.queueing.commands import Delivered, Receive
+from dss.core.metadata.commands import QueueEntry
+from dss.core.queues.commands import Delivered, Receive
 from dss.services.queues.balancing import NO_RANK, Rank, ReceiveBalancer
 from dss.services.queues.leased import Leased, expand_batches
 from dss.services.queues.partitions import Partitions

@@ -14,9 +14,9 @@ from itertools import islice
 from typing import Final
 
 from dss.core.machine import Result
-from dss.core.meta.commands import QueueEntry
-from dss.core.queueing.commands import Configure, Drop
-from dss.core.queueing.machine import QueueMachine
+from dss.core.metadata.commands import QueueEntry
+from dss.core.queues.commands import Configure, Drop
+from dss.core.queues.machine import QueueMachine
 from dss.services.metadata.view import MetadataView
 from dss.services.queues.partitions import Partitions
 

@@ -17,7 +17,7 @@ import msgspec
 
 from dss.base.errors import Conflict, Invalid, RemoteError, Unavailable
 from dss.core.machine import Result
-from dss.core.meta.commands import (
+from dss.core.metadata.commands import (
     ChangeQueue,
     DeleteQueue,
     ExpireQueue,
@@ -25,7 +25,7 @@ from dss.core.meta.commands import (
     QueueEntry,
     merge_settings,
 )
-from dss.core.queueing.commands import Drop, QueueSettings
+from dss.core.queues.commands import Drop, QueueSettings
 from dss.engine.levels import is_too_new
 from dss.services.metadata.view import CATCH_UP_S, MetadataView
 from dss.services.queues.levels import LAYOUT_LEVEL, Levels

@@ -25,7 +25,7 @@ from functools import partial
 from typing import Final
 
 from dss.base.errors import Indeterminate
-from dss.core.queueing.commands import QueueSettings, Receive, Send, SendBodies, SendWithOptions
+from dss.core.queues.commands import QueueSettings, Receive, Send, SendBodies, SendWithOptions
 from dss.services.queues.partitions import Partitions, ResultFuture
 from dss.services.queues.polls import Polls
 

@@ -21,8 +21,8 @@ import msgspec
 from dss.base.errors import DssError, Invalid
 from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX, COMPACT_BATCH_ITEMS_MIN, QUEUES_MAX
 from dss.core.machine import Result
-from dss.core.meta.commands import QueueEntry
-from dss.core.queueing.commands import (
+from dss.core.metadata.commands import QueueEntry
+from dss.core.queues.commands import (
     Message,
     MessageWithOptions,
     Send,
@@ -31,7 +31,7 @@ from dss.core.queueing.commands import (
     Sent,
     SentWithOptions,
 )
-from dss.core.queueing.sizes import bodies_memory, messages_memory
+from dss.core.queues.sizes import bodies_memory, messages_memory
 from dss.services.queues.base import AnyMessage, Bodies, Outcome, SentRange, partition_key
 from dss.services.queues.partitions import Partitions, gather_results
 from dss.services.queues.queue_limits import QueueLimits

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from dss.core.meta.commands import QueueEntry
-from dss.core.queueing.commands import Delivered, QueueSettings
+from dss.core.metadata.commands import QueueEntry
+from dss.core.queues.commands import Delivered, QueueSettings
 from dss.engine.ports import Consensus, Seeds
 from dss.observe.resources import Resources
 from dss.services.metadata.view import MetadataView

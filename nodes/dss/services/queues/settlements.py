@@ -11,7 +11,7 @@ from typing import Final
 
 from dss.base.limits import COMPACT_BATCH_ITEMS_MIN, VISIBILITY_MS_MAX
 from dss.core.machine import Result
-from dss.core.queueing.commands import (
+from dss.core.queues.commands import (
     Ack,
     AckRanges,
     AckReceiptRanges,
@@ -21,7 +21,7 @@ from dss.core.queueing.commands import (
     Reject,
     Settled,
 )
-from dss.core.queueing.receipts import parse_receipt, parse_receipts, receipt_ranges
+from dss.core.queues.receipts import parse_receipt, parse_receipts, receipt_ranges
 from dss.services.queues.base import DONE, Outcome, QueueBase, count_succeeded
 from dss.services.queues.partitions import gather_results
 from dss.services.queues.receiver import as_kind

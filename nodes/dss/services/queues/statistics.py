@@ -8,9 +8,9 @@ from typing import Final
 
 import msgspec
 
-from dss.core.queueing.queue import Queue
-from dss.core.queueing.records import Counters
-from dss.core.queueing.views import STATES
+from dss.core.queues.queue import Queue
+from dss.core.queues.records import Counters
+from dss.core.queues.views import STATES
 from dss.services.queues.partitions import Partitions
 from dss.services.queues.peers import call_each, serve
 from dss.transport.ports import Peer, Transport

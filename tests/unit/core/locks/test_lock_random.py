@@ -38,7 +38,7 @@ from dss.core.locks.commands import (
 )
 from dss.core.locks.machine import LockMachine
 from dss.core.machine import PENDING, join_items
-from dss.core.meta.commands import Origin
+from dss.core.metadata.commands import Origin
 from dss.core.restoring import initial_state, machine_from
 
 ENTRIES = 400

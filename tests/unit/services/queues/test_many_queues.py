@@ -9,9 +9,9 @@ from queue_world import World
 from waiting import run, until
 
 from dss.base.ids import META_GROUP
-from dss.core.meta.commands import PutQueue
-from dss.core.queueing.commands import Message
-from dss.core.queueing.machine import QueueMachine
+from dss.core.metadata.commands import PutQueue
+from dss.core.queues.commands import Message
+from dss.core.queues.machine import QueueMachine
 from dss.observe import metrics as observe_metrics
 from dss.services.queues import metrics, reconcile, statistics
 

@@ -10,9 +10,9 @@ from waiting import run
 
 from dss.base.errors import DssError, Overloaded
 from dss.base.limits import DISK_RESERVE_BYTES, MIB
-from dss.core.queueing import sizes
-from dss.core.queueing.commands import Message, MessageWithOptions, QueueSettings
-from dss.core.queueing.receipts import receipt
+from dss.core.queues import sizes
+from dss.core.queues.commands import Message, MessageWithOptions, QueueSettings
+from dss.core.queues.receipts import receipt
 from dss.observe.metrics import Registry
 from dss.services.queues import metrics
 from dss.services.queues.admission import OMITTED_REASON

@@ -10,7 +10,7 @@ import pytest
 from queue_servers import LONG_MS, Setting, run_with_queue_servers
 from waiting import until
 
-from dss.core.queueing.commands import Message, QueueSettings
+from dss.core.queues.commands import Message, QueueSettings
 from dss.services.queues import polls as queue_polls
 from dss.services.queues import receiver as queue_receiver
 from dss.services.queues.leased import Leased

@@ -11,7 +11,7 @@ from waiting import until
 from dss.api.queue_stream import PATH
 from dss.client import NewMessage, connect
 from dss.client.transport.stream import Stream
-from dss.core.queueing.receipts import parse_receipt, parse_receipts
+from dss.core.queues.receipts import parse_receipt, parse_receipts
 from dss.services.queues import scheduler
 
 

@@ -9,8 +9,8 @@ from queue_world import World
 from waiting import run, until
 
 from dss.base.ids import partition_group
-from dss.core.queueing.commands import Message, QueueSettings
-from dss.core.queueing.receipts import receipt
+from dss.core.queues.commands import Message, QueueSettings
+from dss.core.queues.receipts import receipt
 from dss.services.queues import maintenance
 
 

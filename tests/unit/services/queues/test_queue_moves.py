@@ -15,7 +15,7 @@ from waiting import run, until
 
 from dss.base.errors import Conflict, DssError, NotFound, RemoteError, Unavailable
 from dss.base.ids import META_GROUP, partition_group
-from dss.core.meta.commands import (
+from dss.core.metadata.commands import (
     Address,
     AnnounceAddress,
     MoveTable,
@@ -23,8 +23,8 @@ from dss.core.meta.commands import (
     RegisterNode,
     Replica,
 )
-from dss.core.queueing.commands import Message, QueueSettings
-from dss.core.queueing.receipts import receipt
+from dss.core.queues.commands import Message, QueueSettings
+from dss.core.queues.receipts import receipt
 from dss.core.raft.messages import Member
 from dss.services.metadata import service, view
 from dss.services.metadata.calls import LED, REGISTER, WATCH, Response

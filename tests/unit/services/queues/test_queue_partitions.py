@@ -13,10 +13,10 @@ from waiting import run, until
 from dss.base.errors import DssError
 from dss.base.ids import META_GROUP, partition_group
 from dss.base.slots import point
-from dss.core.meta.commands import Origin, PutQueue
-from dss.core.meta.machine import MetaMachine
-from dss.core.queueing.commands import Message, MessageWithOptions, QueueSettings
-from dss.core.queueing.receipts import receipt
+from dss.core.metadata.commands import Origin, PutQueue
+from dss.core.metadata.machine import MetaMachine
+from dss.core.queues.commands import Message, MessageWithOptions, QueueSettings
+from dss.core.queues.receipts import receipt
 from dss.services.queues import balancing, levels, maintenance
 from dss.services.queues.peek import PeekRequest
 

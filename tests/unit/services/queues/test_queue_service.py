@@ -13,8 +13,8 @@ from waiting import run, until
 
 from dss.base.errors import DssError, NotFound, Unavailable
 from dss.base.ids import META_GROUP, partition_group
-from dss.core.queueing.commands import Message, MessageWithOptions, QueueSettings
-from dss.core.queueing.receipts import receipt
+from dss.core.queues.commands import Message, MessageWithOptions, QueueSettings
+from dss.core.queues.receipts import receipt
 from dss.services.metadata import view
 from dss.services.metadata.calls import REGISTER
 from dss.services.queues import leadership

@@ -12,7 +12,7 @@ from raw_stream import RawStream
 from dss.api.queue_stream import PATH
 from dss.base.ids import partition_group
 from dss.client import connect
-from dss.core.queueing.receipts import SECRET_MIN, parse_id, parse_receipt
+from dss.core.queues.receipts import SECRET_MIN, parse_id, parse_receipt
 from dss.services.queues.receipt_secrets import receipt_secrets
 from dss.services.queues.receiver import RECEIVE
 

@@ -11,8 +11,8 @@ from waiting import run, until
 from dss.base.errors import Unavailable
 from dss.base.ids import partition_group
 from dss.base.limits import MIB, RECEIVE_BYTES_MAX
-from dss.core.queueing.commands import Message, QueueSettings
-from dss.core.queueing.receipts import receipt
+from dss.core.queues.commands import Message, QueueSettings
+from dss.core.queues.receipts import receipt
 from dss.services.queues.peek import PeekRequest
 
 MESSAGES = [Message(b"%d" % n, n == 1, {"n": str(n)}, "k") for n in range(3)]

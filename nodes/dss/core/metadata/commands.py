@@ -1,0 +1,290 @@
+"""The commands and values of the metadata Raft group, as structs with validated bounds."""
+
+from __future__ import annotations
+
+from typing import Annotated, ClassVar, Literal
+
+import msgspec
+
+from dss.base.levels import BASE_LEVEL
+from dss.base.limits import (
+    NAME_BYTES_MAX,
+    NODES_PER_ROLE_MAX,
+    PARTITIONS_MAX,
+)
+from dss.core.machine import CommandCodec
+from dss.core.queues.commands import QueueSettings
+
+Name = Annotated[str, msgspec.Meta(min_length=1, max_length=NAME_BYTES_MAX)]
+NodeName = Annotated[str, msgspec.Meta(min_length=1, max_length=128)]
+Incarnation = Annotated[str, msgspec.Meta(min_length=1, max_length=128)]
+
+
+class Replica(msgspec.Struct, frozen=True, array_like=True):
+    """A queue node and the incarnation (unique id) of its data directory."""
+
+    node_id: NodeName
+    incarnation: Incarnation
+
+
+class Partition(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The queue nodes assigned to replicate one partition, with the preferred leader first."""
+
+    replicas: Annotated[tuple[Replica, ...], msgspec.Meta(min_length=1, max_length=9)]
+
+    @property
+    def nodes(self) -> list[str]:
+        return [replica.node_id for replica in self.replicas]
+
+
+class Address(msgspec.Struct, frozen=True, array_like=True):
+    """A node's host, HTTP port and peer transport port."""
+
+    host: Annotated[str, msgspec.Meta(min_length=1, max_length=253)]
+    port: Annotated[int, msgspec.Meta(ge=1, le=65_535)]
+    peer_port: Annotated[int, msgspec.Meta(ge=1, le=65_535)]
+
+
+class Member(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A node that is registered in the cluster metadata.
+
+    `incarnation` is the unique id of the node's data directory. It is empty for a lock node,
+    because the Raft membership already records that id.
+
+    If the node tries to register with a different data directory, it has probably lost its disk.
+    `lost_disks` lists the ids of those new directories, not the id of the lost one.
+    """
+
+    node_id: str
+    role: str
+    incarnation: str
+    lost_disks: tuple[str, ...] = ()
+    address: Address | None = None
+
+
+class QueueEntry(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A queue's definition in the cluster metadata.
+
+    `incarnation` distinguishes queues that reuse a name: a queue created later has a higher one.
+    `version` increases with each change of the settings.
+    """
+
+    name: str
+    incarnation: int
+    version: int
+    settings: QueueSettings
+    layout: tuple[int, ...] = ()
+    """The partitions to which the queue's messages are sent. Empty means all partitions.
+
+    An older release would ignore this field and misroute messages. The field is therefore set only
+    together with `settings.partitions`, which an older release refuses to decode.
+    """
+
+
+class RegisterNode(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Register a node with the id of its data directory (`incarnation`).
+
+    This fails if the node id is already registered with another data directory id.
+    """
+
+    node_id: NodeName
+    role: Literal["lock", "queue", "cache"]
+    incarnation: Incarnation
+
+
+class AnnounceAddress(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Record a node's address, for the nodes whose configuration does not list that node.
+
+    A lock node never sends `RegisterNode`. It sets `role` in this command instead, which adds the
+    node to the list of registered nodes.
+    """
+
+    since_level: ClassVar[int] = 3
+
+    node_id: NodeName
+    address: Address
+    role: Literal["", "lock"] = ""
+
+
+class ForgetNode(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Remove a node that has been unreachable for a long time. If it returns, it is a new node."""
+
+    since_level: ClassVar[int] = 3
+
+    node_id: NodeName
+    incarnation: Annotated[str, msgspec.Meta(max_length=128)]
+
+
+class SetTable(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Set the table that assigns queue partitions to nodes.
+
+    This is a compare-and-swap: `expected_version` must be the table's current version, or 0 if
+    there is no table yet.
+    """
+
+    expected_version: Annotated[int, msgspec.Meta(ge=0)]
+    partitions: Annotated[
+        tuple[Partition, ...], msgspec.Meta(min_length=1, max_length=PARTITIONS_MAX)
+    ]
+
+
+class MoveTable(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Change the table that assigns queue partitions to nodes, if it is at `expected_version`.
+
+    The command also records that the partitions' Raft groups already exist (`State.founded`). A
+    newly assigned node then joins the existing group instead of bootstrapping a new one.
+    """
+
+    since_level: ClassVar[int] = 3
+
+    expected_version: Annotated[int, msgspec.Meta(ge=1)]
+    partitions: Annotated[
+        tuple[Partition, ...], msgspec.Meta(min_length=1, max_length=PARTITIONS_MAX)
+    ]
+
+
+class ReplaceDisk(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Accept a node's new, empty data directory in place of the one that it lost.
+
+    `lost` is the id of the old directory, and `incarnation` is the id of the new one.
+    """
+
+    since_level: ClassVar[int] = 3
+
+    node_id: NodeName
+    lost: Incarnation
+    incarnation: Incarnation
+
+
+class PutQueue(msgspec.Struct, frozen=True, omit_defaults=True):
+    name: Name
+    settings: QueueSettings = QueueSettings()
+
+
+class ChangeQueue(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Update only the settings listed in `named`, taking their values from `settings`.
+
+    The merge is atomic, so concurrent changes to different settings do not overwrite each other. A
+    missing queue is created, with defaults for the other settings. A new queue takes `partitions`
+    from `settings` even if it is not named, because the proposer chooses that default.
+    """
+
+    since_level: ClassVar[int] = 3
+
+    name: Name
+    settings: QueueSettings = QueueSettings()
+    named: Annotated[tuple[str, ...], msgspec.Meta(max_length=64)] = ()
+
+
+class DeleteQueue(msgspec.Struct, frozen=True, omit_defaults=True):
+    name: Name
+
+
+class ExpireQueue(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Delete an unused queue, if its definition is still at `version`.
+
+    The command fails if the queue has been reconfigured or recreated in the meantime.
+    """
+
+    since_level: ClassVar[int] = 3
+
+    name: Name
+    version: Annotated[int, msgspec.Meta(ge=0)]
+
+
+class Sync(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A no-op that returns the current metadata version. It is a linearizable read barrier."""
+
+
+class StoreRoles(msgspec.Struct, frozen=True, array_like=True):
+    """The roles in the cache's Redis pair (memory/pair/decide.py)."""
+
+    term: Annotated[int, msgspec.Meta(ge=0)] = 0
+    primary: Annotated[str, msgspec.Meta(max_length=300)] = ""
+    """The primary's name in MEMORY_URL."""
+    standby: Annotated[str, msgspec.Meta(max_length=128)] = ""
+    """The `run_id` of the process that also holds every acknowledged write, or ""."""
+    author: Annotated[str, msgspec.Meta(max_length=128)] = ""
+    """A random id, by which a cache node recognizes that its own swap has succeeded."""
+    primary_run_id: Annotated[str, msgspec.Meta(max_length=128)] = ""
+    """Identifies the primary for a node whose MEMORY_URL gives it another name."""
+
+
+class SwapStoreRoles(msgspec.Struct, frozen=True):
+    """Store `roles` if their term follows the current one. Return the stored roles either way."""
+
+    since_level: ClassVar[int] = 5
+
+    roles: StoreRoles
+
+
+class Origin(msgspec.Struct, frozen=True, array_like=True):
+    """The backup from which a cluster was restored.
+
+    `backup` is its name. The restored cluster issues only fencing tokens and sequence numbers
+    greater than `floor`, so that they cannot collide with the old cluster's.
+    """
+
+    backup: str
+    floor: int
+
+
+class State(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The complete cluster metadata, as stored in snapshots and sent to the other nodes.
+
+    `members` is sorted by node id, and `queues` by name.
+    """
+
+    version: int
+    table_version: int = 0
+    table: tuple[Partition, ...] = ()
+    members: tuple[Member, ...] = ()
+    queues: tuple[QueueEntry, ...] = ()
+    level: int = BASE_LEVEL
+    founded: bool = False
+    """True once every partition's Raft group is known to be bootstrapped; it then stays True.
+
+    From then on, a node that is assigned a partition must join the existing Raft group and never
+    bootstrap it. Otherwise two new replicas could elect a leader with an empty log.
+    """
+    origin: Origin | None = None
+    """The backup from which the cluster was restored, or None. Never set below feature level 3."""
+    store_roles: StoreRoles | None = None
+    """None unless the cache has used a Redis pair. Never set below feature level 5."""
+
+
+META_OPS: dict[str, type[msgspec.Struct]] = {
+    "register_node": RegisterNode,
+    "place_node": AnnounceAddress,
+    "forget_node": ForgetNode,
+    "set_table": SetTable,
+    "move_table": MoveTable,
+    "replace_disk": ReplaceDisk,
+    "put_queue": PutQueue,
+    "change_queue": ChangeQueue,
+    "delete_queue": DeleteQueue,
+    "expire_queue": ExpireQueue,
+    "sync": Sync,
+    "swap_store_roles": SwapStoreRoles,
+}
+
+MEMBERS_MAX = 3 * NODES_PER_ROLE_MAX
+LOST_DISKS_MAX = 8
+
+
+def merge_settings(
+    settings: QueueSettings | None, requested: QueueSettings, named: tuple[str, ...]
+) -> QueueSettings:
+    """Return `settings` with the `named` fields taken from `requested`.
+
+    If `settings` is None, the queue is new and the other fields get their defaults. The default of
+    `partitions` is its value in `requested`.
+    """
+    known = [name for name in QueueSettings.__struct_fields__ if name in named]
+    base = settings or QueueSettings(partitions=requested.partitions)
+    return msgspec.structs.replace(base, **{name: getattr(requested, name) for name in known})
+
+
+def meta_codec() -> CommandCodec:
+    """Return the command codec for the metadata Raft group."""
+    return CommandCodec(META_OPS)

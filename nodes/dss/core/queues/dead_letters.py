@@ -1,0 +1,217 @@
+"""Dead letters: storing failed messages, moving them to a dead-letter queue, redrive and drop.
+
+By default a dead letter stays in its queue and partition, separate from the deliverable messages.
+
+If the queue has a `dead_letter_queue`, the message moves there instead. Every partition holds a
+part of every queue, so the message stays in its partition. The move is therefore atomic with the
+final failure, and the message keeps its sequence number. In the dead-letter queue it is an ordinary
+message, and a redrive returns it to its original queue.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from itertools import islice, takewhile
+from typing import Final
+
+from msgspec.structs import replace
+
+from dss.base.limits import SWEEP_ITEMS_MAX
+from dss.core.machine import Result
+from dss.core.queues.blocks import DUE, FAILURE
+from dss.core.queues.commands import BulkResult, DropDead, Redrive
+from dss.core.queues.index import MessageIndex
+from dss.core.queues.partition import ROW_EFFORT, Partition, problem, unknown_queue
+from dss.core.queues.queue import Queue
+from dss.core.queues.records import (
+    BACKLOG_LEVEL,
+    CAUSES,
+    DEAD,
+    DEAD_HEADERS,
+    DEAD_QUEUE,
+    LEASED,
+    QUEUES_LEVEL,
+    TTL,
+    UNKNOWN_MS,
+    Failure,
+    Origin,
+    Record,
+)
+from dss.core.queues.sizes import headers_size
+
+TTL_REASON: Final = "expired after a failed attempt"
+
+
+class DeadLetters(Partition):
+    """Dead-lettering, and the handlers for redriving and dropping dead letters."""
+
+    def _dead_letter(self, queue: Queue, record: Record, cause: int, reason: str) -> None:
+        """Dead-letter a message after its final failure.
+
+        In an ordered queue, this unblocks the next message with the same key.
+        """
+        queue.counters.dead_lettered += 1
+        self.effort += ROW_EFFORT
+        self._dequeue(queue, queue.messages.row(record.sequence))
+        now_ms, failure = self._log_ms, record.failure
+        if self.level < QUEUES_LEVEL:
+            now_ms, cause, reason = 0, 0, ""
+        target = self._queues.get(queue.settings.dead_letter_queue or "")
+        # A message is moved at most once, so dead-letter queues cannot form a loop.
+        if target is not None and target is not queue and target.keys is None and not failure.moved:
+            details = (queue.name, CAUSES[cause] or "", reason, str(record.tries))
+            headers = tuple(zip(DEAD_HEADERS, details, strict=True))
+            moved = Failure(moved=True, headers=headers, incarnation=_ordered_incarnation(queue))
+            self._enqueue_letter(target, record, moved)
+            return
+        record.state, record.due_ms = DEAD, now_ms or UNKNOWN_MS
+        record.not_before_ms = record.expires_ms = record.visible_at_ms = 0
+        record.failure = replace(failure, cause=cause, reason=reason)
+        queue.dead.add(record)
+
+    def _expire_message(self, queue: Queue, record: Record) -> None:
+        """Remove a message whose TTL has expired while it was not leased.
+
+        The message is normally deleted. If a consumer has already failed to process it, it becomes
+        a dead letter instead, so that the failure is not lost. State machine versions below
+        BACKLOG_LEVEL always delete it.
+        """
+        if record.tries and self.level >= BACKLOG_LEVEL:
+            self._dead_letter(queue, record, TTL, TTL_REASON)
+        else:
+            queue.counters.lapsed += 1
+            self._delete(queue, queue.messages.row(record.sequence))
+
+    def _enqueue_letter(self, queue: Queue, record: Record, failure: Failure) -> None:
+        """Add a failed message to `queue` as an ordinary one, with its attempt count reset."""
+        record.metadata_size += headers_size(failure.headers) - headers_size(record.failure.headers)
+        record.failure = failure
+        record.discount_tries(record.tries)
+        record.lost_leases = record.interruptions = 0
+        record.not_before_ms = record.expires_ms = record.visible_at_ms = 0
+        if queue.keys is not None:
+            record.priority = 0
+        self._enqueue(queue, record)
+
+    def _redrive(self, command: Redrive) -> Result:
+        queue = self._queues.get(command.queue)
+        target = self._queues.get(command.to) if command.to is not None else None
+        if queue is None or (target is None and command.to is not None):
+            return unknown_queue(command.queue if queue is None else str(command.to))
+        if target is not None and target is not queue and target.keys is not None:
+            return problem(
+                409,
+                "ordered_target",
+                f"queue {target.name!r} is ordered and cannot take the dead letters of other "
+                "queues. Receive them and send them to it instead",
+            )
+        letters, result = self._take_letters(queue, command)
+        slots_left = max(0, SWEEP_ITEMS_MAX - len(letters))
+        moved = list(islice(self._redrivable_records(queue, command, target), slots_left + 1))
+        more = result.more or len(moved) > slots_left
+        for record in moved[:slots_left]:
+            self._dequeue(queue, queue.messages.row(record.sequence))
+            letters.append(record)
+        # In sequence order, to keep each key's messages in FIFO order.
+        for letter in sorted(letters, key=lambda one: one.sequence):
+            failure = letter.failure
+            origin = self._original_queue(failure.origin) if failure.moved else None
+            to = target or origin or queue
+            if to is queue:
+                failure = replace(failure, cause=0, reason="")
+            else:
+                was_moved = DEAD_QUEUE in dict(failure.headers or ())
+                failure = Failure(headers=() if was_moved else failure.headers)
+            self._enqueue_letter(to, letter, failure)
+        queue.counters.redriven += len(letters)
+        self.effort += ROW_EFFORT * len(letters)
+        return 200, BulkResult(len(letters), more, result.until)
+
+    def _original_queue(self, origin: Origin) -> Queue | None:
+        """Return the queue to which a moved message may return, or None if it has been deleted."""
+        name, incarnation = origin
+        queue = self._queues.get(name)
+        return queue if queue and _ordered_incarnation(queue) in (0, incarnation) else None
+
+    def _redrivable_records(
+        self, queue: Queue, command: Redrive, target: Queue | None
+    ) -> Iterator[Record]:
+        """Yield the messages that `command` can move out of the dead-letter queue `queue`.
+
+        Leased messages are skipped. If `target` is None, each message returns to its original
+        queue, so a message is also skipped if that queue has been deleted.
+        """
+        named = _select(queue.messages, command.sequences)
+        # Sort by name, because the dict's insertion order can differ between replicas.
+        for origin in sorted(queue.messages.failures.origins):
+            if (target or self._original_queue(origin) or queue) is queue:
+                continue
+            for record in named if command.sequences else _moved_from(queue.messages, origin):
+                if record.state != LEASED and _is_from(record.failure, origin):
+                    yield record
+
+    def _drop_dead(self, command: DropDead) -> Result:
+        queue = self._queues.get(command.queue)
+        if queue is None:
+            return unknown_queue(command.queue)
+        letters, result = self._take_letters(queue, command)
+        self.payloads.drop([letter.sequence for letter in letters])
+        queue.counters.dropped += len(letters)
+        return 200, result
+
+    def _take_letters(
+        self, queue: Queue, command: Redrive | DropDead
+    ) -> tuple[list[Record], BulkResult]:
+        """Remove the dead letters that `command` selects. Return them and the command's result."""
+        if command.sequences:
+            letters = _select(queue.dead, command.sequences)
+            result = BulkResult(len(letters))
+        else:
+            until_ms = self._log_ms if command.until_ms is None else command.until_ms
+            found = list(islice(_died_by(queue.dead, until_ms), SWEEP_ITEMS_MAX + 1))
+            letters = found[:SWEEP_ITEMS_MAX]
+            result = BulkResult(len(letters), len(found) > len(letters), until_ms)
+        for letter in letters:
+            queue.dead.remove(queue.dead.row(letter.sequence))
+        self.effort += ROW_EFFORT * len(letters)
+        return letters, result
+
+
+def _ordered_incarnation(queue: Queue) -> int:
+    """Return the `Failure.incarnation` of the messages that fail in `queue`."""
+    return queue.incarnation if queue.settings.ordered and queue.settings.partitions else 0
+
+
+def _select(index: MessageIndex, sequences: Iterable[int]) -> list[Record]:
+    """Return the records of those `sequences` that are in the index, each only once."""
+    return [record for record in map(index.get, dict.fromkeys(sequences)) if record is not None]
+
+
+def _is_from(failure: Failure, origin: Origin) -> bool:
+    return failure.moved and failure.origin == origin
+
+
+def _moved_from(index: MessageIndex, origin: Origin) -> Iterator[Record]:
+    """Yield the messages that were moved from queue `origin` to this dead-letter queue."""
+    failures = index.failures
+    in_sequence = index.arrival is None
+    if in_sequence:
+        found = index.matching(
+            FAILURE,
+            lambda failure_id: failure_id > 0 and _is_from(failures[failure_id], origin),
+            (each for each in index.blocks_after(failures.moved_from[origin]) if each.has(FAILURE)),
+        )
+    else:
+        found = (one for one in index.in_order() if _is_from(one.failure, origin))
+    for number, record in enumerate(islice(found, failures.origins[origin])):
+        if in_sequence and not number:
+            failures.moved_from[origin] = record.sequence  # The next search starts here.
+        yield record
+
+
+def _died_by(dead: MessageIndex, until_ms: int) -> Iterator[Record]:
+    """Yield the dead letters that were dead-lettered at or before `until_ms`."""
+    if dead.arrival is not None:
+        return takewhile(lambda letter: letter.died_ms <= until_ms, dead.in_order())
+    blocks = (block for block in dead.blocks if (block.earliest() or (0, 0))[0] <= until_ms)
+    return dead.matching(DUE, lambda died_ms: died_ms <= until_ms, blocks)

@@ -1,0 +1,128 @@
+"""Invariants that each queue of a partition must satisfy after every log entry."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from itertools import pairwise, product
+
+from dss.core.payloads import PayloadBuffer
+from dss.core.queues.blocks import CODES, DUE, SEQUENCE, VISIBLE_AT, state_code
+from dss.core.queues.commands import decode_payload
+from dss.core.queues.index import BLOCK_ROWS, MessageIndex
+from dss.core.queues.queue import Queue
+from dss.core.queues.records import (
+    BEHIND,
+    DEAD,
+    DELAYED,
+    LEASED,
+    NO_FAILURE,
+    READY,
+    Failure,
+    Record,
+    key_hash,
+    with_dead_headers,
+)
+from dss.core.queues.sizes import metadata_size
+
+
+def check_queue(queue: Queue, newest: int, payloads: PayloadBuffer) -> int:
+    """Assert the invariants of `queue`, and return how many of its payloads are buffered.
+
+    `newest` is the partition's highest sequence number.
+    """
+    context = f"queue {queue.name!r}, incarnation {queue.incarnation}"
+    buffered = 0
+    for index in (queue.messages, queue.dead):
+        for record in _checked_rows(index, context):
+            assert 0 < record.sequence <= newest, (context, record)
+            assert 0 <= record.tries <= record.deliveries, (context, record)
+            assert (record.state == LEASED) == (record.receipt_number > 0), (context, record)
+            assert (record.state == DEAD) == (index is queue.dead), (context, record)
+            assert not record.visible_at_ms or record.state in (DELAYED, BEHIND), (context, record)
+            if index is queue.dead:
+                assert queue.messages.find(record.sequence) is None, (context, record)
+            else:
+                is_hidden = record.state in (LEASED, DELAYED) and not record.visible_at_ms
+                has_timer = record.expires_ms > 0 or is_hidden
+                assert (record.due_ms > 0) == has_timer, (context, record)
+                assert record.state != LEASED or record.tries > 0, (context, record)
+            if record.sequence > payloads.spilled:
+                _check_payload(record, payloads, context)
+                buffered += 1
+    for block, column in product(queue.messages.blocks, (DUE, VISIBLE_AT)):
+        earliest, timer = block.earliest(column), block.timers.get(column)
+        assert not earliest or (timer and timer[0] <= earliest), f"{context}: a timer is missing"
+    _check_keys(queue, context)
+    sent_ms = [entry[2] for entry in queue.dedup_ids.entries(-1)]
+    assert sent_ms == sorted(sent_ms), context
+    return buffered
+
+
+def _checked_rows(index: MessageIndex, context: str) -> Iterator[Record]:
+    """Yield the rows of `index`, and assert that its blocks and counts are consistent with them."""
+    counts = [0] * CODES
+    failures: Counter[Failure] = Counter()
+    size = metadata = last = 0
+    first_ready: Record | None = None
+    for block in index.blocks:
+        sequences = block.columns[SEQUENCE]
+        assert 0 < len(block) <= BLOCK_ROWS, context
+        assert all(len(column) in (0, len(block)) for column in block.columns), context
+        assert last < block.first == sequences[0], context
+        assert all(left < right for left, right in pairwise(sequences)), context
+        last = sequences[-1]
+        for code, record in zip(block.states, index.records(blocks=[block]), strict=True):
+            assert code == state_code(record.state, record.priority), (context, record)
+            assert index.arrival is None or record.sequence in index.arrival, (context, record)
+            counts[code] += 1
+            size += record.size
+            metadata += record.metadata_size
+            if record.failure is not NO_FAILURE:
+                failures[record.failure] += 1
+            if record.state == READY and (
+                not first_ready or record.priority > first_ready.priority
+            ):
+                first_ready = record
+            yield record
+        block.shrink()
+    assert index.counts == counts, f"{context}: counts are {index.counts}, expected {counts}"
+    totals = index.totals
+    assert (len(index), totals.bytes, totals.metadata_bytes) == (sum(counts), size, metadata), (
+        context
+    )
+    assert index.arrival is None or len(index.arrival) == len(index), context
+    assert dict(index.failures.counted()) == failures, context
+    grouped = sum(count for failure, count in failures.items() if index.failures.death(failure))
+    assert sum(group.count for group in index.failures.groups.values()) == grouped, context
+    span = index.next_ready(1)
+    found = span and span.values(SEQUENCE)[0]
+    assert found == (first_ready and first_ready.sequence), f"{context}: next is {found}"
+
+
+def _check_payload(record: Record, payloads: PayloadBuffer, context: str) -> None:
+    [payload] = payloads.get((record.sequence,))
+    assert payload is not None, f"{context}: {record} has no payload"
+    message = with_dead_headers(decode_payload(payload), record.failure.headers)
+    found = (len(message.body), metadata_size(message), key_hash(message.key))
+    assert found == (record.size, record.metadata_size, record.key), (context, record)
+
+
+def _check_keys(queue: Queue, context: str) -> None:
+    """Assert that each key of an ordered queue has one head, and that the rest is blocked."""
+    keys = queue.keys
+    if keys is None:
+        assert not queue.messages.counts[BEHIND], context
+        return
+    heads = 0
+    blocked = {key: keys.blocked(key) for key in keys.heads}
+    for block in queue.messages.blocks:
+        for record in queue.messages.records(blocks=[block]):
+            if record.state == BEHIND:
+                assert next(blocked[record.key], None) == record.sequence, (context, record)
+            elif record.key:
+                assert keys.heads[record.key] == record.sequence, (context, record)
+                heads += 1
+        block.shrink()
+    assert heads == len(keys.heads), f"{context}: {heads} heads for {len(keys.heads)} keys"
+    assert all(next(rest, None) is None for rest in blocked.values()), context

@@ -1,0 +1,90 @@
+"""The per-key FIFO order of an ordered queue. It is derived from the index, and is not stored."""
+
+from __future__ import annotations
+
+from array import array
+from bisect import bisect_left, bisect_right, insort
+from collections.abc import Iterator
+from operator import itemgetter
+from typing import Final
+
+from dss.core.queues.blocks import Column
+from dss.core.queues.sizes import BLOCKED_BYTES, BLOCKED_KEY_BYTES, KEY_BYTES, Totals, shrunk
+
+CHUNK_ITEMS: Final = 4_096
+"""A key's blocked messages are split into arrays of this size, so that a removal moves little."""
+
+
+class KeyOrder:
+    """For each key, its one unblocked message (the head) and the messages blocked behind it.
+
+    Keys are hashes (`key_hash`), and messages are sequence numbers.
+    """
+
+    def __init__(self, partition: Totals) -> None:
+        self.heads: dict[int, int] = {}
+        self.memory = 0
+        self._blocked: dict[int, list[Column]] = {}
+        self._partition = partition
+
+    def blocked(self, key: int) -> Iterator[int]:
+        """Yield the blocked messages of `key`, oldest first."""
+        return (sequence for chunk in self._blocked.get(key, ()) for sequence in chunk)
+
+    def set_head(self, key: int, sequence: int) -> None:
+        if key not in self.heads:
+            self._count(KEY_BYTES)
+        self.heads[key] = sequence
+
+    def block(self, key: int, sequence: int) -> None:
+        chunks = self._blocked.get(key)
+        if chunks is None:
+            self._blocked[key] = [array("q", (sequence,))]
+            self._count(BLOCKED_KEY_BYTES + BLOCKED_BYTES)
+            return
+        number = _chunk_of(chunks, sequence)
+        chunk = chunks[number]
+        insort(chunk, sequence)
+        if len(chunk) > CHUNK_ITEMS:
+            chunks[number : number + 1] = chunk[: CHUNK_ITEMS // 2], chunk[CHUNK_ITEMS // 2 :]
+        self._count(BLOCKED_BYTES)
+
+    def remove_blocked(self, key: int, sequence: int) -> None:
+        chunks = self._blocked[key]
+        number = _chunk_of(chunks, sequence)
+        chunk = chunks[number]
+        del chunk[bisect_left(chunk, sequence)]
+        if not chunk:
+            del chunks[number]
+        if not chunks:
+            del self._blocked[key]
+        self._count(-BLOCKED_BYTES - (0 if chunks else BLOCKED_KEY_BYTES))
+
+    def advance(self, key: int) -> int | None:
+        """Replace the head of `key` with its oldest blocked message, and return that message.
+
+        Return None, and forget the key, if it has no further message.
+        """
+        chunks = self._blocked.get(key)
+        if chunks is None:
+            del self.heads[key]
+            self._count(-KEY_BYTES)
+            return None
+        sequence = self.heads[key] = chunks[0][0]
+        self.remove_blocked(key, sequence)
+        return sequence
+
+    def clear(self) -> None:
+        self.heads, self._blocked = {}, {}
+        self._count(-self.memory)
+
+    def shrink(self) -> None:
+        self.heads, self._blocked = shrunk(self.heads), shrunk(self._blocked)
+
+    def _count(self, memory: int) -> None:
+        self.memory += memory
+        self._partition.memory += memory
+
+
+def _chunk_of(chunks: list[Column], sequence: int) -> int:
+    return max(0, bisect_right(chunks, sequence, key=itemgetter(0)) - 1)

@@ -1,0 +1,510 @@
+"""The deterministic state machine that holds all queues of one partition.
+
+A message is READY, LEASED, DELAYED or, in an ordered queue, BEHIND an earlier message with the same
+key. Visible messages of equal priority are delivered in FIFO order. Messages with the same key
+share a partition, so they keep their order.
+
+Leases and TTLs are measured in log time (the leader's clock as recorded in the Raft log). Log time
+does not advance during a failover, so a lease may end late, but never early. Delays follow the wall
+clock, which the leader records with `SetClock`. A timer fires when the first log entry at or after
+its deadline is applied, before that entry's commands run. If no entry arrives, the leader proposes
+an `Expire` command (see `due`).
+
+The machine holds only an index of the messages. It puts their payloads into a buffer, from which
+the engine spills them to files (core/payloads.py). No state change depends on a payload, so it does
+not matter which payloads a replica has spilled.
+
+The command handlers are in sends.py, receives.py, settlements.py and dead_letters.py. Choosing a
+partition, long polling and reading spilled payloads belong to the queue service.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import Any, Final
+
+import msgspec
+
+from dss.base.limits import EXPIRY_RETRY_MS, KIB, MIB, QUEUES_MAX
+from dss.core.machine import CommandCodec, Result, SnapshotData, Wake, swap_state
+from dss.core.payloads import LivePayloads, PayloadBuffer, Payloads
+from dss.core.queues import legacy_snapshots, sizes, snapshots, views
+from dss.core.queues.blocks import ROW_OVERHEAD_BYTES, SENT, SEQUENCE, Deadline
+from dss.core.queues.commands import (
+    Ack,
+    AckRanges,
+    AckReceiptRanges,
+    Configure,
+    Drop,
+    DropDead,
+    Expire,
+    Extend,
+    Fail,
+    Nack,
+    Purge,
+    Receive,
+    Redrive,
+    Reject,
+    Release,
+    Send,
+    SendBodies,
+    SendWithOptions,
+    SetClock,
+    Withdraw,
+    queue_codec,
+)
+from dss.core.queues.invariants import check_queue
+from dss.core.queues.partition import DONE, NEVER_MS, problem
+from dss.core.queues.queue import Queue
+from dss.core.queues.receives import Receives
+from dss.core.queues.records import BACKLOG_LEVEL, DELAYED, LEASED, QUEUES_LEVEL, Counters, Record
+from dss.core.queues.sends import DEDUP_SWEEP_IDS, Sends
+from dss.core.queues.settlements import Settlements
+
+SNAPSHOT_BUFFER_BYTES: Final = MIB
+"""About the most buffered payloads that a snapshot holds, because a spill precedes it."""
+_UNUSED: Final = Counters()
+_REPLACED: Final = (
+    "level", "payloads", "_sequence", "_token", "_queues", "_in_use", "_totals", "_timers",
+    "_expire_proposed_ms", "_became_ready", "_dedup_sweep_ms", "_wall_offset_ms",
+    "_has_wall_clock",
+)  # fmt: skip
+"""The attributes that are replaced when a snapshot is restored."""
+
+
+class QueueMachine(Sends, Receives, Settlements):
+    """The state machine of one queue partition. Implements `Machine` and `PayloadMachine`."""
+
+    def __init__(self, partition: int) -> None:
+        super().__init__(partition)
+        self.codec: CommandCodec = queue_codec()
+        self._expire_proposed_ms: int | None = None
+        """When the leader last proposed an `Expire` command, so that it can retry a lost one. None
+        if a log entry has been applied since.
+        """
+        self._handlers: dict[type, Callable[[Any], Result]] = {
+            Configure: self._configure,
+            Drop: self._drop,
+            Send: self._send,
+            SendBodies: self._send,
+            SendWithOptions: self._send_with_options,
+            Withdraw: self._withdraw,
+            Purge: self._purge,
+            Receive: self._receive,
+            Ack: self._ack,
+            AckRanges: self._ack,
+            AckReceiptRanges: self._ack,
+            Nack: self._nack,
+            Fail: self._nack,
+            Reject: self._reject,
+            Release: self._release,
+            Extend: self._extend,
+            Redrive: self._redrive,
+            DropDead: self._drop_dead,
+            Expire: self._expire,
+            SetClock: self._set_clock,
+        }
+
+    # --- Machine ---
+
+    def apply(self, index: int, log_ms: int, commands: Sequence[Any]) -> list[Result]:
+        self._log_ms = log_ms
+        self._expire_proposed_ms = None
+        self._expired_early = 0
+        self._fire_timers()
+        if self._dedup_sweep_ms <= log_ms:
+            self._expire_ids(DEDUP_SWEEP_IDS)
+        handlers = self._handlers
+        return [handlers[type(command)](command) for command in commands]
+
+    def take_wakes(self) -> list[Wake]:
+        return []
+
+    def leader_changed(self, index: int, log_ms: int) -> None:
+        """Forget the previous leader's `Expire` command, and stop trusting its wall clock.
+
+        Leases need no extension, because the clock that times them stops while there is no leader.
+        """
+        self._expire_proposed_ms, self._has_wall_clock = None, False
+
+    def set_level(self, index: int, log_ms: int, level: int) -> None:
+        """Raise the feature level. See core.machine.Machine.set_level."""
+        for queue in self._queues.values():
+            if level >= BACKLOG_LEVEL:
+                queue.messages.forget_arrival()
+                queue.dead.forget_arrival()
+            elif self.level < QUEUES_LEVEL <= level and queue.dead.arrival:
+                # Older dead letters have no timestamp, and a restored replica has them in sequence
+                # order. Sort them so that all replicas agree.
+                queue.dead.arrival = dict.fromkeys(sorted(queue.dead.arrival))
+        self.level = level
+
+    def next_due_ms(self) -> int | None:
+        if self._expire_proposed_ms is not None:
+            return self._expire_proposed_ms + EXPIRY_RETRY_MS
+        due_ms, visible_at_ms = self._timers.log.next_ms(), self._timers.wall.next_ms()
+        if visible_at_ms is not None:
+            due_ms = min(due_ms or NEVER_MS, visible_at_ms - self._wall_offset_ms)
+        if due_ms is not None:
+            return min(due_ms, self._dedup_sweep_ms)
+        return self._dedup_sweep_ms if self._totals.dedup_ids else None
+
+    def due(self, log_ms: int) -> list[Any]:
+        at_ms = self.next_due_ms()
+        if at_ms is None or at_ms > log_ms:
+            return []
+        self._expire_proposed_ms = log_ms
+        return [Expire()]
+
+    def checkpoint(self, logged_ms: int) -> Expire | None:
+        return None if self.next_due_ms() is None else Expire()
+
+    def clock_update(self, log_ms: int, wall_ms: int | None) -> SetClock | None:
+        known_ms = log_ms + self._wall_offset_ms if self._has_wall_clock else None
+        return None if wall_ms == known_ms else SetClock(wall_ms)
+
+    def snapshot(self) -> bytes:
+        return b"".join(self.snapshot_pieces())
+
+    def snapshot_rows(self) -> int:
+        """Estimate the cost of a snapshot: one unit per message, dedup id and KiB of payload."""
+        return self._totals.messages + self._totals.dedup_ids + self.payloads.size // KIB
+
+    def snapshot_pieces(self) -> Iterator[bytes]:
+        """Encode a snapshot incrementally. See core.machine.PiecewiseMachine."""
+        queues = [self._queues[name] for name in sorted(self._queues)]
+        state = (self._sequence, queues, self.level, self._token, self.payloads)
+        if self.can_spill:
+            return snapshots.state_pieces(*state, (self._wall_offset_ms, self._has_wall_clock))
+        return legacy_snapshots.state_pieces(*state, self._log_ms)
+
+    def restore(self, data: SnapshotData) -> None:
+        self.prepare(data)()
+
+    def prepare(self, data: SnapshotData) -> Callable[[], None]:
+        """Decode a snapshot, and return a function that replaces this machine's state with it.
+
+        This machine is unchanged until that function is called.
+        """
+        fresh = QueueMachine(self.partition)
+        fresh._load(data)
+        # Break the reference cycle, so that the replaced state is freed without a collection.
+        fresh._handlers = {}
+        return partial(swap_state, self, fresh, _REPLACED)
+
+    def _load(self, data: SnapshotData) -> None:
+        """Load a snapshot into this machine, which must be empty."""
+        state = snapshots.decode_state(data)
+        self.level, self._sequence, self._token = state.level, state.sequence, state.token
+        payloads: Payloads = {}
+        for saved in state.queues:
+            queue = self._add_queue(saved.name, saved.incarnation, saved.version, saved.settings)
+            queue.counters = saved.counters
+            if isinstance(saved, snapshots.QueueState):
+                snapshots.load_queue(queue, saved)
+            else:
+                legacy_snapshots.load_queue(queue, saved, payloads)
+            queue.restore_keys()
+            self._schedule_ids(queue)
+            if not queue.is_empty:
+                self._in_use[queue.name] = queue
+        if isinstance(state, snapshots.PartitionState):
+            spilled, payloads = state.spilled, snapshots.load_payloads(state)
+            self._wall_offset_ms, self._has_wall_clock = state.wall_clock
+        else:
+            spilled, payloads = 0, {each: payloads[each] for each in sorted(payloads)}
+        self.payloads = PayloadBuffer(spilled, state.sequence, payloads)
+
+    # --- PayloadMachine ---
+
+    @property
+    def can_spill(self) -> bool:
+        return self.level >= BACKLOG_LEVEL
+
+    @property
+    def payload_bytes(self) -> int:
+        totals = self._totals
+        return totals.bytes + totals.metadata_bytes + totals.messages * ROW_OVERHEAD_BYTES
+
+    def live_payloads(self, snapshot: SnapshotData | None = None) -> LivePayloads:
+        if snapshot is not None:
+            return snapshots.LiveBlocks.of_snapshot(snapshot)
+        spilled = self.payloads.spilled
+        indexes = [
+            index for queue in self._queues.values() for index in (queue.messages, queue.dead)
+        ]
+        blocks = (block for index in indexes for block in index.blocks if block.first <= spilled)
+        return snapshots.LiveBlocks(spilled, (block.pack() for block in blocks))
+
+    # --- backups and checks ---
+
+    @property
+    def counter_max(self) -> int:
+        """The highest number that this partition has issued.
+
+        That is either a message's sequence number or a delivery's fencing token.
+        """
+        return max(self._token, self._sequence)
+
+    def reset_for_restore(self, log_ms: int, floor: int) -> None:
+        """Adapt this partition, just loaded from a backup, for use in a new cluster.
+
+        All leased messages become visible again. Each new message's sequence number and each new
+        delivery's fencing token will be greater than `floor`, so that they cannot collide with
+        those that the old cluster issued after the backup.
+        """
+        assert self.counter_max < floor, (self.counter_max, floor)
+        self._log_ms = log_ms
+        self._token = self._sequence = floor
+        for queue in self._queues.values():
+            blocks = [block for block in queue.messages.blocks if LEASED in block.states]
+            leased = [one for one in queue.messages.records(blocks=blocks) if one.state == LEASED]
+            deliveries = tuple((one.sequence, one.receipt_number) for one in leased)
+            self._release(Release(queue.name, deliveries))
+
+    def check_invariants(self) -> None:
+        queues, totals = self._queues.values(), self._totals
+        buffered = sum(check_queue(queue, self._sequence, self.payloads) for queue in queues)
+        context = f"partition {self.partition} at sequence {self._sequence}: {totals}"
+        assert buffered == len(self.payloads), context
+        assert self.can_spill or not self.payloads.spilled, context
+        assert all(queue.is_empty or queue.name in self._in_use for queue in queues), context
+        assert totals.messages == sum(queue.held for queue in queues), context
+        assert totals.bytes == sum(queue.bytes for queue in queues), context
+        assert totals.bytes + totals.metadata_bytes == sum(queue.size for queue in queues), context
+        assert totals.memory == sum(queue.memory for queue in queues), context
+        assert totals.dedup_ids == sum(len(queue.dedup_ids) for queue in queues), context
+
+    # --- reads: may be stale, except on the leader after a ReadIndex round ---
+
+    def ready(self, queue: str) -> int:
+        """Return the number of messages of `queue` that can be received from this partition."""
+        found = self._queues.get(queue)
+        return views.ready(found) if found is not None else 0
+
+    def next_visible(self, queue: str) -> tuple[int, int] | None:
+        """Return (priority, time of sending) of the next message to deliver, or None."""
+        found = self._queues.get(queue)
+        if found is None or not found.messages.blocks or found.settings.paused:
+            return None
+        span = found.messages.next_ready(1)
+        return None if span is None else (found.messages.top_priority, span.values(SENT)[0])
+
+    def hidden_until_ms(self, record: Record) -> int | None:
+        """Return the log time at which a message stops being leased or delayed, if it is either."""
+        if record.state == DELAYED and record.visible_at_ms:
+            return min(record.due_ms or NEVER_MS, record.visible_at_ms - self._wall_offset_ms)
+        return record.due_ms if record.state in (LEASED, DELAYED) else None
+
+    @property
+    def messages_held(self) -> int:
+        """The number of messages in all queues, including dead letters."""
+        return self._totals.messages
+
+    @property
+    def is_empty(self) -> bool:
+        """True if no queue has a message, a dead letter or a dedup id."""
+        return not self._totals.memory
+
+    @property
+    def bytes_held(self) -> int:
+        """The total length of the bodies of all messages and dead letters."""
+        return self._totals.bytes
+
+    @property
+    def memory_bytes(self) -> int:
+        """The estimated memory of the index, the dedup ids and the buffered payloads."""
+        return self._totals.memory + self.payloads.memory
+
+    @property
+    def copy_bytes(self) -> int:
+        """The estimated extra memory that saving or installing a snapshot needs."""
+        if not self.can_spill:
+            return self.memory_bytes
+        # The copy's rows are compressed. Its keys, failures and dedup ids are not.
+        saved = self._totals.messages * (sizes.ROW_BYTES - sizes.SNAPSHOT_ROW_BYTES)
+        return self._totals.memory - saved + min(self.payloads.memory, SNAPSHOT_BUFFER_BYTES)
+
+    def memory_of(self, queue: str) -> int:
+        """Return the part of `memory_bytes` that `queue` needs for as long as its messages wait."""
+        found = self._queues.get(queue)
+        if found is None:
+            return 0
+        return found.memory + (
+            0 if self.can_spill else sizes.buffered_memory(found.size, found.held)
+        )
+
+    def disk_of(self, queue: str) -> int:
+        """Return the part of `payload_bytes` that belongs to `queue`."""
+        found = self._queues.get(queue)
+        return found.size + found.held * ROW_OVERHEAD_BYTES if found else 0
+
+    def queues_in_use(self) -> list[str]:
+        """Return the names of the queues that hold any message, dead letter or dedup id."""
+        return [queue.name for queue in self._in_use.values() if not queue.is_empty]
+
+    def size(self, queue: str) -> int:
+        """Return the bytes of bodies, keys and headers that `queue` stores in this partition.
+
+        This is the size that the queue's `max_bytes` setting limits.
+        """
+        found = self._queues.get(queue)
+        return found.size if found else 0
+
+    def mean_size(self, queue: str) -> int:
+        """Return the mean bytes per message of `queue` in this partition, dead letters included.
+
+        A message's bytes are those of its body, key and headers.
+        """
+        return self.size(queue) // max(1, self.length(queue) + self.dead(queue))
+
+    def dedup_ids(self, queue: str) -> int:
+        """Return how many dedup ids this partition remembers for `queue`."""
+        found = self._queues.get(queue)
+        return len(found.dedup_ids) if found else 0
+
+    def dedup_memory(self, queue: str) -> int:
+        """Return the part of `memory_of` that the queue's dedup ids use."""
+        found = self._queues.get(queue)
+        return found.dedup_ids.memory if found else 0
+
+    def shrink(self) -> None:
+        """Free memory that is not needed at the moment. Replicated state is unchanged."""
+        self.payloads.shrink()
+        for queue in self._in_use.values():
+            queue.shrink()
+        self._in_use = {name: queue for name, queue in self._in_use.items() if not queue.is_empty}
+
+    def length(self, queue: str) -> int:
+        """Return the number of messages of `queue` in this partition, excluding dead letters."""
+        found = self._queues.get(queue)
+        return len(found.messages) if found else 0
+
+    def remembers(self, queue: str, dedup_id: str) -> bool:
+        """Return True if a message with this `dedup_id` would be a duplicate."""
+        found = self._queues.get(queue)
+        return found is not None and self._find_duplicate(found, dedup_id) is not None
+
+    def dead(self, queue: str) -> int:
+        """Return the number of dead letters of `queue` in this partition."""
+        found = self._queues.get(queue)
+        return len(found.dead) if found else 0
+
+    def queues(self) -> dict[str, tuple[int, int]]:
+        """Return each queue's (incarnation, settings version) in this partition, by name.
+
+        The incarnation is a number that changes when a queue is deleted and created again.
+        """
+        return {queue.name: (queue.incarnation, queue.version) for queue in self._queues.values()}
+
+    def configured(self, queue: str) -> tuple[int, int] | None:
+        """Return two numbers that identify the queue's configuration, or None for an unknown queue.
+
+        The first (the incarnation) changes when the queue is deleted and created again. The second
+        is the version of its settings.
+        """
+        found = self._queues.get(queue)
+        return (found.incarnation, found.version) if found else None
+
+    def ready_queues(self) -> list[str]:
+        """Return the names of the queues that have messages ready to be received."""
+        return [queue.name for queue in self._queues.values() if views.ready(queue)]
+
+    def take_ready(self) -> list[str]:
+        """Return the names of the queues in which a message became visible since the last call."""
+        if not self._became_ready:
+            return []
+        names = list(self._became_ready)
+        self._became_ready = {}
+        return names
+
+    def was_used(self, queue: str) -> bool:
+        """Return True if any statistic of `queue` in this partition is not 0."""
+        found = self._queues.get(queue)
+        return found is not None and (found.held > 0 or found.counters != _UNUSED)
+
+    def counts(self, queue: str) -> dict[str, int]:
+        """Count the messages of `queue` by state. The result is empty if there are none."""
+        found = self._queues.get(queue)
+        return views.counts(found) if found is not None and found.held else {}
+
+    def stats(self, queue: str) -> dict[str, int] | None:
+        """Return the statistics of `queue` in this partition, or None if it is unknown here."""
+        found = self._queues.get(queue)
+        return views.stats(found) if found is not None else None
+
+    def ready_since_ms(self, queue: str) -> int | None:
+        """Return since when the oldest visible message of `queue` has waited, or None."""
+        found = self._queues.get(queue)
+        return found.ready_clock.since_ms() if found is not None and found.messages.blocks else None
+
+    def queue(self, name: str) -> Queue | None:
+        """Return a queue's state for reading only, or None if the queue is unknown here."""
+        return self._queues.get(name)
+
+    def occupied_queues(self) -> list[Queue]:
+        """Return the queues that hold any message or dead letter, for reading only."""
+        return [queue for queue in self._in_use.values() if queue.held]
+
+    def letters(self, queue: str, after: int = 0) -> Iterator[Record]:
+        """Iterate over the dead letters of `queue` above sequence number `after`, in that order."""
+        found = self._queues.get(queue)
+        return found.dead.records(after) if found is not None else iter(())
+
+    def oldest_dead(self, queue: str, count: int) -> list[Deadline]:
+        """Return (time of failure, sequence number) of the `count` oldest dead letters."""
+        found = self._queues.get(queue)
+        return views.oldest_dead(found, count) if found is not None else []
+
+    def messages(self, queue: str, newest: bool = False) -> Iterator[Record]:
+        """Iterate over the messages of `queue` in this partition, oldest first unless `newest`."""
+        found = self._queues.get(queue)
+        return found.messages.in_order(reverse=newest) if found is not None else iter(())
+
+    # --- queues ---
+
+    def _configure(self, command: Configure) -> Result:
+        queue = self._queues.get(command.queue)
+        if queue is None:
+            if len(self._queues) >= QUEUES_MAX:
+                return problem(429, "too_many_queues", f"there are {QUEUES_MAX} queues, the limit")
+        elif command.incarnation == queue.incarnation:
+            if command.version > queue.version:
+                self._update_settings(queue, command)
+            return DONE
+        elif command.incarnation < queue.incarnation:
+            return DONE
+        else:
+            self._delete_queue(queue)
+        self._add_queue(command.queue, command.incarnation, command.version, command.settings)
+        return DONE
+
+    def _update_settings(self, queue: Queue, command: Configure) -> None:
+        old = queue.settings
+        # `ordered` cannot change: the per-key indexes depend on it, both here and on replicas
+        # restored from a snapshot.
+        new = msgspec.structs.replace(command.settings, ordered=old.ordered)
+        queue.version, queue.settings = command.version, new
+        if old.dedup_window_ms != new.dedup_window_ms:
+            # Expired dedup ids must not become valid again when the window grows.
+            ids = queue.dedup_ids
+            ids.expired_ms = max(ids.expired_ms, self._log_ms - old.dedup_window_ms)
+            self._schedule_ids(queue)
+        if old.paused and views.ready(queue):
+            self._became_ready[queue.name] = None
+
+    def _drop(self, command: Drop) -> Result:
+        queue = self._queues.get(command.queue)
+        if queue is not None and queue.incarnation <= command.incarnation:
+            self._delete_queue(queue)
+        return DONE
+
+    def _delete_queue(self, queue: Queue) -> None:
+        for index in (queue.messages, queue.dead):
+            for block in index.blocks_after(self.payloads.spilled):
+                self.payloads.drop(block.columns[SEQUENCE])
+        queue.clear()
+        del self._queues[queue.name]
+        self._in_use.pop(queue.name, None)
+        self._became_ready.pop(queue.name, None)

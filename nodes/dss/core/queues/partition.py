@@ -1,0 +1,181 @@
+"""The state of a partition, and the message state transitions that all commands share.
+
+The command handlers are mixins on top of `Partition`, in sends.py, receives.py, settlements.py and
+dead_letters.py.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from dss.base.levels import BASE_LEVEL
+from dss.core.machine import Result
+from dss.core.payloads import PayloadBuffer
+from dss.core.queues.blocks import KEY, SEQUENCE
+from dss.core.queues.commands import Delivered, QueueSettings, Settled
+from dss.core.queues.index import Span
+from dss.core.queues.queue import Queue
+from dss.core.queues.records import BEHIND, DELAYED, LEASED, READY, Record
+from dss.core.queues.sizes import Totals
+from dss.core.queues.timers import Timers
+
+DONE: Final[Result] = (200, Settled())
+NEVER_MS: Final = 2**63
+ROW_EFFORT: Final = 10
+"""The `Partition.effort` of changing one message on its own, instead of as part of a span."""
+
+
+def problem(status: int, code: str, message: str, **extra: Any) -> Result:
+    """Build an error result from an HTTP status, an error code and a message."""
+    return status, {"code": code, "message": message, **extra}
+
+
+def unknown_queue(queue: str) -> Result:
+    return problem(404, "unknown_queue", f"queue {queue!r} does not exist in this partition")
+
+
+class Partition:
+    """The queues, totals and timers of one partition. The base class of the command handlers."""
+
+    def __init__(self, partition: int) -> None:
+        self.level = BASE_LEVEL
+        self.partition = partition
+        self.payloads = PayloadBuffer()
+        self._sequence = 0
+        """The newest message's sequence number. All queues of the partition share this counter, and
+        a number is never reused.
+        """
+        self._token = 0
+        """The newest delivery's fencing token. All queues of the partition share this counter."""
+        self._queues: dict[str, Queue] = {}
+        self._in_use: dict[str, Queue] = {}
+        """The queues that hold anything, and those that were emptied since the last `shrink`.
+        Every partition has every queue, so periodic work visits only these. Not replicated.
+        """
+        self._totals = Totals()
+        self._timers = Timers.empty()
+        self._dedup_sweep_ms = NEVER_MS
+        """When expired deduplication ids are next removed, on the leader's clock as recorded in the
+        Raft log. It may differ between replicas.
+        """
+        self._became_ready: dict[str, None] = {}
+        self._abandoned: dict[int, None] = {}
+        """The ids (`Receive.mark`) of receive commands whose result this node no longer waits for,
+        but which may still be applied. Not replicated.
+        """
+        self._orphaned: list[tuple[str, list[Delivered]]] = []
+        """The messages leased by receive commands that this node had given up on, as (queue,
+        messages). No client will get them, so they must be released.
+        """
+        self._log_ms = 0
+        self._wall_offset_ms = 0
+        """Unix time minus log time, as a leader last recorded it."""
+        self._has_wall_clock = False
+        """True if the current leader vouches for that offset. Otherwise new delays use log time,
+        because they would end early once the offset is corrected.
+        """
+        self._expired_early = 0
+        """How many messages the current log entry's receives have expired ahead of their timers."""
+        self.effort = 0
+        """A running count of the work done, in units of one message that is leased or acked. The
+        applier uses it to decide when to yield to the event loop. See core.machine.effort_of.
+        """
+
+    def _add_queue(
+        self, name: str, incarnation: int, version: int, settings: QueueSettings
+    ) -> Queue:
+        queue = Queue(name, incarnation, version, settings, self._totals, self._timers, self.level)
+        self._queues[name] = queue
+        return queue
+
+    # --- message states ------------------------------------------------------------------
+    #
+    # These methods change a record. The caller then stores the record in the queue's index.
+
+    def _make_ready(self, queue: Queue, record: Record) -> None:
+        """Make `record` visible, and start its TTL timer if it has a TTL."""
+        if record.sent_ms < self._log_ms:
+            queue.ready_clock.observe(self._log_ms)
+        record.state, record.due_ms = READY, record.expires_ms
+        self._became_ready[queue.name] = None
+
+    def _delay(self, record: Record, delay_ms: int) -> None:
+        """Hide `record` for `delay_ms`. Its TTL may expire meanwhile."""
+        if not self._has_wall_clock:
+            self._hide_until(record, self._log_ms + delay_ms)
+        else:
+            record.visible_at_ms = self._log_ms + self._wall_offset_ms + delay_ms
+            record.state, record.due_ms = DELAYED, record.expires_ms
+
+    def _hide_until(self, record: Record, until_ms: int) -> None:
+        """Hide `record` until log time `until_ms`, or until its TTL expires if that is sooner."""
+        record.state, record.due_ms = DELAYED, min(until_ms, record.expires_ms or until_ms)
+
+    def _activate(self, queue: Queue, record: Record) -> None:
+        """Make an unblocked message visible, or delay it if its delay has not ended yet."""
+        if record.visible_at_ms:
+            record.state, record.due_ms = DELAYED, record.expires_ms
+        elif record.not_before_ms > self._log_ms:
+            self._hide_until(record, record.not_before_ms)
+        else:
+            self._make_ready(queue, record)
+
+    def _block(self, queue: Queue, record: Record) -> None:
+        """Hold back `record` until the earlier messages with the same key have left the queue."""
+        assert queue.keys is not None
+        queue.keys.block(record.key, record.sequence)
+        record.state, record.due_ms = BEHIND, record.expires_ms
+
+    # --- adding and removing messages ----------------------------------------------------
+
+    def _enqueue(self, queue: Queue, record: Record) -> None:
+        """Add an old message to the queue again. It may be older than others with the same key."""
+        keys = queue.keys if record.key else None
+        head = None
+        if keys is not None and record.key in keys.heads:
+            head = queue.messages[keys.heads[record.key]]
+        if head is not None and (head.state == LEASED or head.sequence < record.sequence):
+            self._block(queue, record)
+        else:
+            if head is not None:
+                self._demote_head(queue, head)
+            if keys is not None:
+                keys.set_head(record.key, record.sequence)
+            self._make_ready(queue, record)
+        queue.messages.add(record)
+        self._in_use[queue.name] = queue
+
+    def _demote_head(self, queue: Queue, head: Record) -> None:
+        """Block a key's next message, because an older message with that key was redriven.
+
+        `head` must not be leased. If it is delayed, it keeps the remainder of its delay.
+        """
+        if head.state == DELAYED and not head.visible_at_ms:
+            head.not_before_ms = head.due_ms
+        self._block(queue, head)
+        queue.messages.update(head)
+
+    def _dequeue(self, queue: Queue, span: Span) -> None:
+        """Remove messages that are all in the same state from the queue, but keep their payloads.
+
+        In an ordered queue, this unblocks the next message with the same key.
+        """
+        keys = queue.keys
+        if keys is None:
+            queue.messages.remove(span)
+            return
+        blocked = span.block.states[span.start] == BEHIND
+        removed = zip(span.values(KEY), span.values(SEQUENCE), strict=True)
+        queue.messages.remove(span)
+        for key, sequence in removed:
+            if blocked:
+                keys.remove_blocked(key, sequence)
+            elif key and (following := keys.advance(key)) is not None:
+                record = queue.messages[following]
+                self._activate(queue, record)
+                queue.messages.update(record)
+
+    def _delete(self, queue: Queue, span: Span) -> None:
+        """Permanently delete messages that are all in the same state."""
+        self.payloads.drop(span.values(SEQUENCE))
+        self._dequeue(queue, span)

@@ -1,0 +1,175 @@
+"""The receive command, which leases messages by priority and then in FIFO order."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterable
+from itertools import accumulate, count, repeat
+from operator import add
+from typing import Final
+
+import msgspec
+
+from dss.base.levels import PROVISIONAL_LEVEL
+from dss.base.limits import DUE_ITEMS_MAX
+from dss.core.machine import Result
+from dss.core.queues import blocks
+from dss.core.queues.commands import (
+    DeadHeaders,
+    Delivered,
+    Message,
+    OnDisk,
+    Receive,
+    decode_payload,
+)
+from dss.core.queues.dead_letters import DeadLetters
+from dss.core.queues.index import Span
+from dss.core.queues.partition import ROW_EFFORT, unknown_queue
+from dss.core.queues.queue import Queue
+from dss.core.queues.records import (
+    BACKLOG_LEVEL,
+    COUNTED,
+    PROVISIONAL,
+    QUEUES_LEVEL,
+    with_dead_headers,
+)
+
+ABANDONED_MAX: Final = 1_000
+"""The maximum number of timed-out or cancelled receive commands that a node tracks, in order to
+release their messages if they are applied later. An outage adds one such command for each long poll
+in progress, and most of them are never applied.
+"""
+
+_UNREAD: Final = Message(b"")
+_ON_DISK: Final = OnDisk()
+
+
+def with_payload(delivered: Delivered, payload: bytes) -> Delivered:
+    """Complete a leased message whose payload was on disk."""
+    assert delivered.on_disk is not None
+    message = with_dead_headers(decode_payload(payload), delivered.on_disk.dead_headers)
+    return Delivered(
+        delivered.sequence, delivered.deliveries, message.body, message.base64, message.headers,
+        message.key, delivered.tries, delivered.token, (), delivered.secret, None,
+        delivered.lost_leases, delivered.interruptions,
+    )  # fmt: skip
+
+
+class Receives(DeadLetters):
+    """Applies receive commands, and tracks those whose result this node no longer waits for."""
+
+    def _receive(self, command: Receive) -> Result:
+        queue = self._queues.get(command.queue)
+        if queue is None:
+            return unknown_queue(command.queue)
+        delivered: list[Delivered] = []
+        if queue.settings.paused:
+            return 200, delivered
+        until_ms = self._log_ms + (command.visibility_ms or queue.settings.visibility_ms)
+        secret = command.secret if self.level >= BACKLOG_LEVEL else 0
+        kind = PROVISIONAL if command.provisional and self.level >= PROVISIONAL_LEVEL else COUNTED
+        bytes_left = command.bytes_max
+        while len(delivered) < command.max:
+            span = self._next_unexpired(queue, command.max - len(delivered))
+            if span is None:
+                break
+            sizes = self._sizes(span)
+            # The first message is delivered whatever its size.
+            fit = max(bisect_right(sizes, bytes_left), 0 if delivered else 1)
+            if not fit:
+                break
+            queue.messages.lease(span.head(fit), until_ms, secret, kind)
+            delivered += self._deliver(queue, span.head(fit), secret, kind)
+            bytes_left -= sizes[fit - 1]
+        self.effort += len(delivered)
+        if delivered and command.mark in self._abandoned:
+            del self._abandoned[command.mark]
+            self._orphaned.append((queue.name, delivered))
+        return 200, delivered
+
+    def _next_unexpired(self, queue: Queue, limit: int) -> Span | None:
+        """Return up to `limit` adjacent messages that are next in delivery order, or None.
+
+        Along the way, expire the messages whose TTL has passed but whose timer has not fired yet.
+        From BACKLOG_LEVEL, return None once this log entry has expired DUE_ITEMS_MAX of them.
+        """
+        while (span := queue.messages.next_ready(limit)) is not None:
+            if not span.has(blocks.EXPIRES):
+                return span
+            expired = [0 < due_ms <= self._log_ms for due_ms in span.values(blocks.DUE)]
+            if not expired[0]:
+                return span.head(expired.index(True)) if True in expired else span
+            if self._expired_early >= DUE_ITEMS_MAX and self.level >= BACKLOG_LEVEL:
+                self._became_ready[queue.name] = None  # A waiting consumer must try again.
+                return None
+            self._expired_early += 1
+            self.effort += ROW_EFFORT
+            self._expire_message(queue, queue.messages[span.values(blocks.SEQUENCE)[0]])
+        return None
+
+    def _sizes(self, span: Span) -> list[int]:
+        """Return the running total of the bytes that the messages count towards `bytes_max`.
+
+        A message's body, key and headers count. Below feature level 3, only its body counts.
+        """
+        sizes: Iterable[int] = span.values(blocks.SIZE)
+        if self.level >= QUEUES_LEVEL and span.has(blocks.METADATA_SIZE):
+            sizes = map(add, sizes, span.values(blocks.METADATA_SIZE))
+        return list(accumulate(sizes))
+
+    def _deliver(self, queue: Queue, span: Span, secret: int, kind: int) -> list[Delivered]:
+        """Count newly leased messages, give them fencing tokens, and describe them."""
+        sequences, attempts = span.values(blocks.SEQUENCE), span.values(blocks.TRIES)
+        deliveries = span.deliveries(attempts)
+        queue.counters.received += len(sequences)
+        queue.counters.redelivered += len(deliveries) - deliveries.count(1)
+        tokens: Iterable[int] = repeat(0)
+        if self.level >= QUEUES_LEVEL:
+            tokens = count(self._token + 1)
+            self._token += len(sequences)
+        messages = [
+            _UNREAD if payload is None else decode_payload(payload)
+            for payload in self.payloads.get(sequences)
+        ]
+        history: Iterable[tuple[int | None, int]] = repeat((None, 0))
+        if kind == PROVISIONAL:
+            losses = span.values(blocks.LOST_LEASES)
+            history = zip(losses, span.values(blocks.INTERRUPTIONS), strict=True)
+        rows = zip(sequences, deliveries, messages, attempts, tokens, history, strict=False)
+        delivered = [
+            Delivered(
+                sequence, number, message.body, message.base64, message.headers, message.key, tries,
+                token, (), secret, _ON_DISK if message is _UNREAD else None, lost, interruptions,
+            )
+            for sequence, number, message, tries, token, (lost, interruptions) in rows
+        ]  # fmt: skip
+        if span.has(blocks.FAILURE):
+            for at, failure_id in enumerate(span.values(blocks.FAILURE)):
+                if failure_id:
+                    headers = queue.messages.failures[failure_id].headers
+                    delivered[at] = _with_headers(delivered[at], messages[at], headers)
+        return delivered
+
+    def abandon_receive(self, mark: int) -> None:
+        """Record that this node no longer waits for the receive command whose id is `mark`.
+
+        The command may still be applied. `take_orphaned` then returns the messages that it leased,
+        so that they can be released.
+        """
+        self._abandoned[mark] = None
+        if len(self._abandoned) > ABANDONED_MAX:
+            del self._abandoned[next(iter(self._abandoned))]
+
+    def take_orphaned(self) -> list[tuple[str, list[Delivered]]]:
+        """Return and clear the messages that were leased after their caller had stopped waiting.
+
+        Each item is (queue, messages). The caller should release them.
+        """
+        orphaned, self._orphaned = self._orphaned, []
+        return orphaned
+
+
+def _with_headers(delivered: Delivered, message: Message, headers: DeadHeaders | None) -> Delivered:
+    if delivered.on_disk is not None:
+        return msgspec.structs.replace(delivered, on_disk=OnDisk(headers))
+    return msgspec.structs.replace(delivered, headers=with_dead_headers(message, headers).headers)

@@ -1,0 +1,134 @@
+"""Searching a queue's messages or dead letters in steps of bounded effort. Nothing is changed."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Sequence
+from itertools import compress, islice
+from typing import Final
+
+import msgspec
+
+from dss.core.queues.blocks import CODES, FAILURE, READY_CODE, Block
+from dss.core.queues.failures import Failures
+from dss.core.queues.index import MessageIndex
+from dss.core.queues.queue import Queue
+from dss.core.queues.records import NO_FAILURE, READY, STATES, Record
+
+STEP_EFFORT: Final = 1_000
+"""The work of one step, in units of one comparison of a failure or of a block's states. That is
+one or two milliseconds.
+"""
+UNPACK_EFFORT: Final = 50
+"""The work of reading the failures of one block, which is usually compressed."""
+
+_STATE_BYTES: Final = {
+    name: re.compile(b"[%s]" % re.escape(bytes(range(READY_CODE, CODES) if at == READY else [at])))
+    for at, name in STATES.items()
+}
+
+
+class Filter(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The conditions that a message or dead letter must all meet. None means any value."""
+
+    sequence: int | None = None
+    state: str | None = None
+    reason: str | None = None
+    cause: str | None = None
+    contains: str | None = None
+    group: int | None = None
+    """The id of a `FailureGroup`."""
+    source: str | None = None
+    """Selects the messages that were moved here from that queue, instead of the dead letters."""
+
+    @property
+    def reads_failures(self) -> bool:
+        conditions = (self.reason, self.cause, self.contains, self.group, self.source)
+        return any(condition is not None for condition in conditions)
+
+    def accepts(self, failures: Failures, failure_id: int) -> bool:
+        """Return True if a row with this failure meets the conditions on failures."""
+        group = failures.group_of(failure_id)
+        if self.group is not None and (group is None or group.id != self.group):
+            return False
+        death = failures.death(failures[failure_id] if failure_id else NO_FAILURE)
+        return (
+            death is not None
+            and self.source == death.source
+            and self.reason in (None, death.reason)
+            and self.cause in (None, death.cause)
+            and (self.contains or "") in death.reason
+        )
+
+
+EVERYTHING: Final = Filter()
+
+
+def index_of(queue: Queue, dead: bool, wanted: Filter) -> MessageIndex:
+    """Return the index that holds the queue's messages, or with `dead` the wanted dead letters."""
+    return queue.dead if dead and wanted.source is None else queue.messages
+
+
+def search_step(
+    index: MessageIndex, wanted: Filter, after: int, limit: int, *, reverse: bool = False
+) -> tuple[list[Record], int | None]:
+    """Find up to `limit` rows beyond sequence number `after`, which is 0 for the first step.
+
+    Return the rows, and the `after` of the next step or None if the search is complete. A step
+    that has used up its effort may return no rows.
+    """
+    if wanted.sequence is not None:
+        return _find_one(index, wanted, wanted.sequence, after, reverse), None
+    if wanted.group is not None and not reverse:
+        group = index.failures.groups.get(wanted.group)
+        if group is None:
+            return [], None
+        after = max(after, group.first - 1)
+    blocks = index.blocks_before(after)[::-1] if reverse else index.blocks_after(after + 1)
+    found: list[Record] = []
+    effort = 0
+    for number, block in enumerate(blocks):
+        if effort >= STEP_EFFORT:
+            return found, blocks[number - 1].first if reverse else block.first - 1
+        positions, cost = _matching(index.failures, block, wanted)
+        effort += cost
+        if positions:
+            beyond = _beyond(block, positions, after, reverse)
+            found += (index.record(block, at) for at in islice(beyond, limit - len(found)))
+            if len(found) == limit:
+                return found, found[-1].sequence
+    return found, None
+
+
+def _find_one(
+    index: MessageIndex, wanted: Filter, sequence: int, after: int, reverse: bool
+) -> list[Record]:
+    span = index.find(sequence)
+    if span is None or (after and (sequence >= after if reverse else sequence <= after)):
+        return []
+    positions, _ = _matching(index.failures, span.block, wanted)
+    return [index.record(span.block, span.start)] if span.start in positions else []
+
+
+def _matching(failures: Failures, block: Block, wanted: Filter) -> tuple[Sequence[int], int]:
+    """Return the positions of the block's wanted rows, and the effort that it took to find them."""
+    if wanted.state is not None:
+        return [match.start() for match in _STATE_BYTES[wanted.state].finditer(block.states)], 1
+    if not wanted.reads_failures:
+        return range(len(block)), 1
+    if not block.has(FAILURE):
+        return range(len(block) if wanted.accepts(failures, 0) else 0), 1
+    column = block.transient_column(FAILURE)
+    distinct = dict.fromkeys(column)
+    accepted = {each for each in distinct if wanted.accepts(failures, each)}
+    rows = compress(range(len(block)), map(accepted.__contains__, column)) if accepted else ()
+    return list(rows), UNPACK_EFFORT + len(distinct)
+
+
+def _beyond(block: Block, positions: Sequence[int], after: int, reverse: bool) -> Iterable[int]:
+    """Return those `positions` that the search has not passed yet, in the order of the search."""
+    if reverse:
+        end = block.position(after) if after else len(block)
+        return (position for position in reversed(positions) if position < end)
+    start = block.position(after + 1)
+    return (position for position in positions if position >= start)

@@ -1,0 +1,284 @@
+"""The commands that end or extend a message's lease, and the timers of a partition.
+
+Ack deletes a message, nack records a failed attempt, reject dead-letters the message, and release
+requeues it without counting an attempt. The timers end leases, delivery delays and TTLs.
+
+A partition cannot see whether a consumer has started a leased message: the message may be
+prefetched, or the response may have been lost. A consumer can therefore take a provisional lease,
+and report the start with `Extend.started`. If the lease expires before that, it is not an attempt.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from dss.base.levels import PROVISIONAL_LEVEL
+from dss.base.limits import DUE_ITEMS_MAX, DUE_TIMES_MAX, INTERRUPTIONS_MAX, LOST_LEASES_MAX
+from dss.core.machine import Result
+from dss.core.queues.blocks import RECEIPT, SEQUENCE
+from dss.core.queues.commands import (
+    Ack,
+    AckRanges,
+    AckReceiptRanges,
+    Delivery,
+    Expire,
+    Extend,
+    Fail,
+    Nack,
+    Reject,
+    Release,
+    SetClock,
+    Settled,
+)
+from dss.core.queues.dead_letters import DeadLetters
+from dss.core.queues.index import Span
+from dss.core.queues.partition import DONE, ROW_EFFORT, unknown_queue
+from dss.core.queues.queue import Queue
+from dss.core.queues.receipts import ReceiptRange
+from dss.core.queues.records import (
+    BACKLOG_LEVEL,
+    BEHIND,
+    COUNTED,
+    EXPIRED,
+    FINAL_DELIVERY,
+    LEASED,
+    NACKED,
+    PROVISIONAL,
+    REJECTED,
+    Record,
+)
+
+INTERRUPTED_REASON: Final = "interrupted too many times"
+
+AnyAck = Ack | AckRanges | AckReceiptRanges
+_Range = tuple[int, list[int]]
+"""Deliveries of consecutive messages: (first sequence number, each one's receipt number)."""
+
+
+class Settlements(DeadLetters):
+    """The handlers for ack, nack, reject, release, extend and expired timers."""
+
+    def _ack(self, command: AnyAck) -> Result:
+        queue = self._queues.get(command.queue)
+        if queue is None:
+            return unknown_queue(command.queue)
+        stale = []
+        position = 0
+        for first, numbers in _ranges(command):
+            while numbers:
+                span = _leased_span(queue, first, numbers)
+                if span is None:
+                    stale.append(position)
+                else:
+                    self._delete(queue, span)
+                done = 1 if span is None else span.end - span.start
+                del numbers[:done]
+                first += done
+                position += done
+                self.effort += ROW_EFFORT + done
+        queue.counters.acked += position - len(stale)
+        return (200, Settled(tuple(stale))) if stale else DONE
+
+    def _leased_records(
+        self, queue: Queue, deliveries: tuple[Delivery, ...]
+    ) -> tuple[list[Record], tuple[int, ...]]:
+        """Look up the leased messages for (sequence number, receipt number) pairs.
+
+        Return the messages' records, and the positions in `deliveries` of the stale pairs. A pair
+        is stale if it matches no current lease, or if the same pair appears earlier in the list.
+        """
+        leased: dict[int, Record] = {}
+        stale = []
+        for position, (sequence, number) in enumerate(deliveries):
+            record = None if sequence in leased else queue.messages.get(sequence)
+            if record is None or record.state != LEASED or record.receipt_number != number:
+                stale.append(position)
+            else:
+                leased[sequence] = record
+        self.effort += ROW_EFFORT * len(deliveries)
+        return list(leased.values()), tuple(stale)
+
+    def _nack(self, command: Nack | Fail) -> Result:
+        queue = self._queues.get(command.queue)
+        if queue is None:
+            return unknown_queue(command.queue)
+        leased, stale = self._leased_records(queue, command.deliveries)
+        queue.counters.nacked += len(leased)
+        reason = command.reason if isinstance(command, Fail) else ""
+        for record in leased:
+            record.interruptions = 0
+            self._requeue(queue, record, command.delay_ms, NACKED, reason)
+        return 200, Settled(stale)
+
+    def _reject(self, command: Reject) -> Result:
+        queue = self._queues.get(command.queue)
+        if queue is None:
+            return unknown_queue(command.queue)
+        leased, stale = self._leased_records(queue, command.deliveries)
+        queue.counters.rejected += len(leased)
+        for record in leased:
+            self._dead_letter(queue, record, REJECTED, command.reason)
+        return 200, Settled(stale)
+
+    def _release(self, command: Release) -> Result:
+        queue = self._queues.get(command.queue)
+        if queue is None:
+            return unknown_queue(command.queue)
+        leased, stale = self._leased_records(queue, command.deliveries)
+        queue.counters.released += len(leased)
+        for record in leased:
+            if command.interrupted:
+                if record.interruptions == INTERRUPTIONS_MAX:
+                    self._requeue(queue, record, command.delay_ms, NACKED, INTERRUPTED_REASON)
+                    continue
+                self._count_interruption(record)
+            record.discount_tries(1)
+            self._redeliver(queue, record, command.delay_ms)
+        return 200, Settled(stale)
+
+    def _extend(self, command: Extend) -> Result:
+        queue = self._queues.get(command.queue)
+        if queue is None:
+            return unknown_queue(command.queue)
+        leased, stale = self._leased_records(queue, command.deliveries)
+        for record in leased:
+            record.due_ms = self._log_ms + command.visibility_ms
+            if command.started and record.lease_kind == PROVISIONAL:
+                record.lease_kind = FINAL_DELIVERY if command.final_delivery else COUNTED
+            queue.messages.update(record)
+        return 200, Settled(stale)
+
+    def _expire(self, command: Expire) -> Result:
+        return DONE  # `apply` has already fired the timers.
+
+    def _set_clock(self, command: SetClock) -> Result:
+        self._has_wall_clock = command.wall_ms is not None
+        if command.wall_ms is not None:
+            self._wall_offset_ms = command.wall_ms - self._log_ms
+        return DONE
+
+    # --- timers --------------------------------------------------------------------------
+
+    def _fire_timers(self) -> None:
+        """Fire up to DUE_ITEMS_MAX due timers, in order of time and then of sequence number.
+
+        Below feature level 4, all timers of one millisecond fire together, even beyond that limit.
+        From that level on, the timers have at most DUE_TIMES_MAX different deadlines. Timers
+        in log time fire before those on the wall clock.
+        """
+        fired = times = 0
+        while fired < DUE_ITEMS_MAX and (times < DUE_TIMES_MAX or self.level < BACKLOG_LEVEL):
+            limit = DUE_ITEMS_MAX - fired if self.level >= BACKLOG_LEVEL else None
+            due_ms, messages = self._timers.log.first_due(self._log_ms, limit)
+            on_wall_clock = not messages
+            if on_wall_clock:
+                wall_ms = self._log_ms + self._wall_offset_ms
+                due_ms, messages = self._timers.wall.first_due(wall_ms, limit)
+            if not messages:
+                break
+            fired += len(messages)
+            times += 1
+            for sequence, name in messages:
+                record = self._queues[name].messages[sequence]
+                if on_wall_clock:
+                    self._end_delay(self._queues[name], record)
+                # An earlier timer may have unblocked this message, and so changed its deadline.
+                elif record.due_ms == due_ms:
+                    self._on_timer(self._queues[name], record)
+        self.effort += ROW_EFFORT * fired
+
+    def _end_delay(self, queue: Queue, record: Record) -> None:
+        """Handle the end of a delay on the wall clock. The message may still wait for its key."""
+        record.visible_at_ms = 0
+        if record.state == BEHIND:
+            queue.messages.update(record)
+        else:
+            self._requeue(queue, record, 0, NACKED, "")
+
+    def _on_timer(self, queue: Queue, record: Record) -> None:
+        """Handle the end of a message's visibility timeout, delay or TTL."""
+        if record.state != LEASED and 0 < record.expires_ms <= record.due_ms:
+            self._expire_message(queue, record)
+        elif record.state == LEASED:
+            self._expire_lease(queue, record)
+        else:  # This dead-letters the message only if `max_deliveries` was lowered after its nack.
+            self._requeue(queue, record, 0, NACKED, "")
+
+    def _expire_lease(self, queue: Queue, record: Record) -> None:
+        queue.counters.expired += 1
+        if record.lease_kind == PROVISIONAL and record.lost_leases < LOST_LEASES_MAX:
+            record.lost_leases += 1
+            record.discount_tries(1)
+            self._redeliver(queue, record, 0)
+        else:
+            self._count_interruption(record)
+            self._requeue(queue, record, 0, EXPIRED, "")
+
+    def _count_interruption(self, record: Record) -> None:
+        if self.level >= PROVISIONAL_LEVEL:
+            record.interruptions = min(record.interruptions + 1, INTERRUPTIONS_MAX)
+
+    def _requeue(
+        self, queue: Queue, record: Record, delay_ms: int, cause: int, reason: str
+    ) -> None:
+        """Requeue a message, or dead-letter it if it has used all its delivery attempts."""
+        if record.tries < queue.settings.max_deliveries:
+            self._redeliver(queue, record, delay_ms)
+        elif record.tries == queue.settings.max_deliveries and record.lease_kind == FINAL_DELIVERY:
+            self._redeliver(queue, record, 0)
+        else:
+            self._dead_letter(queue, record, cause, reason)
+
+    def _redeliver(self, queue: Queue, record: Record, delay_ms: int) -> None:
+        if delay_ms:
+            self._delay(record, delay_ms)
+        else:
+            self._make_ready(queue, record)
+        queue.messages.update(record)
+
+
+def _ranges(command: AnyAck) -> Iterator[_Range]:
+    """Group the deliveries of an ack into ranges of consecutive messages.
+
+    A range may span several receive commands, because deleting it costs little more than deleting
+    a single message.
+    """
+    pieces: Sequence[ReceiptRange]
+    if isinstance(command, Ack):
+        pieces = [(sequence, 1, number) for sequence, number in command.deliveries]
+    elif isinstance(command, AckRanges):
+        pieces = [(first, count, 1) for first, count in command.runs]
+    else:
+        pieces = command.ranges
+    first = end = pieces[0][0]
+    numbers: list[int] = []
+    for sequence, count, number in pieces:
+        if sequence != end:
+            yield first, numbers
+            first, numbers = sequence, []
+        numbers += [number] * count
+        end = sequence + count
+    yield first, numbers
+
+
+def _leased_span(queue: Queue, first: int, numbers: list[int]) -> Span | None:
+    """Return as many as possible of the consecutive messages from sequence number `first` on.
+
+    They must all be leased, with the receipt numbers in `numbers`. Return None if the first one is
+    not.
+    """
+    span = queue.messages.find(first, len(numbers))
+    if span is None:
+        return None
+    block, start, end = span.block, span.start, span.end
+    columns, length = block.columns, end - start
+    if block.states[start] != LEASED or columns[RECEIPT][start] != numbers[0]:
+        return None
+    if length == 1 or (
+        columns[SEQUENCE][end - 1] == first + length - 1
+        and block.states.count(LEASED, start, end) == length
+        and columns[RECEIPT][start:end].tolist() == numbers[:length]
+    ):
+        return span
+    return span.head(1)

@@ -1,0 +1,148 @@
+"""Sizes of messages, and estimates of a partition's memory for admission control.
+
+The estimates are not replicated state. No command's result depends on them, so the formulas may
+change between releases. tests/unit/core/queueing/test_queue_memory.py compares the estimates with
+what CPython allocates.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from itertools import chain
+from sys import getsizeof
+from typing import Final, TypeVar
+
+import msgspec
+
+from dss.core.payloads import BUFFER_ENTRY_BYTES
+from dss.core.queues.commands import (
+    DeadHeaders,
+    Message,
+    MessageWithOptions,
+    Send,
+    SendBodies,
+    SendWithOptions,
+)
+from dss.core.queues.records import Failure
+
+ROW_BYTES: Final = 52
+"""The memory reserved for a message's row in the index.
+
+A waiting message needs far less, because its block is compressed. But a receive or a failure is
+never refused, so the reservation covers a row that is uncompressed and has failed.
+"""
+OPTION_BYTES: Final = 12
+"""The extra memory per row for each optional column in use, such as keys or TTLs."""
+SNAPSHOT_ROW_BYTES: Final = 8
+"""The size of a compressed row in a snapshot."""
+ARRIVAL_BYTES: Final = 112
+"""The extra memory per row below feature level 4, which needs the order of arrival."""
+KEY_BYTES: Final = 176
+"""The memory of each distinct key in an ordered queue."""
+BLOCKED_KEY_BYTES: Final = 240
+"""The extra memory of a key that has more than one message."""
+BLOCKED_BYTES: Final = 9
+"""The extra memory of a message that is blocked behind another with the same key."""
+DEDUP_ID_BYTES: Final = 12
+"""The memory of a remembered `dedup_id` in the hash table. Its log entry is counted separately."""
+DEDUP_BUCKET_BYTES: Final = 160
+"""The memory of a bucket of that hash table, apart from its ids."""
+FAILURE_BYTES: Final = 448
+"""The memory of a distinct `Failure` in a group of its own, apart from its reason and headers."""
+IN_FLIGHT_BYTES: Final = 400
+"""The memory of a message on its way to the Raft log, apart from its payload."""
+
+_STRING_BYTES: Final = 64
+_HEADER_BYTES: Final = 160
+"""The memory of a decoded header, apart from its text."""
+_SPARSE_BYTES: Final = 512
+"""A dict that uses more bytes per entry than this is at least three quarters empty."""
+
+_Key = TypeVar("_Key")
+_Value = TypeVar("_Value")
+
+
+class Totals(msgspec.Struct, gc=False):
+    """Running totals of one index, or of a whole partition."""
+
+    messages: int = 0
+    bytes: int = 0
+    """The length of the bodies."""
+    metadata_bytes: int = 0
+    """The length of the keys and headers."""
+    memory: int = 0
+    """The estimated memory of everything but the payloads."""
+    dedup_ids: int = 0
+
+
+def shrunk(table: dict[_Key, _Value]) -> dict[_Key, _Value]:
+    """Return a copy of `table` if it is mostly empty, as deletions never shrink a dict."""
+    return dict(table) if getsizeof(table) > _SPARSE_BYTES * (len(table) + 8) else table
+
+
+def text_bytes(text: str) -> int:
+    """Return the length of `text` in UTF-8."""
+    return len(text) if text.isascii() else len(text.encode("utf-8", "surrogatepass"))
+
+
+def text_memory(text: str) -> int:
+    """Estimate the memory of a string's characters.
+
+    A string that is not ASCII takes up to four bytes per character, and caches its UTF-8 form once
+    it has been encoded.
+    """
+    return len(text) if text.isascii() else _STRING_BYTES + 4 * len(text) + text_bytes(text)
+
+
+def headers_size(headers: DeadHeaders | None) -> int:
+    return text_bytes("".join(chain.from_iterable(headers or ())))
+
+
+def metadata_size(message: Message) -> int:
+    """Return the UTF-8 length of a message's key and headers."""
+    text, headers = message.key or "", message.headers
+    if headers:
+        text += "".join(headers) + "".join(headers.values())
+    return len(text) if text.isascii() else text_bytes(text)
+
+
+def failure_memory(failure: Failure) -> int:
+    headers = sum(_HEADER_BYTES + text_memory(value) for _, value in failure.headers or ())
+    return FAILURE_BYTES + text_memory(failure.reason) + headers
+
+
+def buffered_memory(size: int, messages: int) -> int:
+    """Estimate the memory of payloads that are not in files, given their total `size`."""
+    return size + messages * (BUFFER_ENTRY_BYTES + 16)
+
+
+def bodies_memory(bodies: list[bytes]) -> int:
+    """Estimate the memory of messages without options while they are being sent."""
+    return sum(map(len, bodies)) + len(bodies) * IN_FLIGHT_BYTES
+
+
+def messages_memory(messages: Iterable[Message | MessageWithOptions]) -> int:
+    """Estimate the memory of messages while they are being sent."""
+    total = 0
+    for item in messages:
+        message = item if isinstance(item, Message) else item.message
+        total += len(message.body) + IN_FLIGHT_BYTES
+        if message.headers or message.key:
+            total += metadata_size(message) + len(message.headers or ()) * _HEADER_BYTES
+    return total
+
+
+def send_memory(command: Send | SendBodies | SendWithOptions) -> int:
+    """Estimate the memory of a send's messages."""
+    if isinstance(command, SendBodies):
+        return bodies_memory(command.bodies)
+    return messages_memory(command.messages)
+
+
+def payload_bytes(item: Message | MessageWithOptions) -> int:
+    """Return the bytes of a message's body, key and headers.
+
+    These bytes count towards a queue's size limit, `max_bytes`.
+    """
+    message = item if isinstance(item, Message) else item.message
+    return len(message.body) + metadata_size(message)

@@ -1,0 +1,190 @@
+"""Snapshot format 4: the compressed blocks of the index, and only the payloads not yet in files.
+
+A snapshot does not name the payload files, because they differ between replicas. It states only the
+sequence number up to which payloads are in files.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from typing import Final
+
+import msgspec
+
+from dss.base.levels import TIMERS_LEVEL
+from dss.core.machine import SnapshotData, array_header
+from dss.core.payloads import PayloadBuffer, Payloads
+from dss.core.queues import legacy_snapshots
+from dss.core.queues.blocks import METADATA_SIZE, ROW_OVERHEAD_BYTES, SEQUENCE, SIZE, PackedBlock
+from dss.core.queues.commands import QueueSettings
+from dss.core.queues.dedup import decode_chunk
+from dss.core.queues.index import MessageIndex
+from dss.core.queues.legacy_snapshots import array_pieces, begin_array
+from dss.core.queues.queue import Queue
+from dss.core.queues.records import Counters, Failure
+
+FORMAT: Final = 4
+"""The newest snapshot format. All formats from 1 up to this one can be read."""
+
+
+class IndexState(msgspec.Struct, frozen=True, array_like=True):
+    failures: list[msgspec.Raw]
+    """Encoded (`Failure`, number of messages) pairs."""
+    blocks: list[PackedBlock]
+
+
+class QueueState(msgspec.Struct, frozen=True, array_like=True):
+    name: str
+    incarnation: int
+    version: int
+    settings: QueueSettings
+    counters: Counters
+    ids_expired_ms: int
+    """See `DedupIds.expired_ms`."""
+    messages: IndexState
+    dead: IndexState
+    ids: list[msgspec.Raw]
+    """The deduplication ids, as encoded lists of `DedupEntry`."""
+
+
+class PartitionState(msgspec.Struct, frozen=True, array_like=True):
+    """The top-level structure of a snapshot. A new field must go last and have a default."""
+
+    format: int
+    sequence: int
+    level: int
+    token: int
+    spilled: int
+    """The payloads of all messages up to this sequence number are in files."""
+    queues: list[QueueState]
+    payloads: list[msgspec.Raw]
+    """The payloads of the newer messages, as encoded (sequence number, payload) pairs."""
+    wall_clock: tuple[int, bool] = (0, False)
+    """Unix time minus log time, and whether new delays use it. Omitted below feature level 5."""
+
+
+_decode = msgspec.msgpack.Decoder(PartitionState).decode
+_decode_failure = msgspec.msgpack.Decoder(tuple[Failure, int]).decode
+_decode_payload = msgspec.msgpack.Decoder(tuple[int, bytes]).decode
+
+
+def state_pieces(
+    sequence: int,
+    queues: Collection[Queue],
+    level: int,
+    token: int,
+    payloads: PayloadBuffer,
+    wall_clock: tuple[int, bool],
+) -> Iterator[bytes]:
+    """Return an encoded `PartitionState` in chunks of bounded size, which a thread may produce."""
+    # Read the buffer's state now: a spill may end while the thread runs.
+    spilled, buffered = payloads.spilled, array_pieces(len(payloads), payloads.items())
+    tail = [msgspec.msgpack.encode(wall_clock)] if level >= TIMERS_LEVEL else []
+
+    def pieces() -> Iterator[bytes]:
+        yield begin_array((FORMAT, sequence, level, token, spilled), 2 + len(tail))
+        yield array_header(len(queues))
+        for queue in queues:
+            head = (queue.name, queue.incarnation, queue.version, queue.settings, queue.counters)
+            yield begin_array((*head, queue.dedup_ids.expired_ms), 3)
+            yield from _index_pieces(queue.messages)
+            yield from _index_pieces(queue.dead)
+            yield from array_pieces(queue.dedup_ids.chunk_count, queue.dedup_ids.chunks(), bytes)
+        yield from buffered
+        yield from tail
+
+    return pieces()
+
+
+def _index_pieces(index: MessageIndex) -> Iterator[bytes]:
+    yield array_header(2)
+    yield from array_pieces(len(index.failures), index.failures.counted())
+    yield from array_pieces(len(index.blocks), (_fields(block.pack()) for block in index.blocks))
+
+
+def _fields(block: PackedBlock) -> tuple[object, ...]:
+    """Return the fields to store, which below feature level 5 never include the last one."""
+    fields = msgspec.structs.astuple(block)
+    return fields if block.earliest_visible else fields[:-1]
+
+
+def decode_state(data: SnapshotData) -> PartitionState | legacy_snapshots.PartitionState:
+    """Decode a snapshot. Raise ValueError if it has the format of a newer release."""
+    number = _format_of(data)
+    if not 1 <= number <= FORMAT:
+        raise ValueError(f"queue snapshot of format {number}; this version reads up to {FORMAT}")
+    return _decode(data) if number == FORMAT else legacy_snapshots.decode_state(data)
+
+
+def _format_of(data: SnapshotData) -> int:
+    """Return the format number, which is the byte after the header of the top-level array."""
+    return data[1] if len(data) > 1 else 0
+
+
+def load_queue(queue: Queue, saved: QueueState) -> None:
+    """Fill an empty queue from a snapshot."""
+    for index, state in ((queue.messages, saved.messages), (queue.dead, saved.dead)):
+        for failure, count in map(_decode_failure, state.failures):
+            index.failures.add(failure, 1, count)
+        for block in state.blocks:
+            index.load(block)
+    queue.dedup_ids.expired_ms = saved.ids_expired_ms
+    for chunk in saved.ids:
+        queue.dedup_ids.add(decode_chunk(chunk))
+
+
+def load_payloads(state: PartitionState) -> Payloads:
+    return dict(map(_decode_payload, state.payloads))
+
+
+class LiveBlocks:
+    """The messages of a snapshot whose payloads are in files. Implements `LivePayloads`."""
+
+    def __init__(self, through: int, blocks: Iterable[PackedBlock]) -> None:
+        self.through = through
+        self._blocks = [block for block in blocks if block.first <= through]
+
+    @classmethod
+    def of_snapshot(cls, data: SnapshotData) -> LiveBlocks:
+        if _format_of(data) != FORMAT:
+            return cls(0, ())
+        state = _decode(data)
+        indexes = (index for queue in state.queues for index in (queue.messages, queue.dead))
+        return cls(state.spilled, (block for index in indexes for block in index.blocks))
+
+    def sequences(self, after: int, through: int) -> list[int]:
+        through = min(through, self.through)
+        found: list[int] = []
+        for block in self._blocks:
+            if block.last > after and block.first <= through:
+                column = block.unpack()[SEQUENCE]
+                found += column[bisect_right(column, after) : bisect_right(column, through)]
+        return sorted(found)
+
+    def usage(self, bounds: Sequence[int]) -> list[tuple[int, int]]:
+        bounds = [min(bound, self.through) for bound in bounds]
+        counts, sizes = [0] * len(bounds), [0] * len(bounds)
+        for block in self._blocks:
+            for number, count, size in _split(block, bounds):
+                counts[number] += count
+                sizes[number] += size + count * ROW_OVERHEAD_BYTES
+        return list(zip(counts, sizes, strict=True))
+
+
+def _split(block: PackedBlock, bounds: Sequence[int]) -> Iterator[tuple[int, int, int]]:
+    """Yield (index in `bounds`, messages, bytes) for each range that has rows of `block`."""
+    number = bisect_left(bounds, block.first)
+    if number == len(bounds):
+        return
+    if block.last <= bounds[number]:
+        yield number, len(block.states), block.size + block.metadata_size
+        return
+    columns, start = block.unpack(), 0
+    sequences = columns[SEQUENCE]
+    while start < len(sequences) and sequences[start] <= bounds[-1]:
+        number = bisect_left(bounds, sequences[start])
+        end = bisect_right(sequences, bounds[number])
+        size = sum(columns[SIZE][start:end]) + sum(columns[METADATA_SIZE][start:end])
+        yield number, end - start, size
+        start = end
