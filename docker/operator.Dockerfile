@@ -13,7 +13,8 @@ RUN pip install --require-hashes --only-binary :all: --target /opt/dss -r operat
 COPY nodes/dss/__init__.py nodes/dss/py.typed /opt/dss/dss/
 COPY nodes/dss/base /opt/dss/dss/base
 COPY nodes/dss/pki /opt/dss/dss/pki
-COPY nodes/dss/topology /opt/dss/dss/topology
+COPY nodes/dss/config /opt/dss/dss/config
+COPY nodes/dss/deploy /opt/dss/dss/deploy
 COPY nodes/dss/remediation /opt/dss/dss/remediation
 COPY operator/dss_operator /opt/dss/dss_operator
 COPY LICENSE /opt/dss/LICENSE

@@ -14,7 +14,7 @@ transport | storage | memory > topology > observe > core > base. import-linter e
 * `transport/`: authenticated connections and RPC between nodes
 * `storage/`: the write-ahead log, snapshots and the data directory
 * `memory/`: the cache's backing store (Redis or SQLite)
-* `topology/`: the cluster model and the parsing of its configuration
+* `deploy/`: the cluster model and the parsing of its configuration
 * `observe/`: logs, metrics and resource usage
 * `core/`: the pure state machines
 * `base/`: limits, errors, ids and other shared definitions

@@ -35,6 +35,8 @@ from dss.base import limits, node_problems
 from dss.base.errors import EXIT_CONFIG, EXIT_FAILED, ConfigProblem, CorruptData, DssError
 from dss.base.ids import LOCK_GROUP, META_GROUP
 from dss.base.limits import BATCH_ITEMS_MAX
+from dss.config.config import load_node_config, parse_watched
+from dss.config.nodes import NodeConfig, NodeSpec
 from dss.consensus import metrics as raft_metrics
 from dss.consensus.admin import RaftAdmin
 from dss.consensus.bootstrap import Bootstrap, serve_bootstrap_status
@@ -65,8 +67,6 @@ from dss.storage.identity import DataDir
 from dss.storage.seed import Seed
 from dss.storage.snapshots import SnapshotStore
 from dss.storage.wal import Wal
-from dss.topology.config import load_node_config, parse_watched
-from dss.topology.nodes import NodeConfig, NodeSpec
 from dss.transport.handshake import Identity
 from dss.transport.heartbeats import Heartbeats
 from dss.transport.links import Links

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from dss.topology.kube import secret_names
-from dss.topology.kube.tls import authority_name
+from dss.deploy.kube import secret_names
+from dss.deploy.kube.tls import authority_name
 from dss_operator.events import Event
 from dss_operator.plan import mounted_secrets
 from dss_operator.pvcs import is_bound

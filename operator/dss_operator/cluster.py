@@ -26,13 +26,13 @@ from typing import Any, Final
 import msgspec
 
 from dss.base.errors import ConfigProblem
+from dss.config.nodes import TokenSpec
+from dss.config.variables import TEST_MODES
+from dss.deploy.kube import ClusterRef, render_secrets, secret_names
+from dss.deploy.kube.restore import predates_session_token
+from dss.deploy.kube.secrets import ROTATION, with_reclaim_policy
+from dss.deploy.kube.tls import bundle_name, tls_secret_names
 from dss.remediation import Record
-from dss.topology.kube import ClusterRef, render_secrets, secret_names
-from dss.topology.kube.restore import predates_session_token
-from dss.topology.kube.secrets import ROTATION, with_reclaim_policy
-from dss.topology.kube.tls import bundle_name, tls_secret_names
-from dss.topology.nodes import TokenSpec
-from dss.topology.variables import TEST_MODES
 from dss_operator.action_events import events_for_actions, secrets_in_use
 from dss_operator.apply import Applier, Outcome
 from dss_operator.changes.context import Findings, ReconcileContext

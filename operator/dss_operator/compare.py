@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import msgspec
 
-from dss.topology.kube.quantity import canonical
+from dss.deploy.kube.quantity import canonical
 
 Path = tuple[str | int, ...]
 

@@ -1,7 +1,7 @@
 """Installs the admission policy that keeps an uninstall from deleting the DSSCluster CRD.
 
 Deleting the CRD would delete every cluster. The policy, defined in
-`dss.topology.kube.crd_protection`, is applied once at startup. It is not restored while the
+`dss.deploy.kube.crd_protection`, is applied once at startup. It is not restored while the
 operator runs, so that an administrator can remove it on purpose.
 """
 
@@ -13,7 +13,7 @@ from collections.abc import Callable
 from http import HTTPStatus
 from typing import Any, Final
 
-from dss.topology.kube.crd_protection import OPERATOR_POLICY, POLICY_KINDS, protection_objects
+from dss.deploy.kube.crd_protection import OPERATOR_POLICY, POLICY_KINDS, protection_objects
 from dss_operator.kube import Api, ApiError, Kube, LeaseNotHeld
 from dss_operator.lease import Leadership
 

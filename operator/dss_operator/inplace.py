@@ -13,7 +13,7 @@ import logging
 from http import HTTPStatus
 from typing import Any, Final
 
-from dss.topology.kube.pods import CONFIG_CHECKSUM, RESTARTED_AT, without_spreading
+from dss.deploy.kube.pods import CONFIG_CHECKSUM, RESTARTED_AT, without_spreading
 from dss_operator.kube import PODS, REVISIONS, ApiError, Kube
 from dss_operator.rollout import (
     REVISION,

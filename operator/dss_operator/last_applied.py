@@ -18,9 +18,9 @@ from typing import Any, Final, get_args
 
 import msgspec
 
-from dss.topology.kube.names import CLAIMED, RedisStage
-from dss.topology.kube.redis import get_maxmemory, set_maxmemory
-from dss.topology.model import ROLES, DSSCluster
+from dss.deploy.kube.names import CLAIMED, RedisStage
+from dss.deploy.kube.redis import get_maxmemory, set_maxmemory
+from dss.deploy.model import ROLES, DSSCluster
 from dss_operator.compare import differences, format_differences
 from dss_operator.pvcs import is_bound, is_expanded, pvcs_of, size_of
 from dss_operator.state import Object, Observed

@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from dss.topology.model import ROLES
+from dss.deploy.model import ROLES
 from dss_operator.members import pod_condition, replicas_of
 from dss_operator.node_client import MemberStatus
 from dss_operator.state import Object, Observed

@@ -9,8 +9,8 @@ from typing import Any, Final
 import msgspec
 
 from dss.base.ids import LOCK_GROUP
+from dss.deploy.model import ROLES, SUPPORT_SERVICES
 from dss.remediation import Diagnosis
-from dss.topology.model import ROLES, SUPPORT_SERVICES
 from dss_operator.node_client import MemberStatus, member_of
 from dss_operator.state import CLUSTER_LABEL, Object, Observed, Resource, owner_uid
 

@@ -15,7 +15,7 @@ import msgspec
 
 from dss.base.store_status import PairStatus
 from dss.base.trust import bundle_context, describe_tls_error
-from dss.topology.model import HTTP_PORT
+from dss.deploy.model import HTTP_PORT
 from dss_operator.state import Object
 
 REQUEST_TIMEOUT_S: Final = 2.0

@@ -17,11 +17,11 @@ from typing import Final
 import msgspec
 
 from dss.base.errors import ConfigProblem
-from dss.topology.crd import cluster_of_resource
-from dss.topology.kube import MANAGED_KINDS, OPTIONAL_KINDS, secret_names
-from dss.topology.kube.names import tls_mode_of
-from dss.topology.kube.override_checks import cluster_template_problems
-from dss.topology.kube.tls import bundle_name, tls_secret_names
+from dss.deploy.crd import cluster_of_resource
+from dss.deploy.kube import MANAGED_KINDS, OPTIONAL_KINDS, secret_names
+from dss.deploy.kube.names import tls_mode_of
+from dss.deploy.kube.override_checks import cluster_template_problems
+from dss.deploy.kube.tls import bundle_name, tls_secret_names
 from dss_operator.kube import CLUSTERS, PODS, PVCS, SECRETS, Api, ApiError, Kube
 from dss_operator.state import CLUSTER_LABEL, Object, Observed, Resource, key_of, retained_by
 

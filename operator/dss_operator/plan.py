@@ -14,7 +14,7 @@ from typing import Final
 
 import msgspec
 
-from dss.topology.kube.names import INSTANCE_LABEL
+from dss.deploy.kube.names import INSTANCE_LABEL
 from dss_operator.compare import Difference, content_digest, differences, format_differences
 from dss_operator.last_applied import (
     LastApplied,

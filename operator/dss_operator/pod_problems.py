@@ -12,8 +12,8 @@ import re
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
-from dss.topology.kube.restore import RESTORE
-from dss.topology.model import ROLES, SUPPORT_SERVICES
+from dss.deploy.kube.restore import RESTORE
+from dss.deploy.model import ROLES, SUPPORT_SERVICES
 from dss_operator.kube import EVENTS, ApiError, Kube
 from dss_operator.members import is_idle, pod_ready, unschedulable
 from dss_operator.node_client import NodeClient, NodeError

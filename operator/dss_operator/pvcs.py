@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from dss.topology.kube.names import CLAIMED, INSTANCE_LABEL
-from dss.topology.kube.quantity import canonical, value_of
+from dss.deploy.kube.names import CLAIMED, INSTANCE_LABEL
+from dss.deploy.kube.quantity import canonical, value_of
 from dss_operator.state import Action, Object, Observed
 
 REQUESTED_SIZE: Final = "dss.io/requested-size"

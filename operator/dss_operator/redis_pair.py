@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from dss.base.store_status import PairStatus
-from dss.topology.kube.names import REDIS_SERVERS
+from dss.deploy.kube.names import REDIS_SERVERS
 from dss_operator.node_client import MemberStatus
 from dss_operator.state import Object, Observed
 

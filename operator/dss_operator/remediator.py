@@ -14,6 +14,7 @@ from typing import Any, Final
 
 import msgspec
 
+from dss.deploy.model import DSSCluster
 from dss.remediation import (
     Action,
     Diagnosis,
@@ -26,7 +27,6 @@ from dss.remediation import (
     parse_status,
 )
 from dss.remediation.record import DONE
-from dss.topology.model import DSSCluster
 from dss_operator.events import Event, EventType
 from dss_operator.kube import PODS, ApiError, Kube
 from dss_operator.members import pod_ready

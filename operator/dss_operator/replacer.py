@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final
 
-from dss.topology.model import DSSCluster
+from dss.deploy.model import DSSCluster
 from dss_operator.events import Event
 from dss_operator.members import groups_of, pod_ready, pods_by_member, replicas_of, unready_for
 from dss_operator.node_client import MemberStatus, NodeClient, NodeError

@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from dss.topology.model import ROLES, DSSCluster
+from dss.deploy.model import ROLES, DSSCluster
 from dss_operator.events import Event
 from dss_operator.inplace import InPlaceUpdater
 from dss_operator.kube import PODS, ApiError, Kube

@@ -19,8 +19,8 @@ from typing import Any, Final
 import msgspec
 
 from dss.base.store_status import PairStatus
-from dss.topology.kube.pods import without_spreading
-from dss.topology.model import ROLES, SUPPORT_SERVICES, DSSCluster
+from dss.deploy.kube.pods import without_spreading
+from dss.deploy.model import ROLES, SUPPORT_SERVICES, DSSCluster
 from dss_operator.members import LAG_MAX, groups_of, is_idle, pod_ready, unschedulable
 from dss_operator.node_client import MemberStatus
 from dss_operator.redis_pair import newest_report, serving_primary

@@ -10,9 +10,9 @@ from typing import Any, Final, Literal
 
 import msgspec
 
-from dss.topology import crd
-from dss.topology.kube import names
-from dss.topology.model import DSSCluster
+from dss.deploy import crd
+from dss.deploy.kube import names
+from dss.deploy.model import DSSCluster
 
 GROUP: Final = crd.GROUP
 VERSION: Final = crd.VERSION

@@ -7,7 +7,7 @@ from typing import Final
 
 from dss.base.node_problems import STORE_ALONE, STORE_DATA_LOST, STORE_FULL, STORE_UNREACHABLE
 from dss.base.store_status import PairStatus
-from dss.topology.kube.names import REDIS_SERVERS
+from dss.deploy.kube.names import REDIS_SERVERS
 from dss_operator.members import replicas_of
 from dss_operator.node_client import MemberStatus
 from dss_operator.redis_pair import (

@@ -13,11 +13,11 @@ import msgspec
 
 from dss.base.errors import NoQuorum
 from dss.base.levels import FEATURE_LEVEL
+from dss.config.nodes import NodeConfig
 from dss.core.metadata.commands import RegisterNode
 from dss.core.metadata.machine import MetaMachine
 from dss.services.metadata.calls import REGISTER, WATCH, Response
 from dss.services.metadata.service import make_table
-from dss.topology.nodes import NodeConfig
 from dss.transport.ports import Peer
 
 if TYPE_CHECKING:

@@ -11,12 +11,12 @@ import msgspec
 
 from dss.base.errors import DssError, Indeterminate, NoQuorum, RemoteError, Unavailable
 from dss.base.socket_reads import parse_only
+from dss.config.nodes import NodeSpec
 from dss.consensus.group_views import GroupViews
 from dss.core.machine import Machine
 from dss.core.raft.messages import Configuration
 from dss.engine.engine import Engine
 from dss.engine.ports import Admission
-from dss.topology.nodes import NodeSpec
 from dss.transport.ports import CacheList, CallHandler, Peer
 
 if TYPE_CHECKING:

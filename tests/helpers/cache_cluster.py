@@ -9,10 +9,10 @@ from pathlib import Path
 from free_ports import free_port
 from waiting import until
 
+from dss.config.nodes import NodeConfig, NodeSpec
 from dss.core.ring.ring import Ring
 from dss.memory import open_memory
 from dss.services.cache.service import CacheService
-from dss.topology.nodes import NodeConfig, NodeSpec
 from dss.transport.handshake import Identity
 from dss.transport.links import Links
 from dss.transport.ports import CacheList

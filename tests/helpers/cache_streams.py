@@ -16,8 +16,8 @@ from dss.api import cache as cache_api
 from dss.api.app import build_app, serve
 from dss.api.auth import Guard
 from dss.api.cache_stream import PATH
+from dss.config.nodes import TokenSpec
 from dss.observe.metrics import Registry
-from dss.topology.nodes import TokenSpec
 
 GUARD = Guard([TokenSpec("app", sha256(b"secret").hexdigest(), "client")])
 TOKEN = {"Authorization": "Bearer secret"}

@@ -12,7 +12,7 @@ from cluster_process import request
 from fault_proxy import DROP, PASS, FaultProxy
 from node_processes import NodeProcesses
 
-from dss.topology.variables import PEER_LISTS
+from dss.config.variables import PEER_LISTS
 
 LOCK_GROUP = 1
 """The ID of the Raft group that stores locks."""

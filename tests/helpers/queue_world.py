@@ -20,6 +20,7 @@ from dss.base.errors import DssError, NoQuorum, RemoteError, Unavailable
 from dss.base.ids import META_GROUP
 from dss.base.levels import FEATURE_LEVEL
 from dss.base.limits import MIB
+from dss.config.nodes import NodeConfig, NodeSpec
 from dss.core.machine import join_items
 from dss.core.metadata.machine import MetaMachine
 from dss.core.payloads import Payloads
@@ -31,7 +32,6 @@ from dss.services.metadata.queue_nodes import QueueNodes
 from dss.services.metadata.service import MetadataService
 from dss.services.metadata.view import MetadataView
 from dss.services.queues.service import QueueService
-from dss.topology.nodes import NodeConfig, NodeSpec
 from dss.transport.ports import Peer
 
 _encode = msgspec.msgpack.Encoder().encode

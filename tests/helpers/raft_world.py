@@ -9,12 +9,12 @@ from free_ports import free_port
 from waiting import run, until
 
 from dss.base.levels import FEATURE_LEVEL
+from dss.config.nodes import NodeSpec
 from dss.consensus.host import Host
 from dss.core.raft.messages import Configuration, Member
 from dss.core.raft.settings import RaftSettings
 from dss.storage.snapshots import SnapshotStore
 from dss.storage.wal import Wal
-from dss.topology.nodes import NodeSpec
 from dss.transport.handshake import Identity
 from dss.transport.links import Links
 from simulation.disk import SimFiles

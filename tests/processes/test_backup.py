@@ -18,7 +18,7 @@ from node_processes import NodeProcesses
 
 from dss.backup.locations import Folder
 from dss.backup.restore import write_seed
-from dss.topology.config import load_node_config
+from dss.config.config import load_node_config
 
 pytestmark = pytest.mark.slow
 

@@ -15,8 +15,8 @@ from node_processes import NodeProcesses
 from dss.backup.locations import Folder
 from dss.backup.restore import write_seed
 from dss.client import sync
+from dss.config.config import load_node_config
 from dss.storage.cache_files import CACHE_SEED_NAME
-from dss.topology.config import load_node_config
 
 pytestmark = pytest.mark.slow
 

@@ -27,11 +27,11 @@ from prometheus_server import Prometheus, prometheus_server
 from waiting import run, wait_until
 
 from dss.client import connect
-from dss.topology.alerts import alerts, shared_alerts
-from dss.topology.kube.monitoring import nodes_endpoint, operator_endpoint
-from dss.topology.model import DSSCluster
-from dss.topology.render_grafana import render_dashboards
-from dss.topology.render_prometheus import operator_job, render_prometheus, rule_groups
+from dss.deploy.kube.monitoring import nodes_endpoint, operator_endpoint
+from dss.deploy.model import DSSCluster
+from dss.deploy.monitoring.alerts import alerts, shared_alerts
+from dss.deploy.monitoring.render_grafana import render_dashboards
+from dss.deploy.monitoring.render_prometheus import operator_job, render_prometheus, rule_groups
 from dss_operator.cluster import ClusterReconciler
 from dss_operator.runtime import Runtime
 from dss_operator.settings import Settings

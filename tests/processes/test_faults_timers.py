@@ -14,7 +14,7 @@ from dss.backup.locations import Folder
 from dss.backup.restore import write_seed
 from dss.base.levels import FEATURE_LEVEL
 from dss.client.sync import connect
-from dss.topology.config import load_node_config
+from dss.config.config import load_node_config
 
 pytestmark = pytest.mark.faults
 

@@ -13,8 +13,8 @@ from cluster_process import dss, request
 from node_processes import NodeProcesses
 from waiting import wait_until
 
-from dss.topology.model import cluster_of
-from dss.topology.render_local import render_local
+from dss.deploy.model import cluster_of
+from dss.deploy.render_local import render_local
 
 pytestmark = pytest.mark.slow
 

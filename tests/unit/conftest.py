@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from controlled_clock import Clock, controlled_clock
 
-REAL_CLOCK = ("local", "observe", "storage", "topology", "generate")
+REAL_CLOCK = ("local", "observe", "storage", "config", "deploy", "generate")
 """Packages whose tests measure real time or wait for child processes."""
 
 

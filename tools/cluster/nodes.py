@@ -14,9 +14,9 @@ from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Final
 
-from dss.topology.model import cluster_of
-from dss.topology.render_local import render_local
-from dss.topology.variables import PEER_LISTS
+from dss.config.variables import PEER_LISTS
+from dss.deploy.model import cluster_of
+from dss.deploy.render_local import render_local
 from tools.cluster.host_faults import HostFaults
 from tools.cluster.http import request
 from tools.cluster.local import READY_S, LocalCluster, clean_environment

@@ -12,6 +12,6 @@
 * `render_cli.py`: docs/reference/cli.md
 * `render_python.py`: docs/reference/python.md
 
-The Prometheus and Grafana files are rendered in `dss.topology`, because the operator needs them at
+The Prometheus and Grafana files are rendered in `dss.deploy`, because the operator needs them at
 run time.
 """

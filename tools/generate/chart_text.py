@@ -16,7 +16,7 @@ from typing import Any
 
 import yaml
 
-from dss.topology.kube.names import Object
+from dss.deploy.kube.names import Object
 
 
 def template(*documents: Object, **blocks: str) -> str:

@@ -12,9 +12,9 @@ import sys
 from pathlib import Path
 
 from dss.base.errors import EXIT_FAILED, EXIT_USAGE
-from dss.topology.model import DSSCluster
-from dss.topology.render_grafana import render_dashboards
-from dss.topology.render_prometheus import (
+from dss.deploy.model import DSSCluster
+from dss.deploy.monitoring.render_grafana import render_dashboards
+from dss.deploy.monitoring.render_prometheus import (
     ScrapeTls,
     render_dashboard_provider,
     render_datasource,

@@ -12,20 +12,20 @@ from typing import Any, Final
 import yaml
 
 from dss import __version__
-from dss.topology.alerts import shared_alerts
-from dss.topology.backup_crd import render_backup_crd
-from dss.topology.crd import render_crd
-from dss.topology.kube import rbac
-from dss.topology.kube.monitoring import (
+from dss.deploy.backup_crd import render_backup_crd
+from dss.deploy.crd import render_crd
+from dss.deploy.kube import rbac
+from dss.deploy.kube.monitoring import (
     OPERATOR_METRICS,
     OPERATOR_METRICS_PORT,
     all_clusters_endpoint,
     operator_endpoint,
 )
-from dss.topology.kube.names import Object
-from dss.topology.kube.policies import OPERATOR_LABELS
-from dss.topology.render_grafana import render_dashboards
-from dss.topology.render_prometheus import HEADER, rule_groups
+from dss.deploy.kube.names import Object
+from dss.deploy.kube.policies import OPERATOR_LABELS
+from dss.deploy.monitoring.alerts import shared_alerts
+from dss.deploy.monitoring.render_grafana import render_dashboards
+from dss.deploy.monitoring.render_prometheus import HEADER, rule_groups
 from tools.generate.chart_text import dump, template, when
 from tools.generate.chart_values import (
     SETTINGS,

@@ -11,7 +11,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from dss.topology.model import (
+from dss.config.variables import BY_NAME, PEER_LISTS, QUEUE_MIB, VARIABLES
+from dss.deploy.model import (
     GRAFANA_PORT,
     HTTP_PORT,
     PROMETHEUS_PORT,
@@ -20,8 +21,7 @@ from dss.topology.model import (
     Member,
     ensure_valid,
 )
-from dss.topology.render_prometheus import HEADER
-from dss.topology.variables import BY_NAME, PEER_LISTS, QUEUE_MIB, VARIABLES
+from dss.deploy.monitoring.render_prometheus import HEADER
 
 GUARD_FILE: Final = "settings-guard.yml"
 

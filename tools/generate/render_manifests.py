@@ -8,13 +8,13 @@ from typing import Any, Final
 import yaml
 
 from dss import __version__
-from dss.topology import backup_crd
-from dss.topology.crd import API_VERSION, KIND, default_spec, render_crd
-from dss.topology.kube import pods, rbac
-from dss.topology.kube.crd_protection import MANIFEST_POLICY, protection_objects
-from dss.topology.kube.monitoring import OPERATOR_METRICS, OPERATOR_METRICS_PORT
-from dss.topology.kube.policies import OPERATOR_LABELS
-from dss.topology.render_prometheus import HEADER
+from dss.deploy import backup_crd
+from dss.deploy.crd import API_VERSION, KIND, default_spec, render_crd
+from dss.deploy.kube import pods, rbac
+from dss.deploy.kube.crd_protection import MANIFEST_POLICY, protection_objects
+from dss.deploy.kube.monitoring import OPERATOR_METRICS, OPERATOR_METRICS_PORT
+from dss.deploy.kube.policies import OPERATOR_LABELS
+from dss.deploy.monitoring.render_prometheus import HEADER
 
 NAMESPACE: Final = "dss-system"
 NAME: Final = "dss-operator"
@@ -71,7 +71,7 @@ _KEEP_NOTE: Final = """\
 # command also deletes this policy, so the operator creates a second one that survives it.
 """
 _RBAC_NOTE: Final = """\
-# The operator's minimal permissions. nodes/dss/topology/kube/rbac.py gives the reason for each.
+# The operator's minimal permissions. nodes/dss/deploy/kube/rbac.py gives the reason for each.
 """
 _OPERATOR_NOTE: Final = """\
 # An empty WATCH_NAMESPACE means all namespaces. For a single namespace, use manifests/namespaced.

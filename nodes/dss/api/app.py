@@ -45,12 +45,12 @@ from dss.base.errors import (
 )
 from dss.base.limits import BODY_BYTES_MAX
 from dss.base.names import has_dot_segment
+from dss.config.nodes import NodeConfig
 from dss.consensus.disk_monitor import DiskMonitor
 from dss.observe.logs import log_unexpected
 from dss.observe.metrics import CONTENT_TYPE as METRICS_TYPE
 from dss.observe.metrics import Histogram, Registry
 from dss.observe.traffic import Traffic
-from dss.topology.nodes import NodeConfig
 from dss.transport.tls import Tls
 
 SHUTDOWN_S: Final = 2.0

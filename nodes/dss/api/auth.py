@@ -21,9 +21,9 @@ from dss.api.permissions import Permission, Requirement
 from dss.base import node_problems
 from dss.base.errors import Forbidden, Unauthenticated
 from dss.base.limits import NAME_BYTES_MAX
-from dss.topology.nodes import TokenSpec
-from dss.topology.scopes import Scope
-from dss.topology.tokens import ADMIN, CLIENT, VIEWER
+from dss.config.nodes import TokenSpec
+from dss.config.scopes import Scope
+from dss.config.tokens import ADMIN, CLIENT, VIEWER
 
 SCHEME: Final = "bearer "
 GUARDED_PREFIX: Final = "/v1"

@@ -36,12 +36,12 @@ from dss.api.problem import (
 from dss.api.routes import Handler, Route
 from dss.base import limits
 from dss.base.errors import Invalid
+from dss.config.scopes import CACHE_READ, CACHE_WRITE
 from dss.services.cache import backups, load_leases, operations
 from dss.services.cache.errors import require_success
 from dss.services.cache.peek import peek
 from dss.services.cache.service import CacheService
 from dss.services.cache.views import CacheStats, DeletedPage, Keys, LineView
-from dss.topology.scopes import CACHE_READ, CACHE_WRITE
 
 IF_MATCH: Final = "If-Match"
 IF_NONE_MATCH: Final = "If-None-Match"

@@ -13,10 +13,10 @@ from dss.api.cache_schemas import CURSOR_DIGEST_CHARS, ListKeys
 from dss.api.callers import Caller
 from dss.base.errors import Invalid
 from dss.base.limits import NAME_BYTES_MAX
+from dss.config.scopes import CACHE_READ
 from dss.services.cache import prefixes
 from dss.services.cache.service import CacheService
 from dss.services.cache.views import Keys
-from dss.topology.scopes import CACHE_READ
 
 
 async def list_keys(service: CacheService, args: ListKeys, caller: Caller) -> Keys:

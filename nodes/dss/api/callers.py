@@ -15,8 +15,8 @@ from dss.api.auth import Token, authorize
 from dss.api.permissions import Permission
 from dss.base.errors import DssError
 from dss.base.limits import LABEL_CHARS_MAX
+from dss.config.scopes import Scope
 from dss.core.machine import Result
-from dss.topology.scopes import Scope
 
 Value = TypeVar("Value")
 

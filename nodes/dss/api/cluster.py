@@ -21,10 +21,10 @@ from dss.base.limits import (
     RESTART_REASON_CHARS_MAX,
 )
 from dss.base.node_problems import describe
+from dss.config.nodes import NodeConfig, NodeSpec
 from dss.consensus.admin import RaftAdmin
 from dss.consensus.events import RaftEvent
 from dss.consensus.members import RaftMembers
-from dss.topology.nodes import NodeConfig, NodeSpec
 
 
 class NodeView(msgspec.Struct, kw_only=True, omit_defaults=True):

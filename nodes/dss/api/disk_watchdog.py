@@ -27,10 +27,10 @@ from dss.api.problem import PROBLEM_TYPE, problem_response
 from dss.base.errors import EXIT_FAILED
 from dss.base.limits import DISK_CHECK_MS, DISK_EXIT_MS, DISK_STALL_MS, KIB
 from dss.base.node_problems import DISK_STALLED, MESSAGES
+from dss.config.nodes import NodeConfig, NodeSpec
 from dss.consensus.disk_monitor import DiskMonitor
 from dss.consensus.disk_policy import faster_peers, has_quorum
 from dss.observe.metrics import CONTENT_TYPE as METRICS_TYPE
-from dss.topology.nodes import NodeConfig, NodeSpec
 from dss.transport.accept import TLS_HANDSHAKE_RECORD
 from dss.transport.heartbeats import DiskSample
 from dss.transport.tls import Tls

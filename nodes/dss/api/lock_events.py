@@ -21,9 +21,9 @@ from dss.api.callers import caller_of
 from dss.api.routes import Route
 from dss.base.errors import Invalid, NoQuorum, Overloaded
 from dss.base.limits import EVENTS_COMMENT_S, NAME_BYTES_MAX
+from dss.config.scopes import LOCK_READ
 from dss.core.locks.commands import FollowEvents
 from dss.services.locks.events import RETRY_MS, LockEvents
-from dss.topology.scopes import LOCK_READ
 
 LAST_EVENT_ID: Final = "Last-Event-ID"
 _HEADERS: Final = {

@@ -7,11 +7,11 @@ from typing import Any
 from msgspec.structs import replace
 
 from dss.api.callers import Caller
+from dss.config.scopes import LOCK_READ
 from dss.core.locks.commands import ExplainLock, FollowEvents, ListLocks, ListWaits
 from dss.core.locks.rejections import format_lock_names
 from dss.core.machine import Result
 from dss.services.locks.redaction import redact_result
-from dss.topology.scopes import LOCK_READ
 
 
 def restrict(command: Any, caller: Caller) -> Any:

@@ -25,6 +25,8 @@ from dss.api.routes import Route
 from dss.api.stream import session_handler
 from dss.base.errors import DssError, Invalid, Unavailable
 from dss.base.limits import LABEL_CHARS_MAX
+from dss.config.scopes import LOCK_ACQUIRE, LOCK_BREAK, LOCK_READ
+from dss.config.tokens import ADMIN
 from dss.core.locks.commands import (
     Acquire,
     AcquireMany,
@@ -48,8 +50,6 @@ from dss.core.locks.commands import (
 )
 from dss.services.locks.disconnects import Waiting
 from dss.services.locks.service import LockService
-from dss.topology.scopes import LOCK_ACQUIRE, LOCK_BREAK, LOCK_READ
-from dss.topology.tokens import ADMIN
 
 KEY_HEADER: Final = "Idempotency-Key"
 KEY_HEADERS: Final = {

@@ -25,12 +25,12 @@ from dss.base import node_problems
 from dss.base.ids import LOCK_GROUP
 from dss.base.limits import LEADERLESS_SHOWN_MAX, TRAFFIC_STEP_MS
 from dss.base.store_status import StoreStatus
+from dss.config.nodes import NodeConfig
 from dss.consensus.host import Host
 from dss.engine.group import Group
 from dss.observe.metrics import Registry
 from dss.observe.resources import DiskProbe, resident_bytes
 from dss.observe.traffic import Traffic, TrafficSample
-from dss.topology.nodes import NodeConfig
 from dss.transport.ports import Transport
 
 if TYPE_CHECKING:  # A node imports only the service of its own role.

@@ -33,7 +33,7 @@ from dss.api.reference.model import (
     Reply,
 )
 from dss.api.routes import Route
-from dss.topology.tokens import VIEWER
+from dss.config.tokens import VIEWER
 
 OPERATIONS: Final = locks.OPERATIONS | queues.OPERATIONS | cache.OPERATIONS | cluster.OPERATIONS
 """The description of each operation, by method and path, such as `GET /v1/locks`."""

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import msgspec
 
-from dss.topology.scopes import (
+from dss.config.scopes import (
     CACHE_READ,
     CACHE_WRITE,
     LOCK_ACQUIRE,

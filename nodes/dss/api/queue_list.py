@@ -11,8 +11,8 @@ from dss.api.callers import Caller
 from dss.api.queue_schemas import QueueStats
 from dss.base.errors import Invalid
 from dss.base.limits import LIST_ITEMS_MAX, NAME_BYTES_MAX
+from dss.config.scopes import QUEUE_DESCRIBE
 from dss.services.queues.service import QueueService
-from dss.topology.scopes import QUEUE_DESCRIBE
 
 _Text = Annotated[str, msgspec.Meta(max_length=NAME_BYTES_MAX)]
 

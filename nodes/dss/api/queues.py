@@ -59,10 +59,7 @@ from dss.api.queue_stream import stream_route
 from dss.api.queue_stream_schemas import SettingsArgs
 from dss.api.routes import Handler, Route
 from dss.base.client_identity import parse_identity
-from dss.core.queues.commands import QueueSettings
-from dss.services.queues.consumers import Client, ConsumerList
-from dss.services.queues.service import QueueService
-from dss.topology.scopes import (
+from dss.config.scopes import (
     QUEUE_CREATE,
     QUEUE_DESCRIBE,
     QUEUE_MANAGE,
@@ -70,6 +67,9 @@ from dss.topology.scopes import (
     QUEUE_RECEIVE,
     QUEUE_SEND,
 )
+from dss.core.queues.commands import QueueSettings
+from dss.services.queues.consumers import Client, ConsumerList
+from dss.services.queues.service import QueueService
 
 _LIST_QUERY: Final = {
     "prefix": "List only the queues whose names start with this text",

@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
-from dss.topology.tokens import ADMIN, CLIENT, VIEWER
+from dss.config.tokens import ADMIN, CLIENT, VIEWER
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 

@@ -15,13 +15,13 @@ from dss.backup.archive import Progress, no_progress, read_manifest, read_part
 from dss.backup.locations import Folder, Location, file_errors
 from dss.base.errors import ConfigProblem
 from dss.base.ids import FIRST_PARTITION_GROUP
+from dss.config.nodes import NodeConfig
 from dss.consensus.seeding import check_restorable
 from dss.storage.cache_files import CACHE_SEED_NAME
 from dss.storage.files import OsFiles
 from dss.storage.identity import DataDir
 from dss.storage.manifest import MANIFEST_NAME, AnyPart, Manifest, digest, encode_manifest
 from dss.storage.seed import SEED_NAME, STAGING_NAME, has_data
-from dss.topology.nodes import NodeConfig
 
 
 def write_seed(source: Location, config: NodeConfig, progress: Progress = no_progress) -> Manifest:

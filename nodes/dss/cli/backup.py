@@ -24,11 +24,11 @@ from dss.cli.cache_export import CacheFetcher
 from dss.cli.group_states import StateFetcher
 from dss.cli.http import CliError, HttpClient
 from dss.cli.suggestions import program
+from dss.config.config import load_node_config
+from dss.config.nodes import NodeConfig
 from dss.local.options import UpOptions
 from dss.storage.manifest import Manifest
 from dss.storage.seed import has_data
-from dss.topology.config import load_node_config
-from dss.topology.nodes import NodeConfig
 
 PROGRESS_EVERY_S: Final = 5.0
 

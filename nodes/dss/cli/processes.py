@@ -13,8 +13,8 @@ from dss.base.errors import EXIT_CONFIG, ConfigProblem
 from dss.cli.suggestions import command, program
 
 if TYPE_CHECKING:
-    from dss.topology.config import Problem
-    from dss.topology.envfile import EnvFile
+    from dss.config.config import Problem
+    from dss.config.envfile import EnvFile
 
 
 def node(args: argparse.Namespace) -> int:
@@ -60,7 +60,7 @@ def down(args: argparse.Namespace) -> int:
 
 def _certificate_problems() -> list[Problem]:
     """Return the problem, if any, with the certificate files of an otherwise valid environment."""
-    from dss.topology.config import Problem, load_node_config
+    from dss.config.config import Problem, load_node_config
     from dss.transport.tls import Tls
 
     config = load_node_config(os.environ)
@@ -75,7 +75,7 @@ def _certificate_problems() -> list[Problem]:
 
 def load_env_file(path: Path) -> EnvFile:
     """Read a Compose `.env` file. Raises ConfigProblem if it cannot be read."""
-    from dss.topology.envfile import read_env_file
+    from dss.config.envfile import read_env_file
 
     try:
         return read_env_file(path, os.environ)
@@ -89,14 +89,14 @@ def load_env_file(path: Path) -> EnvFile:
 
 def config_check(args: argparse.Namespace) -> int:
     """Print every configuration problem on its own line. Return exit code 78 if there is any."""
-    from dss.topology.config import check, report
+    from dss.config.config import check, report
 
     warnings: list[Problem] = []
     if args.env_file is None:
         problems = check(os.environ) or _certificate_problems()
         source = "the environment"
     else:
-        from dss.topology.stack import check_env_file, env_file_warnings
+        from dss.deploy.stack import check_env_file, env_file_warnings
 
         source = str(args.env_file)
         env = load_env_file(args.env_file)

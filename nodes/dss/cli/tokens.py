@@ -58,7 +58,7 @@ def add_tokens(commands: Commands) -> None:
 def create(args: argparse.Namespace) -> int:
     """Generate a token. Print it, and print its entry or add the entry to a file."""
     from dss.cli.output import Output
-    from dss.topology.tokens import parse_time
+    from dss.config.tokens import parse_time
 
     token = secrets.token_hex(_TOKEN_BYTES)
     entry = {"name": args.name, "role": args.role, "sha256": sha256(token.encode()).hexdigest()}
@@ -90,7 +90,7 @@ def _rule(text: str) -> dict[str, list[str]]:
 
 def _checked_list(entries: list[Any]) -> str:
     """Return the text of a token list. Raise Invalid if a node would reject it."""
-    from dss.topology.tokens import parse_tokens
+    from dss.config.tokens import parse_tokens
 
     text = "[\n" + ",\n".join(f"  {json.dumps(entry)}" for entry in entries) + "\n]\n"
     if faults := parse_tokens(text)[1]:
@@ -99,8 +99,8 @@ def _checked_list(entries: list[Any]) -> str:
 
 
 def _add_to_file(path: Path, entry: dict[str, Any]) -> None:
-    from dss.topology.config import parse_watched
-    from dss.topology.tokens import is_empty_list
+    from dss.config.config import parse_watched
+    from dss.config.tokens import is_empty_list
 
     try:
         if not path.exists():

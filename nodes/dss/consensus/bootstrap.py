@@ -28,6 +28,7 @@ import msgspec
 
 from dss.base.errors import DssError, Invalid
 from dss.base.ids import LOCK_GROUP, META_GROUP
+from dss.config.nodes import NodeConfig
 from dss.consensus.host import Host
 from dss.consensus.seeding import Seeding
 from dss.core.machine import Machine
@@ -35,7 +36,6 @@ from dss.core.metadata.commands import Origin
 from dss.core.metadata.machine import MetaMachine
 from dss.core.raft.messages import Configuration, Member
 from dss.observe.logs import log_unexpected
-from dss.topology.nodes import NodeConfig
 from dss.transport.links import Links
 from dss.transport.ports import Peer
 

@@ -25,11 +25,11 @@ from dss.base.errors import (
     Unavailable,
 )
 from dss.base.levels import BASE_LEVEL
+from dss.config.nodes import NodeConfig
 from dss.consensus.bootstrap import CALL_TIMEOUT_MS, GROUPS, JOIN, BootstrapStatus
 from dss.consensus.group_views import CHANGE_TIMEOUT_MS
 from dss.consensus.host import Host
 from dss.core.raft.messages import Member
-from dss.topology.nodes import NodeConfig
 from dss.transport.ports import Peer, Transport
 
 METHOD: Final = "raft.members"

@@ -23,6 +23,7 @@ import msgspec
 
 from dss.base.errors import ConfigProblem, DssError
 from dss.base.limits import TOKEN_FLOOR_MAX
+from dss.config.nodes import NodeConfig
 from dss.consensus.host import Host
 from dss.core.machine import Machine, PreparedMachine
 from dss.core.metadata.commands import Origin
@@ -32,7 +33,6 @@ from dss.storage.manifest import Manifest
 from dss.storage.seed import Seed
 from dss.storage.snapshots import SnapshotMeta, SnapshotStore
 from dss.storage.wal import GroupState, Wal
-from dss.topology.nodes import NodeConfig
 
 log = logging.getLogger("dss.raft")
 

@@ -7,7 +7,7 @@ leader breaks. Vote requests are delayed until every member has voted for itself
 vote ends like a real one: one member backs off or restarts, does not campaign in one election, and
 so votes for another member.
 
-The mode requires ALLOW_TEST_MODE=1 (topology/config.py). None of this code runs without TEST_MODE.
+The mode requires ALLOW_TEST_MODE=1 (config/config.py). None of this code runs without TEST_MODE.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import msgspec
 
-from dss.topology.model import BASE_PORT
+from dss.deploy.model import BASE_PORT
 
 
 class UpOptions(msgspec.Struct, frozen=True, kw_only=True):

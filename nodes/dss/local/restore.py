@@ -8,13 +8,13 @@ from dss.backup.archive import Progress, no_progress, read_manifest
 from dss.backup.locations import Location
 from dss.backup.restore import write_seed
 from dss.base.errors import ConfigProblem
+from dss.config.config import load_node_config
+from dss.deploy.model import cluster_of
+from dss.deploy.render_local import render_local
 from dss.local.datadir import DataDir
 from dss.local.options import UpOptions
 from dss.storage.manifest import Manifest
 from dss.storage.seed import SEED_NAME, Seed
-from dss.topology.config import load_node_config
-from dss.topology.model import cluster_of
-from dss.topology.render_local import render_local
 
 
 def restore_all(source: Location, options: UpOptions, progress: Progress = no_progress) -> Manifest:

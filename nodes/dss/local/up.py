@@ -25,6 +25,9 @@ from dss.base import limits
 from dss.base.bearer import authorization
 from dss.base.errors import EXIT_CONFIG, EXIT_FAILED, ConfigProblem, DssError
 from dss.base.trust import client_context
+from dss.config.variables import QUEUE_MIB
+from dss.deploy.model import BASE_PORT, cluster_of
+from dss.deploy.render_local import HOST, LocalNode, render_local
 from dss.local import detach, port_owners
 from dss.local.datadir import DataDir
 from dss.local.options import UpOptions
@@ -32,9 +35,6 @@ from dss.local.readiness import NodeView, leader_line, partitions_led, probe_all
 from dss.local.screen import Screen
 from dss.local.supervisor import NodeCommand, Supervisor
 from dss.local.terminal import own_foreground
-from dss.topology.model import BASE_PORT, cluster_of
-from dss.topology.render_local import HOST, LocalNode, render_local
-from dss.topology.variables import QUEUE_MIB
 
 NODE = (sys.executable, "-P", "-m", "dss.cli.main", "node")
 """The command that starts a node. -P stops a local `dss` folder from shadowing the package."""

@@ -18,11 +18,11 @@
 from __future__ import annotations
 
 from dss.base.errors import ConfigProblem
+from dss.config.memory_url import SqliteLocation, parse_memory_url
 from dss.memory.embedded import EmbeddedMemory
 from dss.memory.pair.store import PairMemory
 from dss.memory.ports import Memory, RoleRecord
 from dss.memory.redis import RedisMemory
-from dss.topology.memory_url import SqliteLocation, parse_memory_url
 
 __all__ = ["Memory", "StoreChanged", "open_memory", "update_credentials"]
 

@@ -35,6 +35,7 @@ from dss.base.clock import boottime_ms
 from dss.base.control_keys import is_control_key
 from dss.base.errors import DssError, Invalid
 from dss.base.slots import SLOTS
+from dss.config.memory_url import Credentials, RedisLocation
 from dss.memory import batching, listing
 from dss.memory.batching import Operation, OperationQueue, retention_ms, unix_ms
 from dss.memory.listing import SCANNED_KEYS_MAX, ScannedLine
@@ -44,7 +45,6 @@ from dss.memory.redis_scripts import CONTROL, RESERVE, SCRIPTS, without_flags
 from dss.memory.redis_sentinel import SentinelServer
 from dss.memory.redis_server import RedisServer
 from dss.memory.redis_settings import CHECKED_SETTINGS, parse_info, usage_of, warnings_of
-from dss.topology.memory_url import Credentials, RedisLocation
 
 RECONNECT_BACKOFF_MS: Final = 200
 """The delay before reconnecting. While Redis is down, queued operations fail at this interval."""

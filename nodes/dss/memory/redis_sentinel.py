@@ -11,9 +11,9 @@ from typing import Final
 from redis.asyncio import Connection
 from redis.exceptions import AuthenticationError, RedisError, ResponseError
 
+from dss.config.memory_url import Credentials, RedisLocation
 from dss.memory.redis_pipeline import FAILURES, TIMED_OUT, Pipeline
 from dss.memory.redis_server import Address, RedisServer
-from dss.topology.memory_url import Credentials, RedisLocation
 
 POLL_S: Final = 0.25
 """How often each Sentinel is queried. After a planned failover, the old primary accepts writes for

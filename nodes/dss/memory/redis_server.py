@@ -15,8 +15,8 @@ from redis.asyncio.retry import Retry
 from redis.backoff import NoBackoff
 from redis.exceptions import AuthenticationError, RedisError
 
+from dss.config.memory_url import Credentials, RedisLocation
 from dss.memory.redis_tls import TlsConnection, load_context
-from dss.topology.memory_url import Credentials, RedisLocation
 
 Address = tuple[str, int]
 LOOKUP_WAIT_S: Final = 0.2

@@ -18,11 +18,11 @@ from typing import Final
 from dss.base.errors import DssError, Unavailable
 from dss.base.ids import META_GROUP
 from dss.base.limits import BACKUP_IDLE_MS_MAX
+from dss.config.nodes import NodeConfig
 from dss.core.metadata.commands import Sync
 from dss.core.metadata.machine import MetaMachine
 from dss.engine.ports import Consensus
 from dss.storage.cache_files import CacheSeed
-from dss.topology.nodes import NodeConfig
 from dss.transport.ports import Transport
 
 log = logging.getLogger("dss.metadata")

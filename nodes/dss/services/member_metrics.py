@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from dss.config.nodes import NodeConfig
 from dss.observe.metrics import Registry, Samples
 from dss.services.peer_lists import PeerLists
-from dss.topology.nodes import NodeConfig
 from dss.transport.ports import Transport
 
 

@@ -12,10 +12,10 @@ from functools import partial
 
 import msgspec
 
+from dss.config.config import parse_watched
+from dss.config.nodes import NodeConfig, NodeSpec
+from dss.config.variables import PEER_LISTS
 from dss.services.watched_file import WatchedFile
-from dss.topology.config import parse_watched
-from dss.topology.nodes import NodeConfig, NodeSpec
-from dss.topology.variables import PEER_LISTS
 from dss.transport.ports import Transport
 
 Peers = tuple[NodeSpec, ...]

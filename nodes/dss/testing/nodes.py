@@ -25,14 +25,14 @@ from typing import Final
 import uvloop
 
 from dss.base.errors import RemoteError
+from dss.config.config import load_node_config
+from dss.config.variables import PEER_LISTS, QUEUE_MIB
 from dss.core.queues.commands import Drop
+from dss.deploy.render_local import HOST
 from dss.node import SWITCH_INTERVAL_S, Node
 from dss.observe import logs
 from dss.services.queues.reconcile import configure
 from dss.services.queues.service import QueueService
-from dss.topology.config import load_node_config
-from dss.topology.render_local import HOST
-from dss.topology.variables import PEER_LISTS, QUEUE_MIB
 
 _SETTINGS: Final = {
     "CLUSTER_ID": "test",

@@ -8,7 +8,7 @@ import ssl
 from collections.abc import Callable
 from typing import Any, Final
 
-from dss.topology.nodes import NodeSpec
+from dss.config.nodes import NodeSpec
 from dss.transport.link import HANDSHAKE_TIMEOUT_S, Link, describe_error
 
 RESOLVE_TIMEOUT_S: Final = 10.0

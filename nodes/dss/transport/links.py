@@ -20,8 +20,8 @@ from typing import Any, Final
 from dss.base.errors import DssError
 from dss.base.limits import PEER_HANDSHAKES_MAX
 from dss.base.socket_reads import ReadRunner, parse_only
+from dss.config.nodes import NodeSpec
 from dss.pki.names import Names, identity_problem
-from dss.topology.nodes import NodeSpec
 from dss.transport.accept import (
     ACCEPT_RETRY_S,
     EVICTION_DELAY_S,

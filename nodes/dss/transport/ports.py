@@ -12,7 +12,7 @@ from typing import Any, Protocol
 import msgspec
 
 from dss.base.levels import BASE_LEVEL
-from dss.topology.nodes import NodeSpec
+from dss.config.nodes import NodeSpec
 from dss.transport.wire import Message
 
 

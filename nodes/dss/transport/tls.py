@@ -7,8 +7,8 @@ import logging
 
 from dss.base.errors import ConfigProblem
 from dss.base.limits import SETTING_FILE_POLL_S
+from dss.config.nodes import NodeConfig
 from dss.observe.logs import log_unexpected
-from dss.topology.nodes import NodeConfig
 
 log = logging.getLogger("dss.transport")
 

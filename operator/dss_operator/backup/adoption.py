@@ -13,8 +13,8 @@ from typing import Annotated, Final
 
 import msgspec
 
-from dss.topology.backup_crd import KIND
-from dss.topology.kube.backup import (
+from dss.deploy.backup_crd import KIND
+from dss.deploy.kube.backup import (
     CONTAINER,
     MADE_FROM,
     Backup,

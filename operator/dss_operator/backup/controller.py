@@ -18,10 +18,10 @@ from typing import Final
 import msgspec
 
 from dss.base.errors import ConfigProblem
-from dss.topology.backup_crd import KIND, PLURAL, backup_of_resource
-from dss.topology.kube.backup import BACKUP_LABEL, Backup, backup_cron_job, backup_job
-from dss.topology.kube.override_checks import template_problems
-from dss.topology.model import DSSCluster
+from dss.deploy.backup_crd import KIND, PLURAL, backup_of_resource
+from dss.deploy.kube.backup import BACKUP_LABEL, Backup, backup_cron_job, backup_job
+from dss.deploy.kube.override_checks import template_problems
+from dss.deploy.model import DSSCluster
 from dss_operator.backup import adoption, report
 from dss_operator.backup.report import State
 from dss_operator.backup.runs import STOP_DEADLINE_S, Run, run_of

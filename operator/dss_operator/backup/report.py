@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Final, NamedTuple
 
-from dss.topology.kube.backup import Backup
+from dss.deploy.kube.backup import Backup
 from dss_operator.backup.runs import Run
 from dss_operator.state import Object
 

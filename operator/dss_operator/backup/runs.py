@@ -12,7 +12,7 @@ from typing import Final, Literal
 
 import msgspec
 
-from dss.topology.kube.backup import CONTAINER, FOLDER, MADE_FROM
+from dss.deploy.kube.backup import CONTAINER, FOLDER, MADE_FROM
 from dss_operator.pod_problems import describe_pod
 from dss_operator.state import Object, owner_uid
 

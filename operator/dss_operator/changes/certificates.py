@@ -13,11 +13,8 @@ from datetime import datetime
 from typing import Final, NamedTuple
 
 from dss.base.errors import ConfigProblem
-from dss.pki import authority, pem
-from dss.pki.pem import Bundle, Identity
-from dss.pki.validator import Purpose, validate
-from dss.topology.kube.secrets import ROTATION
-from dss.topology.kube.tls import (
+from dss.deploy.kube.secrets import ROTATION
+from dss.deploy.kube.tls import (
     BUNDLE,
     CERTIFICATE,
     KEY,
@@ -27,7 +24,10 @@ from dss.topology.kube.tls import (
     issued_hosts,
     required_hosts,
 )
-from dss.topology.model import ROLES
+from dss.deploy.model import ROLES
+from dss.pki import authority, pem
+from dss.pki.pem import Bundle, Identity
+from dss.pki.validator import Purpose, validate
 from dss_operator.changes.context import ReconcileContext
 from dss_operator.events import Event
 from dss_operator.kube import SECRETS, Kube

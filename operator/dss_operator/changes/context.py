@@ -7,8 +7,8 @@ from datetime import UTC, datetime
 
 import msgspec
 
-from dss.topology.kube import ClusterRef
-from dss.topology.model import DSSCluster
+from dss.deploy.kube import ClusterRef
+from dss.deploy.model import DSSCluster
 from dss_operator.events import Event
 from dss_operator.last_applied import Stage
 from dss_operator.members import pod_ready, pods_by_member

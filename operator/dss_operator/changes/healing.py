@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from datetime import datetime
 from typing import Final
 
-from dss.topology.model import ROLES
+from dss.deploy.model import ROLES
 from dss_operator.changes.context import ReconcileContext, member_ids
 from dss_operator.changes.machines import (
     Machine,

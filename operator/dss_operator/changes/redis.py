@@ -20,10 +20,10 @@ from __future__ import annotations
 from datetime import datetime
 from typing import Final
 
+from dss.deploy.kube.names import REDIS_SERVERS, RedisStage, service_host
+from dss.deploy.kube.nodes import uses_pair_url
+from dss.deploy.kube.redis import has_pair_settings
 from dss.pki.validator import Purpose, name_problem
-from dss.topology.kube.names import REDIS_SERVERS, RedisStage, service_host
-from dss.topology.kube.nodes import uses_pair_url
-from dss.topology.kube.redis import has_pair_settings
 from dss_operator.changes.certificates import mounted_certificates
 from dss_operator.changes.context import ReconcileContext
 from dss_operator.events import Event

@@ -11,9 +11,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from dss.topology.kube import render_objects
-from dss.topology.kube.nodes import peers_config_map
-from dss.topology.model import ROLES, DSSCluster
+from dss.deploy.kube import render_objects
+from dss.deploy.kube.nodes import peers_config_map
+from dss.deploy.model import ROLES, DSSCluster
 from dss_operator.changes.context import ReconcileContext
 from dss_operator.changes.layout import adopt_layout
 from dss_operator.changes.scaling import scale

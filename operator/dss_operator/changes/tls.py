@@ -14,11 +14,10 @@ from typing import Any, Final, NamedTuple
 from msgspec.structs import replace
 
 from dss.base.errors import ConfigProblem
-from dss.pki import pem
-from dss.topology.kube import ClusterRef
-from dss.topology.kube.names import peer_host, service_host, tls_mode_of
-from dss.topology.kube.redis import mounts_identity
-from dss.topology.kube.tls import (
+from dss.deploy.kube import ClusterRef
+from dss.deploy.kube.names import peer_host, service_host, tls_mode_of
+from dss.deploy.kube.redis import mounts_identity
+from dss.deploy.kube.tls import (
     ANCHORS,
     BUNDLE,
     CERTIFICATE,
@@ -32,7 +31,8 @@ from dss.topology.kube.tls import (
     tls_secret,
     tls_secret_names,
 )
-from dss.topology.model import ROLES
+from dss.deploy.model import ROLES
+from dss.pki import pem
 from dss_operator.changes.ca_rotation import Loaded, next_certificates, retained_certificates
 from dss_operator.changes.certificates import (
     Certificates,

@@ -11,8 +11,8 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from dss.base.limits import PLAINTEXT_CLIENT_MS
-from dss.topology.kube.names import tls_mode_of
-from dss.topology.model import ROLES
+from dss.deploy.kube.names import tls_mode_of
+from dss.deploy.model import ROLES
 from dss_operator.changes.context import ReconcileContext, member_ids
 from dss_operator.members import is_idle, pods_by_member, replicas_of
 from dss_operator.node_client import NodeError

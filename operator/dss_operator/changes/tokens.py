@@ -18,12 +18,12 @@ import msgspec
 from dss.base.bearer import require_single_line
 from dss.base.errors import Invalid
 from dss.base.limits import AUTH_TOKENS_MAX, KIB, SETTING_FILE_BYTES_MAX
-from dss.topology.kube.secrets import TOKENS, sha256_of
-from dss.topology.model import ROLES
-from dss.topology.nodes import TokenSpec
-from dss.topology.scopes import Rule, rules_problem
-from dss.topology.spec import TokenSecret
-from dss.topology.tokens import VIEWER, parse_time, parse_tokens
+from dss.config.nodes import TokenSpec
+from dss.config.scopes import Rule, rules_problem
+from dss.config.tokens import VIEWER, parse_time, parse_tokens
+from dss.deploy.kube.secrets import TOKENS, sha256_of
+from dss.deploy.model import ROLES
+from dss.deploy.spec import TokenSecret
 from dss_operator.changes.context import ReconcileContext, member_ids
 from dss_operator.events import Event
 from dss_operator.kube import SECRETS, Kube

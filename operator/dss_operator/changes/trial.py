@@ -10,7 +10,7 @@ from http import HTTPStatus
 
 import msgspec
 
-from dss.topology.kube.trial import TRIAL, TRIED, trial_pod
+from dss.deploy.kube.trial import TRIAL, TRIED, trial_pod
 from dss_operator.changes.context import ReconcileContext
 from dss_operator.kube import PODS, ApiError, Kube
 from dss_operator.pod_problems import describe_pod

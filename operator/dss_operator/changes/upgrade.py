@@ -13,7 +13,7 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
-from dss.topology.model import ROLES
+from dss.deploy.model import ROLES
 from dss_operator.changes.context import ReconcileContext
 from dss_operator.changes.tls_mode import TLS_LEVEL, pod_modes, template_modes
 from dss_operator.changes.trial import Release, end_trial, try_image

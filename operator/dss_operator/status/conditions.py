@@ -8,8 +8,8 @@ from typing import Any, Final
 import msgspec
 
 from dss.base.ids import LOCK_GROUP
-from dss.topology.kube.names import CLUSTER_LABEL
-from dss.topology.model import GRAFANA_PORT, HTTP_PORT, PROMETHEUS_PORT, ROLES
+from dss.deploy.kube.names import CLUSTER_LABEL
+from dss.deploy.model import GRAFANA_PORT, HTTP_PORT, PROMETHEUS_PORT, ROLES
 from dss_operator import store_health
 from dss_operator.events import Event
 from dss_operator.members import (

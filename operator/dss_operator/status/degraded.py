@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from dss.base.node_problems import describe
-from dss.topology.kube.names import REDIS_SERVERS
+from dss.deploy.kube.names import REDIS_SERVERS
 from dss_operator import store_health
 from dss_operator.changes.machines import taint_advice
 from dss_operator.members import (

@@ -7,8 +7,8 @@ from typing import Final, Literal
 
 import msgspec
 
+from dss.deploy.model import ROLES
 from dss.remediation import Diagnosis, Policy, Record
-from dss.topology.model import ROLES
 from dss_operator.apply import Outcome
 from dss_operator.changes.context import Findings
 from dss_operator.node_client import MemberStatus

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import Final, NamedTuple
 
-from dss.topology.model import ROLES
+from dss.deploy.model import ROLES
 from dss_operator.members import (
     replicas_of,
 )

@@ -10,8 +10,8 @@ import pytest
 import yaml
 from crd_kubectl import ROOT, cluster, kubectl, kubectl_ok
 
-from dss.topology.crd import cluster_of_resource, default_spec
-from dss.topology.kube import ClusterRef, render_objects, render_secrets
+from dss.deploy.crd import cluster_of_resource, default_spec
+from dss.deploy.kube import ClusterRef, render_objects, render_secrets
 
 pytestmark = pytest.mark.kube
 

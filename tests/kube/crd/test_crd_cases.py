@@ -10,7 +10,7 @@ from typing import Any
 
 from crd_cases import IMMUTABLE, INVALID
 
-from dss.topology.crd import render_crd
+from dss.deploy.crd import render_crd
 
 
 def rules(schema: dict[str, Any]) -> Iterator[dict[str, str]]:

@@ -9,7 +9,7 @@ from pathlib import Path
 from e2e_kubectl import kubectl_command, log
 from e2e_operator import NODE_IMAGE
 
-from dss.topology.kube.pods import container_security, security_context
+from dss.deploy.kube.pods import container_security, security_context
 
 POD = "clients"
 

@@ -13,7 +13,7 @@ from e2e_operator import NODE_IMAGE
 from waiting import wait_until
 
 from dss.base.levels import FEATURE_LEVEL
-from dss.topology.spec import REDIS_IMAGE
+from dss.deploy.spec import REDIS_IMAGE
 
 pytestmark = pytest.mark.kube
 

@@ -11,7 +11,7 @@ from e2e_kubectl import Kubectl, Object, condition, forwarded
 from e2e_operator import METRICS_PORT, SYSTEM, TICK_S, USER, Operator
 from waiting import wait_until
 
-from dss.topology.kube.crd_protection import BACKUP_CRD, CRD, UNPROTECT_COMMAND
+from dss.deploy.kube.crd_protection import BACKUP_CRD, CRD, UNPROTECT_COMMAND
 from tools.cluster.http import http
 
 pytestmark = pytest.mark.kube

@@ -17,7 +17,7 @@ from e2e_operator import DEPLOYMENT, NODE_IMAGE, SYSTEM, TICK_S
 from waiting import wait_until
 
 from dss.client import sync
-from dss.topology.kube.pods import container_security, security_context
+from dss.deploy.kube.pods import container_security, security_context
 
 pytestmark = pytest.mark.kube
 

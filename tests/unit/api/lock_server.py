@@ -15,9 +15,9 @@ from waiting import run, until
 from dss.api.app import build_app, serve
 from dss.api.locks import routes
 from dss.api.stream import close_streams
+from dss.config.nodes import NodeConfig, NodeSpec
 from dss.observe.metrics import Registry
 from dss.services.locks.service import LockService
-from dss.topology.nodes import NodeConfig, NodeSpec
 
 unpack = msgspec.msgpack.decode
 

@@ -18,8 +18,8 @@ from dss.api.cluster import routes as cluster_routes
 from dss.api.problem import path_name, read_json, result_response
 from dss.api.routes import Route
 from dss.base.errors import Conflict
+from dss.config.nodes import NodeConfig, NodeSpec
 from dss.observe.metrics import Registry
-from dss.topology.nodes import NodeConfig, NodeSpec
 
 CONFIG = NodeConfig(
     node_id="lock-1",

@@ -22,8 +22,8 @@ from dss.api.reference.catalog import routes_by_role
 from dss.api.routes import Route
 from dss.api.stream import session_handler
 from dss.base.errors import Forbidden, Unauthenticated
+from dss.config.nodes import NodeConfig, NodeSpec, TokenSpec
 from dss.observe.metrics import Registry
-from dss.topology.nodes import NodeConfig, NodeSpec, TokenSpec
 
 
 def spec(name: str, token: str, role: str) -> TokenSpec:

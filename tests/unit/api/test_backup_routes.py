@@ -12,13 +12,13 @@ from waiting import run, until
 from dss.api.app import build_app, serve
 from dss.api.backup import routes
 from dss.base.ids import partition_group
+from dss.config.nodes import NodeConfig
 from dss.consensus import export
 from dss.consensus.level_upgrader import LevelUpgrader
 from dss.core.queues.commands import Configure, Message, QueueSettings, Send, encode_payloads
 from dss.core.queues.machine import QueueMachine
 from dss.observe.metrics import Registry
 from dss.storage.payloads import decode_file
-from dss.topology.nodes import NodeConfig
 
 PARTITION = partition_group(0)
 MESSAGES = tuple(Message(bytes([n]) * 1_000) for n in range(1, 21))

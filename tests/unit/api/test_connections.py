@@ -16,9 +16,9 @@ from dss.api import connections, problem
 from dss.api.app import build_app, serve
 from dss.api.problem import read_body, result_response
 from dss.api.routes import Route
+from dss.config.nodes import NodeConfig, NodeSpec
 from dss.observe import logs
 from dss.observe.metrics import Registry
-from dss.topology.nodes import NodeConfig, NodeSpec
 
 Scenario = Callable[[int], Awaitable[None]]
 

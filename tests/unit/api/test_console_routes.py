@@ -17,8 +17,8 @@ from yarl import URL
 from dss.api import console_proxy
 from dss.api.app import build_app, serve
 from dss.api.auth import Guard
+from dss.config.nodes import TokenSpec
 from dss.observe.metrics import Registry
-from dss.topology.nodes import TokenSpec
 
 CONFIG = SimpleNamespace(
     node_id="lock-1", role="lock", allowed_hosts="", peers=(), raft_peers=(), queue_nodes=(),

@@ -6,7 +6,7 @@ import pytest
 
 from dss.api.hosts import HostAllowlist
 from dss.base.errors import Forbidden
-from dss.topology.nodes import NodeSpec
+from dss.config.nodes import NodeSpec
 
 PEERS = (
     NodeSpec("lock-1", "demo-lock-1.demo-lock-nodes.dev.svc", 8000, 9000),

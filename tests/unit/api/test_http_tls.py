@@ -16,10 +16,10 @@ from dss.api.app import build_app, serve
 from dss.api.plaintext import PlaintextClients
 from dss.base.trust import client_context
 from dss.cli.main import main
+from dss.config.nodes import NodeSpec
 from dss.local.certificates import CertificateDirectory
 from dss.observe.metrics import Registry
 from dss.pki import authority
-from dss.topology.nodes import NodeSpec
 from dss.transport.tls import Tls
 
 

@@ -27,7 +27,7 @@ from dss.api import stream as stream_module
 from dss.api.auth import Guard
 from dss.api.stream import close_streams
 from dss.base.limits import STREAM_MESSAGE_BYTES_MAX
-from dss.topology.nodes import TokenSpec
+from dss.config.nodes import TokenSpec
 
 # --- HTTP ---------------------------------------------------------------------------------
 

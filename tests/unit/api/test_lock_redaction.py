@@ -13,13 +13,13 @@ from waiting import until
 
 from dss.api.auth import Guard
 from dss.api.lock_stream import LockStream
+from dss.config.nodes import TokenSpec
 from dss.core.locks.commands import Acquire
 from dss.core.locks.history import HISTORY_PER_LOCK_MAX
 from dss.core.locks.machine import LockMachine
 from dss.core.locks.views import list_in_steps
 from dss.services.locks.redaction import redact_result
 from dss.services.locks.service import LockService
-from dss.topology.nodes import TokenSpec
 
 TOKENS = [
     TokenSpec(name, sha256(name.encode()).hexdigest(), role)

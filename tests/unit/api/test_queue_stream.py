@@ -22,9 +22,9 @@ from dss.api.stream import drain_streams
 from dss.base.errors import Conflict, Invalid, NotFound
 from dss.base.limits import BODY_BYTES_MAX, STREAM_IN_FLIGHT_MAX
 from dss.client import Message, connect
+from dss.config.nodes import TokenSpec
 from dss.core.queues.commands import QueueSettings
 from dss.services.queues.base import SentRange
-from dss.topology.nodes import TokenSpec
 
 
 def json_body(value: Any) -> bytes:

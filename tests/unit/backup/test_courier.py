@@ -15,9 +15,9 @@ from dss.backup.locations import Folder
 from dss.base.errors import StorageFailed
 from dss.cli import backup as backup_command
 from dss.cli.kube import courier
+from dss.deploy.model import cluster_of
+from dss.deploy.render_local import render_local
 from dss.storage.seed import SEED_NAME, Seed
-from dss.topology.model import cluster_of
-from dss.topology.render_local import render_local
 
 
 class Pod:

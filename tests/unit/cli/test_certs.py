@@ -9,8 +9,8 @@ from tls_files import subject
 
 from dss.cli.main import main
 from dss.cli.tls_summary import tls_problems
+from dss.config.variables import PEERS_EXAMPLE
 from dss.pki import authority
-from dss.topology.variables import PEERS_EXAMPLE
 
 EXAMPLE = str(Path(__file__).parents[3] / ".env.example")
 

@@ -13,7 +13,7 @@ from token_specs import token_entry
 from dss.api.auth import Guard
 from dss.cli.main import main
 from dss.cli.tokens import _add_to_file
-from dss.topology.tokens import parse_tokens
+from dss.config.tokens import parse_tokens
 
 
 def test_file__gains_one_entry_per_token_and_never_the_token(tmp_path, capsys):

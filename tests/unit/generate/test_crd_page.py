@@ -6,7 +6,7 @@ import re
 
 import msgspec
 
-from dss.topology.model import KUBE_DEFAULTS
+from dss.deploy.model import KUBE_DEFAULTS
 from tools.generate.render_fields import CHANGE_EFFECTS, render_fields_page
 
 PAGE = render_fields_page()

@@ -15,13 +15,13 @@ from typing import Any
 import pytest
 import yaml
 
-from dss.topology.alerts import ALERTS, alerts
-from dss.topology.config import load_node_config
-from dss.topology.envfile import parse_env
-from dss.topology.model import DSSCluster, cluster_of
-from dss.topology.render_local import render_local
-from dss.topology.stack import check_env_file
-from dss.topology.variables import EXAMPLE_SECRETS, VARIABLES
+from dss.config.config import load_node_config
+from dss.config.envfile import parse_env
+from dss.config.variables import EXAMPLE_SECRETS, VARIABLES
+from dss.deploy.model import DSSCluster, cluster_of
+from dss.deploy.monitoring.alerts import ALERTS, alerts
+from dss.deploy.render_local import render_local
+from dss.deploy.stack import check_env_file
 from tools.generate.main import generated_files, main, stale_files
 from tools.generate.render_env import render_configuration_page, render_env
 from tools.generate.render_limits import reasons, render_limits_page

@@ -7,11 +7,11 @@ from typing import Any
 
 import yaml
 
-from dss.topology.crd import cluster_of_resource, default_spec
-from dss.topology.kube import MANAGED_KINDS, OPTIONAL_KINDS
-from dss.topology.kube.crd_protection import OPERATOR_POLICY, protection_objects
-from dss.topology.kube.rbac import GRANTS, rules
-from dss.topology.model import validate
+from dss.deploy.crd import cluster_of_resource, default_spec
+from dss.deploy.kube import MANAGED_KINDS, OPTIONAL_KINDS
+from dss.deploy.kube.crd_protection import OPERATOR_POLICY, protection_objects
+from dss.deploy.kube.rbac import GRANTS, rules
+from dss.deploy.model import validate
 from tools.generate.render_manifests import manifest_files
 
 FILES = manifest_files()

@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from dss.base.errors import Invalid
+from dss.deploy.model import cluster_of
+from dss.deploy.render_local import render_local
 from dss.local.options import UpOptions
 from dss.local.up import NODE, _environment, up
-from dss.topology.model import cluster_of
-from dss.topology.render_local import render_local
 
 
 def test_test_mode__reaches_lock_nodes_alone(tmp_path: Path) -> None:

@@ -18,11 +18,11 @@ from memory_servers import VALKEY, redis_server, run_with_memory, tampered
 
 from dss.base.errors import ConfigProblem
 from dss.base.slots import SLOTS, slot_of
+from dss.config.memory_url import RedisLocation, parse_memory_url
 from dss.memory import StoreChanged, listing, open_memory, sqlite_library, update_credentials
 from dss.memory.embedded import EmbeddedMemory
 from dss.memory.ports import Memory, MemoryUnavailable, OwnershipLost, Stored
 from dss.memory.redis import RedisMemory
-from dss.topology.memory_url import RedisLocation, parse_memory_url
 
 Scenario = Callable[[Memory], Awaitable[None]]
 

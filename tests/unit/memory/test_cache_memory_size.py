@@ -16,16 +16,16 @@ from waiting import until
 from dss.base.errors import ConfigProblem
 from dss.base.limits import MIB
 from dss.base.slots import slot_of
+from dss.config.memory_url import SqliteLocation, parse_memory_url
 from dss.core.mesi.messages import PUT, TAG_KEY_PREFIX
+from dss.deploy.model import cluster_of
+from dss.deploy.render_local import render_local
 from dss.local.options import UpOptions
 from dss.local.up import up
 from dss.memory import tables
 from dss.memory.ports import Memory, MemoryUnavailable, Stored
 from dss.services.cache import tags
 from dss.services.cache.prefixes import delete_prefix
-from dss.topology.memory_url import SqliteLocation, parse_memory_url
-from dss.topology.model import cluster_of
-from dss.topology.render_local import render_local
 
 
 @pytest.mark.parametrize(("size", "at_once"), [(300, 500), (20_000, 10), (MIB, 1)])

@@ -18,13 +18,13 @@ from waiting import run, until, wait_until
 from dss.base.clock import boottime_ms
 from dss.base.errors import Invalid
 from dss.base.slots import slot_of
+from dss.config.memory_url import parse_memory_url
 from dss.core.mesi.messages import PUT
 from dss.memory import open_memory, redis_scripts
 from dss.memory import redis as redis_memory
 from dss.memory.ports import Memory, MemoryFull, MemoryUnavailable, MemoryUnknown, Stored
 from dss.memory.redis_server import RedisServer
 from dss.memory.redis_settings import CHECKED_SETTINGS, warnings_of
-from dss.topology.memory_url import parse_memory_url
 
 
 def stored(version: int, value: bytes = b"x", expires_unix_ms: int = 0) -> Stored:

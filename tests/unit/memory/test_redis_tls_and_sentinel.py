@@ -17,10 +17,10 @@ from memory_servers import redis_server, run_with_memory, sentinel
 from openssl_ca import OpensslCa
 from waiting import run, until
 
+from dss.config.memory_url import Credentials, RedisLocation, parse_memory_url
 from dss.memory import StoreChanged, open_memory, update_credentials
 from dss.memory.ports import Memory, MemoryUnavailable, Stored
 from dss.memory.redis_sentinel import SentinelServer
-from dss.topology.memory_url import Credentials, RedisLocation, parse_memory_url
 
 NAME = "redis.example"
 

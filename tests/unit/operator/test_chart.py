@@ -13,10 +13,10 @@ import yaml
 from helm_cli import HelmFailed, helm, helm_command, notes, templates
 
 from dss.base.errors import ConfigProblem
-from dss.topology.alerts import shared_alerts
-from dss.topology.kube import rbac
-from dss.topology.render_grafana import render_dashboards
-from dss.topology.render_prometheus import rule_groups
+from dss.deploy.kube import rbac
+from dss.deploy.monitoring.alerts import shared_alerts
+from dss.deploy.monitoring.render_grafana import render_dashboards
+from dss.deploy.monitoring.render_prometheus import rule_groups
 from dss_operator.settings import load_settings
 from tools.generate.chart_values import SETTINGS, render_table
 from tools.generate.render_chart import CHART, values_of_chart

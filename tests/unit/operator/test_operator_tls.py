@@ -8,8 +8,8 @@ from changes_lab import NEW, OLD, scenario
 from msgspec.structs import replace
 from tls_lab import TlsLab, serving, user_secret
 
+from dss.deploy import kube
 from dss.pki import authority, pem
-from dss.topology import kube
 
 ON = {"enabled": True, "caOverlap": "1m"}
 DAY_S = 86_400

@@ -8,8 +8,8 @@ from backup_lab import BackupLab
 from operator_lab import Lab
 from waiting import run
 
-from dss.topology.kube.crd_protection import OPERATOR_POLICY
-from dss.topology.kube.rbac import GRANTS
+from dss.deploy.kube.crd_protection import OPERATOR_POLICY
+from dss.deploy.kube.rbac import GRANTS
 from dss_operator.crd_protection import protect_crd
 
 WATCHES = {("watch", "dssclusters"), ("list", "dssclusters"), ("watch", "statefulsets")}

@@ -10,11 +10,11 @@ from free_ports import free_port
 from memory_servers import redis_server, server_program
 from waiting import wait_until
 
+from dss.deploy.kube import ClusterRef
+from dss.deploy.kube.redis import PASSWORD_PATH, redis_stateful_set
+from dss.deploy.kube.tls import ANCHORS, BUNDLE, REDIS_TLS_PORT, TLS_PATH
+from dss.deploy.model import DSSCluster
 from dss.pki import pem
-from dss.topology.kube import ClusterRef
-from dss.topology.kube.redis import PASSWORD_PATH, redis_stateful_set
-from dss.topology.kube.tls import ANCHORS, BUNDLE, REDIS_TLS_PORT, TLS_PATH
-from dss.topology.model import DSSCluster
 
 
 class Server:

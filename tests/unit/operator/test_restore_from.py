@@ -151,7 +151,7 @@ def test_restored_by_an_operator_without_session_tokens__upgrade_restarts_nothin
     async def scenario() -> None:
         lab = Lab(restoreFrom=BUCKET)
         with monkeypatch.context() as earlier:
-            earlier.setattr("dss.topology.kube.restore.s3_session_token", lambda s3: [])
+            earlier.setattr("dss.deploy.kube.restore.s3_session_token", lambda s3: [])
             await lab.settle()
         before = _pod(lab, "lock")
         lab.process()

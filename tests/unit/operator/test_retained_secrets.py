@@ -4,7 +4,7 @@ import pytest
 import tls_lab
 from changes_lab import NEW, scenario, serving
 
-from dss.topology.kube.names import INSTANCE_LABEL
+from dss.deploy.kube.names import INSTANCE_LABEL
 
 TLS = {"image": NEW, "lock": {"replicas": 1}, "tls": {"enabled": True}}
 

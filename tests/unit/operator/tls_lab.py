@@ -10,10 +10,10 @@ from datetime import UTC, datetime
 
 from changes_lab import NEW, RELEASES, ChangesLab, Members
 
+from dss.deploy.kube.names import tls_mode_of
+from dss.deploy.kube.redis import mounts_identity
 from dss.pki import authority, pem
 from dss.pki.validator import Purpose, name_problem
-from dss.topology.kube.names import tls_mode_of
-from dss.topology.kube.redis import mounts_identity
 from dss_operator.node_client import NodeError
 from dss_operator.plan import decoded_secret
 

@@ -14,10 +14,10 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 from tls_files import subject, tls_config
 
 from dss.base.errors import ConfigProblem
+from dss.config.nodes import NodeSpec
 from dss.local.certificates import CertificateDirectory
 from dss.pki import authority
 from dss.pki.names import identity_problem
-from dss.topology.nodes import NodeSpec
 from dss.transport.tls import Tls
 
 ME = NodeSpec("lock-1", "127.0.0.1", 1, 2)

@@ -15,7 +15,7 @@ from waiting import run, until
 
 from dss.base import limits
 from dss.base.errors import Indeterminate, Invalid, RemoteError, Unavailable
-from dss.topology.nodes import NodeSpec
+from dss.config.nodes import NodeSpec
 from dss.transport import dialer
 from dss.transport import link as link_module
 from dss.transport import links as links_module

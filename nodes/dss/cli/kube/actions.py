@@ -13,7 +13,7 @@ from dss.cli.http import CliError, HttpClient, Problem
 from dss.cli.kube.kubectl import BACKUPS, Cluster, Object, ready_condition
 from dss.cli.kube.views import leader
 from dss.cli.output import Output, escape_controls
-from dss.topology.kube.names import ClusterRef, service_host
+from dss.deploy.kube.names import ClusterRef, service_host
 
 POLL_INTERVAL_S: Final = 1.0
 _CLUSTER_CHARS_MAX: Final = 29

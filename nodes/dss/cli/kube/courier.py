@@ -1,4 +1,4 @@
-"""Copies a backup from its PVC to the nodes of a new cluster (see dss.topology.kube.restore).
+"""Copies a backup from its PVC to the nodes of a new cluster (see dss.deploy.kube.restore).
 
     python -m dss.cli.kube.courier serve FOLDER    in the one pod that mounts the PVC
     python -m dss.cli.kube.courier restore URL     in each node's init container
@@ -29,9 +29,9 @@ from dss.base.errors import EXIT_FAILED, DssError, StorageFailed
 from dss.base.limits import BACKUP_IDLE_MS_MAX
 from dss.cli.backup import restore_node
 from dss.cli.http import HttpClient, Problem
+from dss.config.config import load_node_config
+from dss.deploy.model import HTTP_PORT
 from dss.storage.manifest import MANIFEST_NAME
-from dss.topology.config import load_node_config
-from dss.topology.model import HTTP_PORT
 
 ATTEMPTS_MAX: Final = 30
 """How many times to try a file's download, since the server pod may still be starting.

@@ -17,9 +17,9 @@ from typing import Any, Final
 
 from dss.base.errors import EXIT_UNREACHABLE, EXIT_USAGE
 from dss.cli.http import CliError, HttpClient
-from dss.topology.kube.names import ClusterRef, peer_host, tls_mode_of
-from dss.topology.kube.tls import CA_FILE
-from dss.topology.model import HTTP_PORT, ROLES
+from dss.deploy.kube.names import ClusterRef, peer_host, tls_mode_of
+from dss.deploy.kube.tls import CA_FILE
+from dss.deploy.model import HTTP_PORT, ROLES
 
 Object = dict[str, Any]
 

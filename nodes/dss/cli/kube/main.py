@@ -13,7 +13,7 @@ from dss.cli.kube import actions, console, views
 from dss.cli.kube.kubectl import Cluster, Kubectl, find_cluster
 from dss.cli.main import run_command
 from dss.cli.options import Parser, add_json, add_parser, bounded_int, seconds
-from dss.topology.kube.names import REDIS_SERVERS
+from dss.deploy.kube.names import REDIS_SERVERS
 
 if TYPE_CHECKING:
     from dss.cli.options import Commands

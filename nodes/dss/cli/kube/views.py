@@ -13,7 +13,7 @@ from dss.base.errors import EXIT_FAILED, EXIT_USAGE
 from dss.cli.http import ROLES, CliError
 from dss.cli.kube.kubectl import Cluster, Object, is_ready, ready_condition
 from dss.cli.output import GOOD, Output, Styled, escape_controls
-from dss.topology.kube.secrets import TOKENS
+from dss.deploy.kube.secrets import TOKENS
 
 _STREAMS_MAX: Final = 64
 """The limit on concurrent log streams. kubectl's default is 5; a cluster has up to 45 containers.

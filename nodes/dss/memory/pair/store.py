@@ -9,13 +9,13 @@ from typing import Any, Final
 from msgspec.structs import replace
 from redis.exceptions import RedisError
 
+from dss.config.memory_url import Credentials, RedisLocation
 from dss.memory.pair.keeper import Keeper
 from dss.memory.pair.probe import BARRIER, MIN_REPLICAS, observe
 from dss.memory.ports import RoleRecord
 from dss.memory.redis import RedisMemory
 from dss.memory.redis_pipeline import Command, OnReplies, Pipeline
 from dss.memory.redis_server import RedisServer
-from dss.topology.memory_url import Credentials, RedisLocation
 
 _READ_MODE: Final[tuple[Command, ...]] = (("CONFIG", "GET", MIN_REPLICAS),)
 

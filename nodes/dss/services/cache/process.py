@@ -24,6 +24,7 @@ from dss.base import limits
 from dss.base.clock import boottime_ms
 from dss.base.levels import CACHE_HAND_OVER_LEVEL, CACHE_WATCH_LEVEL
 from dss.base.slots import slot_of
+from dss.config.nodes import NodeConfig
 from dss.core.mesi.effects import (
     FOREVER_MS,
     CacheResult,
@@ -49,7 +50,6 @@ from dss.services.cache.agreement import POLL_INTERVAL_S, PeerListAgreement, mak
 from dss.services.cache.backing_store import SLOT_REFRESH_INTERVAL_S, BackingStoreDriver
 from dss.services.cache.near import NearStreams
 from dss.services.cache.waits import KeyWaits
-from dss.topology.nodes import NodeConfig
 from dss.transport.ports import CacheList, Peer, Transport
 
 log = logging.getLogger("dss.cache")

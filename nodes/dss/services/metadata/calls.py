@@ -7,8 +7,8 @@ from typing import Any, Final
 
 import msgspec
 
+from dss.config.nodes import NodeConfig, NodeSpec
 from dss.core.metadata.commands import Address, Member, Partition
-from dss.topology.nodes import NodeConfig, NodeSpec
 from dss.transport.ports import Transport
 
 WATCH: Final = "meta.watch"

@@ -14,12 +14,12 @@ import msgspec
 
 from dss.base.errors import Conflict, DssError, Invalid, NotFound, RemoteError, Unavailable
 from dss.base.ids import META_GROUP
+from dss.config.nodes import NodeConfig
 from dss.core.metadata.commands import Member, MoveTable, Partition, ReplaceDisk, Replica, Sync
 from dss.core.metadata.machine import MetaMachine
 from dss.core.ring.placement import rebalance
 from dss.engine.ports import Consensus
 from dss.services.metadata.calls import LED, assigned_nodes
-from dss.topology.nodes import NodeConfig
 from dss.transport.ports import Peer, Transport
 
 LEVEL: Final = MoveTable.since_level

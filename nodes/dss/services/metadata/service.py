@@ -16,6 +16,7 @@ import msgspec
 
 from dss.base.errors import Invalid, Unavailable
 from dss.base.ids import META_GROUP
+from dss.config.nodes import NodeConfig
 from dss.core.machine import join_items
 from dss.core.metadata.commands import (
     Address,
@@ -50,7 +51,6 @@ from dss.services.metadata.calls import (
     with_active,
     with_discovered,
 )
-from dss.topology.nodes import NodeConfig
 from dss.transport.ports import Peer, Transport
 
 log = logging.getLogger("dss.metadata")

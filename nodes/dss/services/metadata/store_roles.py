@@ -10,9 +10,9 @@ from typing import Final
 import msgspec
 
 from dss.base.errors import DssError, Unavailable
+from dss.config.nodes import NodeSpec
 from dss.core.metadata.commands import StoreRoles
 from dss.services.metadata.calls import STORE_ROLES, Response
-from dss.topology.nodes import NodeSpec
 from dss.transport.ports import Transport
 
 TIMEOUT_MS: Final = 4_000

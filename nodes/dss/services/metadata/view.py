@@ -16,6 +16,7 @@ from typing import Any, Final
 import msgspec
 
 from dss.base.errors import DssError
+from dss.config.nodes import NodeConfig
 from dss.core.metadata.commands import (
     Address,
     AnnounceAddress,
@@ -40,7 +41,6 @@ from dss.services.metadata.calls import (
     with_active,
     with_discovered,
 )
-from dss.topology.nodes import NodeConfig
 from dss.transport.ports import Transport
 
 log = logging.getLogger("dss.metadata")

@@ -9,6 +9,7 @@ from typing import Any, Final, overload
 import msgspec
 
 from dss.base.errors import Invalid
+from dss.config.nodes import NodeConfig
 from dss.core.queues.commands import Message, MessageWithOptions
 from dss.services.metadata.view import MetadataView
 from dss.services.queues.admission import Admission
@@ -19,7 +20,6 @@ from dss.services.queues.partitions import Partitions
 from dss.services.queues.polls import Polls
 from dss.services.queues.registry import Registry
 from dss.services.queues.scheduler import Scheduler
-from dss.topology.nodes import NodeConfig
 from dss.transport.ports import Transport
 
 AnyMessage = Message | MessageWithOptions

@@ -15,12 +15,12 @@ import msgspec
 from dss.base.errors import DssError, RemoteError, Unavailable
 from dss.base.ids import partition_group
 from dss.base.levels import BASE_LEVEL
+from dss.config.nodes import NodeConfig
 from dss.core.queues.commands import Configure, QueueSettings, queue_codec
 from dss.engine.levels import refusal
 from dss.services.metadata.calls import LED
 from dss.services.metadata.view import MetadataView
 from dss.services.queues.partitions import Partitions
-from dss.topology.nodes import NodeConfig
 from dss.transport.ports import Transport
 
 LAYOUT_LEVEL: Final = QueueSettings.field_levels["partitions"]

@@ -11,6 +11,7 @@ import msgspec
 from dss.base.errors import NoQuorum, Unavailable
 from dss.base.ids import FIRST_PARTITION_GROUP, GroupId, group_partition, partition_group
 from dss.base.slots import point
+from dss.config.nodes import NodeConfig
 from dss.core.machine import Result
 from dss.core.metadata.commands import QueueEntry
 from dss.core.queues.commands import (
@@ -29,7 +30,6 @@ from dss.engine.ports import Consensus, Seeds
 from dss.services.metadata.view import MetadataView
 from dss.services.queues.bootstrap import Bootstrap
 from dss.services.queues.forwarding import Forwarder
-from dss.topology.nodes import NodeConfig
 from dss.transport.ports import Transport
 
 ResultFuture = asyncio.Future[Result]

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from dss.config.nodes import NodeConfig
 from dss.core.metadata.commands import QueueEntry
 from dss.core.queues.commands import Delivered, QueueSettings
 from dss.engine.ports import Consensus, Seeds
@@ -35,7 +36,6 @@ from dss.services.queues.send_window import SendWindow
 from dss.services.queues.sender import Sender
 from dss.services.queues.settlements import Settlements
 from dss.services.queues.statistics import Statistics, Stats
-from dss.topology.nodes import NodeConfig
 from dss.transport.ports import Transport
 
 

@@ -1,0 +1,61 @@
+"""Admission policies that block deletion of the CRDs, which would delete every cluster.
+
+The manifests include one such policy, but it blocks only the first `kubectl delete -k manifests`,
+because that command also deletes the policy. The operator therefore creates a second policy, which
+is in no manifest and survives uninstallation.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from dss.deploy import backup_crd
+from dss.deploy.crd import GROUP, PLURAL
+from dss.deploy.kube.names import Object
+from dss.deploy.kube.policies import OPERATOR_LABELS
+
+CRD: Final = f"{PLURAL}.{GROUP}"
+BACKUP_CRD: Final = f"{backup_crd.PLURAL}.{GROUP}"
+"""The name of the DSSBackup CRD.
+
+Like the DSSCluster CRD, it is protected from deletion, so that scheduled backups continue after the
+operator is uninstalled.
+"""
+MANIFEST_POLICY: Final = f"keep-{CRD}.once"
+"""The name of the CRD-protecting admission policy that ships in the manifests."""
+OPERATOR_POLICY: Final = f"keep-{CRD}"
+"""The name of the CRD-protecting admission policy that the operator creates at startup."""
+_API: Final = "admissionregistration.k8s.io/v1"
+POLICY_KINDS: Final = (
+    (_API, "ValidatingAdmissionPolicy", "validatingadmissionpolicies"),
+    (_API, "ValidatingAdmissionPolicyBinding", "validatingadmissionpolicybindings"),
+)
+"""The (apiVersion, kind, plural) of the policy and of its binding."""
+UNPROTECT_COMMAND: Final = (
+    f"kubectl delete {','.join(plural for *_, plural in POLICY_KINDS)} "
+    f"-l app.kubernetes.io/name={OPERATOR_LABELS['app.kubernetes.io/name']}"
+)
+"""The command that removes both CRD-protecting admission policies and their bindings."""
+
+
+def protection_objects(name: str) -> list[Object]:
+    """Return an admission policy that blocks deletion of DSS's CRDs, and the policy's binding."""
+    rule = {
+        "apiGroups": ["apiextensions.k8s.io"], "apiVersions": ["*"], "operations": ["DELETE"],
+        "resources": ["customresourcedefinitions"], "resourceNames": [CRD, BACKUP_CRD],
+    }  # fmt: skip
+    message = (
+        "deleting this CRD would delete every DSSCluster or DSSBackup in all namespaces, with "
+        f"their pods. To delete it anyway, first run: {UNPROTECT_COMMAND}"
+    )
+    policy = {
+        "failurePolicy": "Fail",
+        "matchConstraints": {"resourceRules": [rule]},
+        "validations": [{"expression": "false", "reason": "Forbidden", "message": message}],
+    }
+    binding = {"policyName": name, "validationActions": ["Deny"]}
+    metadata = {"name": name, "labels": OPERATOR_LABELS | {"app.kubernetes.io/part-of": "dss"}}
+    return [
+        {"apiVersion": version, "kind": kind, "metadata": metadata, "spec": spec}
+        for (version, kind, _), spec in zip(POLICY_KINDS, (policy, binding), strict=True)
+    ]

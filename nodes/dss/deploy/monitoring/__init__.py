@@ -1,0 +1,1 @@
+"""The alerts and dashboards, and their rendering for Prometheus and Grafana."""

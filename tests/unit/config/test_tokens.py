@@ -1,0 +1,125 @@
+"""AUTH_TOKENS is parsed strictly; errors have positions and never contain a token."""
+
+from __future__ import annotations
+
+import json
+from datetime import UTC, datetime
+from hashlib import sha256
+from pathlib import Path
+
+import pytest
+from config_examples import good
+
+from dss.base.errors import ConfigProblem
+from dss.config.config import check, load_node_config, parse_watched
+from dss.config.nodes import TokenSpec
+from dss.config.scopes import Rule
+from dss.config.tokens import parse_tokens
+
+DIGEST = sha256(b"correct horse").hexdigest()
+
+
+def entry(**changes: object) -> dict[str, object]:
+    return {"name": "ops", "sha256": DIGEST, "role": "admin"} | changes
+
+
+def test_good_list__all_tokens_in_order() -> None:
+    other = sha256(b"other").hexdigest()
+    text = json.dumps([entry(), entry(name="app", sha256=other, role="client")])
+    tokens, faults = parse_tokens(text)
+    assert not faults
+    assert tokens == (TokenSpec("ops", DIGEST, "admin"), TokenSpec("app", other, "client"))
+
+
+RULE = {"actions": ["queue.send"], "prefixes": ["a/"]}
+
+
+def scoped(**changes: object) -> str:
+    return json.dumps([entry(allow=[RULE, RULE | changes])])
+
+
+def test_scope_and_expiry__are_parsed() -> None:
+    [token], faults = parse_tokens(
+        json.dumps([entry(allow=[RULE], until="2030-01-01T01:00:00+01:00")])
+    )
+    assert not faults
+    assert token.allow == (Rule(("queue.send",), ("a/",)),)
+    assert token.until == datetime(2030, 1, 1, tzinfo=UTC)
+
+
+BAD = [
+    (json.dumps([entry(allow=[])]), 1, None, '"allow": expected at least one rule'),
+    (json.dumps([entry(allow=None)]), 1, None, '"allow": expected rules such as'),
+    (scoped(prefix="a/"), 1, None, '"allow": expected rules such as'),
+    (scoped(prefixes="a/"), 1, None, '"allow": expected rules such as'),
+    (scoped(prefixes=[]), 1, None, '"allow": rule 2 has no prefix'),
+    (scoped(prefixes=["a/*"]), 1, None, '"allow": rule 2 has a prefix that ends in "*"'),
+    (scoped(prefixes=["\0tag:"]), 1, None, '"allow": rule 2 has a prefix that is not printable'),
+    (scoped(prefixes=["\ud800"]), 1, None, '"allow": '),
+    (scoped(prefixes=32 * ["a"]), 1, None, '"allow": expected at most 32 prefixes'),
+    (scoped(actions=["send"]), 1, None, '"allow": rule 2 has an unknown action'),
+    ('[{"allow": [{"a": 1, "a": 2}]}]', 1, 12, 'expected a value for "allow", found a field twice'),
+    ('[{"allow":\n [{"a" 1}]}]', 2, 8, 'expected a value for "allow", found invalid JSON'),
+    ('[{"allow": ' + 60_000 * "[", 1, None, 'expected a value for "allow", found '),
+    (json.dumps([entry(until="2030-01-01T00:00:00")]), 1, None, '"until" must be a time with'),
+    (json.dumps([entry(until=1893456000)]), 1, None, '"until" must be a string'),
+    (f"[{json.dumps(entry())},\n]", 2, 1, 'expected an object {…} for a token, found "]"'),
+    ("// ops\n[]", 1, 1, "expected a JSON array of tokens, starting with '[', found a comment"),
+    ("{}", 1, 1, "expected a JSON array of tokens, starting with '[', found an object"),
+    ("[]", 1, 1, "the list is empty, so no client could log in: expected at least one token"),
+    (json.dumps([entry(role="root")]), 1, None, '"role" must be admin, client or viewer'),
+    (json.dumps([entry(name="")]), 1, None, '"name" must be 1 to 64 characters'),
+    (json.dumps([entry(sha256=7)]), 1, None, '"sha256" must be a string'),
+    (json.dumps([entry(sha256=DIGEST.upper())]), 1, None, '"sha256" must be the 64 hex digits'),
+    (json.dumps([{"name": "a", "sha256": DIGEST}]), 1, 2, 'the object lacks "role"'),
+    (json.dumps([entry(token="x")]), 1, None, 'unknown field "token": expected name, sha256, role'),
+    (json.dumps([entry(), entry(sha256="0" * 64)]), 1, None, 'the name "ops" appears twice'),
+    (json.dumps([entry(), entry(name="b")]), 1, None, '"ops" and "b" have the same token'),
+    ('[\n  {"name": "a" "role": 1}]', 2, 16, "expected ',' or '}' after the value of \"name\""),
+    ('[\n {"name": hunter2}]', 2, 11, 'expected a value for "name", found something else'),
+]
+
+
+@pytest.mark.parametrize(("text", "line", "column", "message"), BAD, ids=range(len(BAD)))
+def test_bad_list__one_error_with_its_position(
+    text: str, line: int, column: int | None, message: str
+) -> None:
+    _, [fault] = parse_tokens(text)
+    assert fault.message.startswith(message)
+    assert fault.line == line
+    assert column is None or fault.column == column
+
+
+def test_token_in_the_wrong_place__never_shown() -> None:
+    secret = "hunter2hunter2hunter2"
+    for text in (
+        json.dumps([entry(sha256=secret)]),
+        json.dumps([entry(role=secret)]),
+        json.dumps([entry(name=secret + "!")]),
+        f'[{{"sha256": {secret}}}]',
+        f"[{secret}]",
+        secret,
+    ):
+        [problem] = check(good(AUTH_TOKENS=text))
+        assert problem.variable == "AUTH_TOKENS"
+        assert secret not in str(problem)
+
+
+def test_from_a_file__taken_with_its_path_and_read_again(tmp_path: Path) -> None:
+    path = tmp_path / "tokens.json"
+    path.write_text(json.dumps([entry()]))
+    config = load_node_config(good(AUTH_TOKENS_FILE=str(path)))
+    assert config.auth_tokens == (TokenSpec("ops", DIGEST, "admin"),)
+    assert config.auth_tokens_file == str(path)
+    assert parse_watched("AUTH_TOKENS", str(path), path.read_text()) == config.auth_tokens
+    with pytest.raises(ConfigProblem, match=f"line 2, column 1: .*file {path}"):
+        parse_watched("AUTH_TOKENS", str(path), "[\n")
+    with pytest.raises(ConfigProblem, match="is empty"):
+        parse_watched("AUTH_TOKENS", str(path), " \n")
+
+
+def test_without_tokens__authentication_is_off() -> None:
+    config = load_node_config(good())
+    assert (config.auth_tokens, config.auth_tokens_file, config.cluster_secret_file) == (
+        ((), "", "")
+    )
