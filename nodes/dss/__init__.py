@@ -13,7 +13,7 @@ transport | storage | memory > topology > observe > core > base. import-linter e
 * `engine/`: executes the effects of Raft groups: log writes, snapshots and apply
 * `transport/`: authenticated connections and RPC between nodes
 * `storage/`: the write-ahead log, snapshots and the data directory
-* `memory/`: the cache's backing store (Redis or SQLite)
+* `backing_store/`: the cache's backing store (Redis or SQLite)
 * `deploy/`: the cluster model and the parsing of its configuration
 * `observe/`: logs, metrics and resource usage
 * `core/`: the pure state machines

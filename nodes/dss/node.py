@@ -503,7 +503,7 @@ class Node:
     def _build_cache_role(self, host: Host | None, links: Links, data_dir: DataDir) -> _ReadStatus:
         from dss.api import cache as cache_api
         from dss.api import store as store_api
-        from dss.memory import StoreChanged, open_memory, update_credentials
+        from dss.backing_store import StoreChanged, open_memory, update_credentials
         from dss.services.cache import metrics
         from dss.services.cache.backups import Importer
         from dss.services.cache.service import CacheService

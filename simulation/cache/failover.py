@@ -15,6 +15,7 @@ from typing import Final, get_args
 
 import msgspec
 
+from dss.backing_store.ledger import Stamp
 from dss.core.mesi import effects as fx
 from dss.core.mesi.messages import (
     AuditMessage,
@@ -26,7 +27,6 @@ from dss.core.mesi.messages import (
     Renew,
     Serving,
 )
-from dss.memory.ledger import Stamp
 from simulation.cache.memory import BackingStore, Rows
 
 DEAD: Final = -1

@@ -20,9 +20,9 @@ from typing import Any, Final
 
 import msgspec
 
+from dss.backing_store.ledger import Ledger
 from dss.core.mesi.lines import NO_LEASE, Counters
 from dss.core.mesi.node import CacheNode
-from dss.memory.ledger import Ledger
 
 
 class Process:

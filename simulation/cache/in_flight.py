@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
+from dss.backing_store.ledger import Stamp
 from dss.core.mesi.messages import CacheMessage
-from dss.memory.ledger import Stamp
 from simulation.cache.memory import Operation
 from simulation.cache.near import Drop, Dropped
 

@@ -1,4 +1,4 @@
-"""The cache model checker's backing store, which runs the production SQL (dss.memory.tables).
+"""The cache model checker's backing store, which runs the production SQL (dss.backing_store.sqlite.tables).
 
 The store's contents are an immutable tuple of rows, so that they can be part of each state that the
 checker explores. Each operation takes such a tuple and returns a new one.
@@ -12,11 +12,12 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import astuple
 
+from dss.backing_store import batching
+from dss.backing_store.ledger import Stamp
+from dss.backing_store.ports import Stored
+from dss.backing_store.sqlite import tables
 from dss.core.mesi import effects as fx
 from dss.core.mesi.messages import Record
-from dss.memory import batching, tables
-from dss.memory.ledger import Stamp
-from dss.memory.ports import Stored
 
 Operation = fx.ReadMemory | fx.WriteMemory | fx.DeleteMemory | fx.FenceMemory
 Rows = tuple[tuple[tuple[Any, ...], ...], ...]

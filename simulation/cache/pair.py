@@ -1,4 +1,4 @@
-"""An exhaustive model of the Redis pair, which takes its decisions from memory/pair/decide.py.
+"""An exhaustive model of the Redis pair, which takes its decisions from backing_store/redis/pair/decide.py.
 
 Two keepers and one client's write interleave in every order, from the pair's first start. Servers
 restart with or without their disks. A keeper may see any subset of the servers, misjudge their
@@ -17,8 +17,8 @@ from typing import Any, Final, NamedTuple, TypeVar, get_args
 
 from msgspec.structs import replace
 
+from dss.backing_store.redis.pair.decide import Link, Step, View, decide, promotion_refusal
 from dss.core.metadata.commands import StoreRoles
-from dss.memory.pair.decide import Link, Step, View, decide, promotion_refusal
 
 BUGS: Final = (
     "no_barrier",

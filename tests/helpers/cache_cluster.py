@@ -9,9 +9,9 @@ from pathlib import Path
 from free_ports import free_port
 from waiting import until
 
+from dss.backing_store import open_memory
 from dss.config.nodes import NodeConfig, NodeSpec
 from dss.core.ring.ring import Ring
-from dss.memory import open_memory
 from dss.services.cache.service import CacheService
 from dss.transport.handshake import Identity
 from dss.transport.links import Links

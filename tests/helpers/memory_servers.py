@@ -23,8 +23,8 @@ from controlled_clock import external_server
 from free_ports import free_port
 from waiting import run
 
-from dss.memory import open_memory
-from dss.memory.ports import Memory
+from dss.backing_store import open_memory
+from dss.backing_store.ports import Memory
 
 VALKEY: Final = shutil.which("valkey-server")
 

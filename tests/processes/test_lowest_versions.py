@@ -58,7 +58,7 @@ def test_lowest_versions__run_a_cluster_the_sdk_and_the_command_line(tmp_path: P
         "tests/unit/client/test_client.py",
         "tests/unit/client/celery/test_celery_settings.py",
         "tests/unit/client/dramatiq/test_dramatiq.py",
-        "tests/unit/memory/test_cache_redis.py",
+        "tests/unit/backing_store/redis/test_cache_redis.py",
     )
 
 

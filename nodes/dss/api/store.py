@@ -14,11 +14,11 @@ from dss.api.callers import caller_of
 from dss.api.permissions import ANY_TOKEN
 from dss.api.problem import read_json, result_response
 from dss.api.routes import Route
+from dss.backing_store.ports import Memory
 from dss.base.errors import Conflict
 from dss.base.limits import NAME_BYTES_MAX
 from dss.base.store_status import PairStatus, StoreStatus
 from dss.core.machine import Result
-from dss.memory.ports import Memory
 from dss.services.cache.store_monitor import StoreMonitor
 
 

@@ -7,7 +7,7 @@ PROGRAM = """
 import time
 vars(time).pop("CLOCK_BOOTTIME", None)
 from dss.client.clock import clock_s
-from dss.memory import redis
+from dss.backing_store import redis
 from dss.services.cache import process
 print(process.boottime_ms(), redis.boottime_ms(), clock_s() * 1000)
 """

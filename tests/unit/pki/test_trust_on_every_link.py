@@ -16,7 +16,7 @@ PROGRAM = """
 import asyncio, os, socket, ssl, threading
 from dss.cli.http import HttpClient
 from dss.client import connect
-from dss.memory.redis_tls import load_context
+from dss.backing_store.redis.tls import load_context
 from dss.pki import pem
 from dss.pki.contexts import mutual_context, server_context
 from dss_operator.node_client import HttpNodeClient, Trust

@@ -197,7 +197,7 @@ class Sync(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class StoreRoles(msgspec.Struct, frozen=True, array_like=True):
-    """The roles in the cache's Redis pair (memory/pair/decide.py)."""
+    """The roles in the cache's Redis pair (backing_store/redis/pair/decide.py)."""
 
     term: Annotated[int, msgspec.Meta(ge=0)] = 0
     primary: Annotated[str, msgspec.Meta(max_length=300)] = ""

@@ -13,6 +13,15 @@ from functools import partial
 from itertools import cycle, islice
 from typing import Any, Final
 
+from dss.backing_store.batching import unix_ms
+from dss.backing_store.ports import (
+    Memory,
+    MemoryUnavailable,
+    MemoryUnknown,
+    Owner,
+    OwnershipLost,
+    Stored,
+)
 from dss.base import limits
 from dss.base.errors import DssError
 from dss.base.slots import SLOTS
@@ -37,15 +46,6 @@ from dss.core.mesi.effects import (
 )
 from dss.core.mesi.messages import Record
 from dss.core.ring.ring import Ring
-from dss.memory.batching import unix_ms
-from dss.memory.ports import (
-    Memory,
-    MemoryUnavailable,
-    MemoryUnknown,
-    Owner,
-    OwnershipLost,
-    Stored,
-)
 
 log = logging.getLogger("dss.cache")
 

@@ -8,11 +8,11 @@ from collections.abc import Callable, Sequence
 
 import msgspec
 
+from dss.backing_store.ports import MemoryFull
 from dss.base import limits
 from dss.base.control_keys import is_control_key
 from dss.base.errors import DssError, Overloaded
 from dss.core.mesi.messages import ANY_VERSION, PUT
-from dss.memory.ports import MemoryFull
 from dss.services.cache import operations, tags
 from dss.services.cache.errors import require_success
 from dss.services.cache.service import CacheService

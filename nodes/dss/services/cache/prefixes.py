@@ -14,11 +14,11 @@ from __future__ import annotations
 
 from typing import Final
 
+from dss.backing_store.ports import KeyPage
 from dss.base import limits
 from dss.base.control_keys import is_control_key
 from dss.core.mesi.effects import CacheResult
 from dss.core.mesi.messages import DELETE, TAG_KEY_PREFIX
-from dss.memory.ports import KeyPage
 from dss.services.cache import tags
 from dss.services.cache.errors import to_error
 from dss.services.cache.service import CacheService

@@ -20,6 +20,7 @@ from typing import Final
 
 import msgspec
 
+from dss.backing_store.ports import Memory
 from dss.base import limits
 from dss.base.clock import boottime_ms
 from dss.base.levels import CACHE_HAND_OVER_LEVEL, CACHE_WATCH_LEVEL
@@ -45,7 +46,6 @@ from dss.core.mesi.handover import Stage
 from dss.core.mesi.messages import CacheMessage
 from dss.core.mesi.node import CacheNode
 from dss.core.ring.ring import Ring
-from dss.memory.ports import Memory
 from dss.services.cache.agreement import POLL_INTERVAL_S, PeerListAgreement, make_peer_list
 from dss.services.cache.backing_store import SLOT_REFRESH_INTERVAL_S, BackingStoreDriver
 from dss.services.cache.near import NearStreams

@@ -15,6 +15,7 @@ from typing import Any, Final
 
 import msgspec
 
+from dss.backing_store.ports import KeyPage, ListedKey, Stored
 from dss.base import limits
 from dss.base.errors import DssError, Unavailable
 from dss.base.slots import slot_of
@@ -31,7 +32,6 @@ from dss.core.mesi.lines import Line
 from dss.core.mesi.messages import DELETE, RequestId
 from dss.core.mesi.request_ids import split_log
 from dss.core.mesi.states import Phase
-from dss.memory.ports import KeyPage, ListedKey, Stored
 from dss.services.cache.process import CacheProcess
 from dss.services.cache.views import CacheStats, HomeNode, Homes, HomeView, LineView
 from dss.transport.ports import Peer

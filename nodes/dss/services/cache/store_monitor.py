@@ -12,6 +12,7 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
+from dss.backing_store.ports import Memory, Owner, Usage
 from dss.base.errors import Unavailable
 from dss.base.node_problems import (
     MESSAGES,
@@ -21,7 +22,6 @@ from dss.base.node_problems import (
     STORE_UNREACHABLE,
 )
 from dss.base.store_status import PairStatus, StoreStatus
-from dss.memory.ports import Memory, Owner, Usage
 
 log = logging.getLogger("dss.cache")
 

@@ -1,6 +1,6 @@
 """A seeded simulation of cache nodes: real coherence logic and real SQL, with injected faults.
 
-The backing store is `dss.memory.tables` on an in-memory SQLite database. The faults are:
+The backing store is `dss.backing_store.sqlite.tables` on an in-memory SQLite database. The faults are:
 
 * Messages are delayed, reordered and duplicated. Links break, losing what is in flight, and heal.
 * Nodes pause, crash and restart. Their clocks run at different rates within the drift bound.
@@ -38,6 +38,10 @@ from cache_loaders import COUNTER, FAR_MS, ROW, Loaders
 from cache_near import COUNT, NEAR_MS, NearReader
 from msgspec.structs import astuple, replace
 
+from dss.backing_store import batching
+from dss.backing_store.ledger import Ledger, Stamp
+from dss.backing_store.ports import Stored
+from dss.backing_store.sqlite import tables
 from dss.base import limits
 from dss.core.mesi import effects as fx
 from dss.core.mesi.handover import Stage
@@ -54,9 +58,6 @@ from dss.core.mesi.messages import (
 )
 from dss.core.mesi.node import CacheNode
 from dss.core.mesi.states import State
-from dss.memory import batching, tables
-from dss.memory.ledger import Ledger, Stamp
-from dss.memory.ports import Stored
 
 LEASE_MS = 400
 INFINITY = 1 << 60

@@ -8,6 +8,7 @@ import pytest
 from cache_simulation import judge, simulate
 from cache_world import INFINITY, World
 
+from dss.backing_store.sqlite import tables
 from dss.core.mesi import effects as fx
 from dss.core.mesi import messages as ms
 from dss.core.mesi.agent import Agent
@@ -15,7 +16,6 @@ from dss.core.mesi.directory import Directory
 from dss.core.mesi.failover_home import FailoverHome
 from dss.core.mesi.handover import Handover, Stage
 from dss.core.mesi.node import CacheNode
-from dss.memory import tables
 
 LEASE_MS = 1_000
 

@@ -15,6 +15,7 @@ from cache_world import World
 from takeover_steps import node, received, sent, take_over
 from waiting import until
 
+from dss.backing_store.ports import MemoryUnavailable
 from dss.base import limits
 from dss.core.mesi import effects as fx
 from dss.core.mesi import messages as ms
@@ -24,7 +25,6 @@ from dss.core.mesi.node import CacheNode
 from dss.core.mesi.ownership import OwnershipLease
 from dss.core.mesi.takeover import TakeoverMonitor
 from dss.core.ring.ring import Ring
-from dss.memory.ports import MemoryUnavailable
 from dss.services.cache import backing_store
 from dss.services.cache.backing_store import BackingStoreDriver
 

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import pytest
 from waiting import run
 
+from dss.backing_store.ports import MemoryUnavailable, Usage
 from dss.base.store_status import PairStatus
-from dss.memory.ports import MemoryUnavailable, Usage
 from dss.services.cache.store_monitor import (
     LOSS_CHECKS,
     MISSED_CHECKS_MAX,

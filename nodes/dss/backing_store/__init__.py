@@ -1,0 +1,73 @@
+"""The cache's backing store, in Redis or SQLite. `open_memory` creates one from MEMORY_URL.
+
+* `ports.py`: the interface that the cache service uses, and its errors
+* `ledger.py`: how data loss in the store is detected, so that no stale value is read
+* `batching.py`: the operation queue that both implementations share
+* `listing.py`: filters scanned keys down to those that have a live value
+* `redis.py`: the Redis implementation
+* `redis_server.py`: connecting to Redis: DNS and TLS
+* `redis_sentinel.py`: finding the primary through Sentinels
+* `pair/`: two Redis servers with automatic failover
+* `redis_scripts.py`: the Lua scripts
+* `redis_settings.py`: warnings about Redis settings that can lose data
+* `embedded.py`: the SQLite implementation
+* `tables.py`: the SQLite schema and the SQL of each operation
+* `sqlite_library.py`: version checks on Python's SQLite library
+"""
+
+from __future__ import annotations
+
+from dss.backing_store.ports import Memory, RoleRecord
+from dss.backing_store.redis.pair.store import PairMemory
+from dss.backing_store.redis.store import RedisMemory
+from dss.backing_store.sqlite.store import EmbeddedMemory
+from dss.base.errors import ConfigProblem
+from dss.config.memory_url import SqliteLocation, parse_memory_url
+
+__all__ = ["Memory", "StoreChanged", "open_memory", "update_credentials"]
+
+
+class StoreChanged(Exception):
+    """The new MEMORY_URL names a different backing store, which requires a restart of the node."""
+
+
+def open_memory(url: str, cluster_id: str, roles: RoleRecord | None = None) -> Memory:
+    """Create the backing store client for `url`, without connecting yet. A pair needs `roles`.
+
+    Raises:
+        ConfigProblem: the URL is invalid. The message never includes its password.
+    """
+    try:
+        place, credentials = parse_memory_url(url)
+    except ValueError as error:
+        raise ConfigProblem(
+            "MEMORY_URL: expected redis://[:password@]host:port/db or sqlite:///absolute/path, "
+            f"found {error}. Example: MEMORY_URL=redis://redis:6379/0"
+        ) from None
+    if isinstance(place, SqliteLocation):
+        return EmbeddedMemory(place.path, cluster_id, max_mib=place.max_mib)
+    if place.is_pair:
+        assert roles is not None
+        return PairMemory(place, credentials, cluster_id, roles)
+    return RedisMemory(place, credentials, cluster_id)
+
+
+def update_credentials(memory: Memory, old: str, new: str) -> bool:
+    """Use the credentials in URL `new` for future connections to the backing store.
+
+    Return True if the credentials changed.
+
+    Args:
+        old: the URL that `memory` currently uses. Both URLs must be valid.
+
+    Raises:
+        StoreChanged: the URLs differ in more than their credentials.
+    """
+    (before, known), (after, credentials) = parse_memory_url(old), parse_memory_url(new)
+    if before != after:
+        raise StoreChanged
+    if credentials == known:
+        return False
+    assert isinstance(memory, RedisMemory), "only redis URLs have credentials"
+    memory.use_credentials(credentials)
+    return True

@@ -1,0 +1,161 @@
+"""Observes one server of a Redis pair."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from typing import Final
+
+from redis.exceptions import RedisError
+
+from dss.backing_store.redis.pair.decide import Link
+from dss.backing_store.redis.pipeline import FAILURES, TIMED_OUT, Command, Pipeline
+from dss.backing_store.redis.server import RedisServer
+from dss.backing_store.redis.settings import key_count, parse_info
+from dss.base.store_status import USER_PREFIX
+
+INTERVAL_S: Final = 0.2
+SILENCE_S: Final = 1.0
+"""A server that takes longer to respond counts as unreachable."""
+STREAK: Final = 5
+"""A standby is admitted after this many confirmed barriers in a row, and dropped after this many
+unconfirmed ones. Either takes about a second.
+"""
+MIN_REPLICAS: Final = "min-replicas-to-write"
+BARRIER: Final[tuple[Command, ...]] = (("PUBLISH", "dss:barrier", ""), ("WAIT", 1, 200))
+"""WAIT alone would succeed on a deposed primary whose standby had confirmed all earlier writes.
+PUBLISH gives the standby something new to confirm, and costs no disk sync.
+"""
+_REQUIRED: Final = {"appendonly": "yes", "appendfsync": "always", MIN_REPLICAS: "1"}
+_SETTINGS: Final = (*_REQUIRED, "masteruser", "tls-replication", "replica-announce-*")
+
+
+class Observation:
+    """The state of a server, from its INFO fields and its settings."""
+
+    def __init__(self, fields: dict[str, str], peer: tuple[str, int]) -> None:
+        get = fields.get
+        self.run_id = get("run_id", "")
+        self.keys = key_count(fields, "keys")
+        self.is_loading = get("loading") != "0"
+        is_master, user = get("role") == "master", get("masteruser", "")
+        marked = user.removeprefix(USER_PREFIX) if user.startswith(USER_PREFIX) else ""
+        self.is_primary = is_master and bool(marked) and marked == self.run_id
+        self.is_alone = is_master and get(MIN_REPLICAS) == "0"
+        self.follows = "" if is_master else marked
+        self.has_role = self.is_primary or bool(self.follows)
+        self.missing_settings = " and ".join(
+            f"`{name} {value}`"
+            for name, value in _REQUIRED.items()
+            if get(name) != value and not (name == MIN_REPLICAS and self.has_role)
+        )
+        self.maxmemory = get("maxmemory")
+        self.replicas = int(get("connected_slaves", 0))
+        self.is_linked = get("master_link_status") == "up"
+        self.is_receiving = self.is_linked or get("master_sync_in_progress") == "1"
+        self.is_aof_complete = (
+            get("aof_enabled") == "1"
+            and get("aof_rewrite_in_progress") == get("aof_rewrite_scheduled") == "0"
+            and get("aof_last_bgrewrite_status") == "ok"
+        )
+        self.replicates_with_tls = get("tls-replication") == "yes"
+        self.source = (get("master_host", ""), int(get("master_port", 0)))
+        """The address from which the server replicates."""
+        self.address = (
+            get("replica-announce-ip") or peer[0],
+            int(get("replica-announce-port", 0)) or peer[1],
+        )
+        """The address for its peer. Redis blocks while it resolves a name, so this is an IP."""
+        self.barriers_seen = get("cmdstat_publish", "")
+
+
+async def observe(pipeline: Pipeline) -> Observation:
+    reads = [("CONFIG", "GET", name) for name in _SETTINGS]
+    info, statistics, *settings = await pipeline.call_all(
+        ("INFO",), ("INFO", "commandstats"), *reads
+    )
+    fields = parse_info(info + statistics)
+    for reply in settings:
+        words = [(word or b"").decode(errors="replace") for word in reply]
+        fields.update(zip(words[::2], words[1::2], strict=True))
+    return Observation(fields, pipeline.peer)
+
+
+async def is_confirmed(pipeline: Pipeline) -> bool:
+    """Return True if a replica confirms everything that the server has executed so far."""
+    _, replicas = await pipeline.call_all(*BARRIER)
+    return bool(replicas)
+
+
+class Probe:
+    """Polls one server, and calls `on_change` with each result.
+
+    Attributes:
+        seen: the latest observation, or None while the server is unreachable.
+        problem: why the server is unreachable. It is empty before the first result.
+        streak: the number of confirmed barriers in a row, or minus the number of unconfirmed ones.
+        seen_at: the monotonic time of the latest observation.
+        heard_at: the time at which a barrier last arrived from the server's primary.
+        receiving_at: the time at which the server was last attached, or connected to its primary.
+    """
+
+    def __init__(self, server: RedisServer, on_change: Callable[[], None]) -> None:
+        self.server = server
+        self.seen: Observation | None = None
+        self.problem = ""
+        self.streak = 0
+        self.seen_at = self.heard_at = self.receiving_at = time.monotonic()
+        self._on_change = on_change
+
+    @property
+    def link(self) -> Link:
+        # A third server's confirmations would say nothing about the standby.
+        if self.seen is None or self.seen.replicas != 1 or self.streak <= -STREAK:
+            return "failing"
+        return "steady" if self.streak >= STREAK else "uncertain"
+
+    async def connect(self, timeout_s: float) -> Pipeline:
+        async with asyncio.timeout(timeout_s):
+            return Pipeline(await self.server.connect(), timeout_s)
+
+    async def run(self) -> None:
+        while True:
+            started = time.monotonic()
+            try:
+                await self._poll()
+            except FAILURES as error:
+                problem = str(error) or TIMED_OUT
+            if problem != TIMED_OUT and self.seen_at > started + INTERVAL_S:
+                continue  # A closed connection does not show that the server is gone.
+            self.seen, self.problem, self.streak = None, problem, 0
+            self._on_change()
+            await asyncio.sleep(INTERVAL_S)
+
+    async def _poll(self) -> None:
+        pipeline = await self.connect(SILENCE_S)
+        try:
+            while True:
+                due = time.monotonic() + INTERVAL_S
+                seen = await observe(pipeline)
+                if not seen.run_id:
+                    raise RedisError("INFO has no run_id: a pair needs Redis or Valkey")
+                if not (seen.is_primary and seen.replicas):
+                    self.streak = 0
+                elif await is_confirmed(pipeline):
+                    self.streak = max(self.streak, 0) + 1
+                else:
+                    self.streak = min(self.streak, 0) - 1
+                self._record(seen)
+                await asyncio.sleep(due - time.monotonic())
+        finally:
+            await pipeline.close("the probe has ended", nowait=True)
+
+    def _record(self, seen: Observation) -> None:
+        before, self.seen, self.problem = self.seen, seen, ""
+        now = self.seen_at = time.monotonic()
+        if before is None or seen.barriers_seen != before.barriers_seen:
+            self.heard_at = now
+        if before is None or seen.is_receiving or seen.source != before.source:
+            self.receiving_at = now
+        self._on_change()

@@ -1,0 +1,261 @@
+"""A backing store in one SQLite file, shared by the cache nodes on one machine.
+
+The file uses WAL mode with `synchronous=FULL`, so every commit is an fsync. Each node has one
+worker thread that does group commit: it executes a batch of pending operations in one transaction,
+and returns all results to the event loop in one call.
+
+Source: sqlite.org/wal.html, sqlite.org/pragma.html#pragma_synchronous.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import queue
+import sqlite3
+import threading
+import time
+from pathlib import Path
+from typing import Any, Final
+
+from dss.backing_store import batching
+from dss.backing_store.batching import Operation, OperationQueue
+from dss.backing_store.ports import Usage
+from dss.backing_store.sqlite import library as sqlite_library
+from dss.backing_store.sqlite import tables
+from dss.base import limits
+from dss.base.errors import ConfigProblem
+
+SWEEP_EVERY_S: Final = 1.0
+STOP_TIMEOUT_S: Final = 5.0
+_BUSY_RETRY_S: Final = 0.005
+_READS: Final = (batching.READ, batching.KEYS, batching.OWNER, batching.USAGE)
+
+
+class EmbeddedMemory(OperationQueue):
+    """The cache's backing store in a SQLite file.
+
+    Args:
+        path: the database file. Its directory is created if needed.
+        cluster_id: this cluster's id. A file that belongs to another cluster is refused.
+        timeout_ms: how long a batch of operations may take before its outcome counts as unknown.
+        max_mib: the size above which the least recently written values are evicted. 0 means no
+            limit.
+
+    Raises:
+        ConfigProblem: Python's SQLite is too old.
+    """
+
+    kind = "sqlite"
+
+    def __init__(
+        self,
+        path: str,
+        cluster_id: str,
+        timeout_ms: int = limits.MEMORY_TIMEOUT_MS,
+        *,
+        max_mib: int = 0,
+    ) -> None:
+        sqlite_library.require()
+        super().__init__(self._schedule)
+        self.path = path
+        self._cluster_id = cluster_id
+        self._timeout_ms = timeout_ms
+        self._bytes_max = max_mib * limits.MIB
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._thread: threading.Thread | None = None
+        self._batches: queue.SimpleQueue[list[Operation] | None] = queue.SimpleQueue()
+        self._in_flight: list[Operation] | None = None
+        self._watchdog: asyncio.TimerHandle | None = None
+        self._scheduled = False
+        self._database: sqlite3.Connection | None = None
+        self._sweep_at = time.monotonic() + SWEEP_EVERY_S
+
+    async def start(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._thread = threading.Thread(target=self._run, name="memory-sqlite", daemon=True)
+        self._thread.start()
+        if len(self):
+            self._schedule()
+
+    async def stop(self) -> None:
+        if self._thread is None:
+            return
+        self._batches.put(None)
+        thread, self._thread = self._thread, None
+        await asyncio.get_running_loop().run_in_executor(None, thread.join, STOP_TIMEOUT_S)
+        # The thread's last results wait in the loop's queue.
+        await asyncio.sleep(0)
+        self.abandon_all("the backing store has been closed")
+        if self._watchdog is not None:
+            self._watchdog.cancel()
+
+    def warnings(self) -> list[str]:
+        found = sqlite_library.warnings()  # synchronous=FULL is set here, not by the user
+        if not self._bytes_max:
+            return found
+        return [
+            *found,
+            f"sqlite: max_mib is {self._bytes_max // limits.MIB}: when it is full, values are "
+            "evicted before they expire, and become cache misses",
+        ]
+
+    # --- on the loop ------------------------------------------------------------------------
+
+    def _schedule(self) -> None:
+        if not self._scheduled and self._in_flight is None and self._loop is not None:
+            self._scheduled = True
+            self._loop.call_soon(self.flush)
+
+    def flush(self) -> None:
+        """Pass the next batch to the SQLite thread, one batch at a time to preserve the order."""
+        self._scheduled = False
+        if self._in_flight is not None or not len(self) or self._loop is None:
+            return
+        batch = self._in_flight = self.take()
+        self._watchdog = self._loop.call_later(self._timeout_ms / 1000, self._on_timeout, batch)
+        self._batches.put(batch)
+
+    def _on_timeout(self, batch: list[Operation]) -> None:
+        """Fail a batch that has timed out, so that callers do not hang on a stalled disk.
+
+        The batch still counts as in flight, so that no later operation overtakes it.
+        """
+        for operation in batch:
+            operation.abandon("backing store (sqlite): timed out", begun=True)
+
+    def _done(self, batch: list[Operation], outcomes: list[Any], error: str, begun: bool) -> None:
+        if self._watchdog is not None:
+            self._watchdog.cancel()
+            self._watchdog = None
+        self._in_flight = None
+        if error:
+            for operation in batch:
+                operation.abandon(error, begun=begun)
+        else:
+            for operation, outcome in zip(batch, outcomes, strict=True):
+                if operation.kind == batching.ACQUIRE:
+                    self.finish_acquire(operation, outcome)
+                elif operation.kind in (batching.KEYS, batching.OWNER):
+                    operation.succeed(outcome)
+                elif operation.kind == batching.USAGE:
+                    operation.succeed(Usage(outcome, self._bytes_max, evicts=bool(self._bytes_max)))
+                else:
+                    self.finish(operation, *outcome)
+        if len(self):
+            self.flush()
+
+    # --- on the thread ----------------------------------------------------------------------
+
+    def _run(self) -> None:
+        while True:
+            try:
+                batch = self._batches.get(timeout=max(0.0, self._sweep_at - time.monotonic()))
+            except queue.Empty:
+                self._sweep()
+                continue
+            if batch is None:
+                break
+            outcomes, error, begun = self._execute(batch)
+            loop = self._loop
+            if loop is None or loop.is_closed():
+                break
+            try:
+                loop.call_soon_threadsafe(self._done, batch, outcomes, error, begun)
+            except RuntimeError:  # the event loop has been closed in the meantime
+                break
+            if time.monotonic() >= self._sweep_at:
+                self._sweep()
+        if self._database is not None:
+            self._database.close()
+
+    def _execute(self, batch: list[Operation]) -> tuple[list[Any], str, bool]:
+        """Execute a batch in one transaction.
+
+        Return (the operations' results, "", False) on success. On failure, return ([], the error
+        message, whether the transaction may have been committed anyway).
+        """
+        committing = False
+        try:
+            database = self._open()
+            reading = all(op.kind in _READS for op in batch)
+            database.execute("BEGIN" if reading else "BEGIN IMMEDIATE")
+            outcomes = [tables.apply(database, operation) for operation in batch]
+            if self._bytes_max and not reading:
+                written = (op.key for op in batch if op.kind == batching.WRITE)
+                tables.evict_oldest(database, written, self._bytes_max)
+            committing = True
+            database.execute("COMMIT")
+        except (sqlite3.Error, OSError, ConfigProblem) as error:
+            if getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_FULL:
+                self.writes_refused += 1
+            begun = not self._roll_back() or committing
+            return [], f"backing store (sqlite, {self.path}): {error}", begun
+        return outcomes, "", False
+
+    def _roll_back(self) -> bool:
+        """Roll back by closing the connection, which is reopened later. Return True on success."""
+        database, self._database = self._database, None
+        try:
+            if database is not None:
+                database.close()
+        except sqlite3.Error:
+            return False
+        return True
+
+    def _sweep(self) -> None:
+        """Delete some expired values. If more remain, make the next sweep due immediately."""
+        full = False
+        if self._database is not None:
+            try:
+                full = tables.sweep(self._database, batching.unix_ms())
+                self._shrink(self._database)
+            except sqlite3.Error:  # locked, or the disk is full; the next batch reports it
+                self._roll_back()
+        self._sweep_at = time.monotonic() + (0.0 if full else SWEEP_EVERY_S)
+
+    def _shrink(self, database: sqlite3.Connection) -> None:
+        """Evict values if the database exceeds `max_mib`, for example after a limit change."""
+        if self._bytes_max and tables.excess_bytes(database, self._bytes_max):
+            database.execute("BEGIN IMMEDIATE")
+            tables.evict_oldest(database, (), self._bytes_max)
+            database.execute("COMMIT")
+
+    def _open(self) -> sqlite3.Connection:
+        if self._database is not None:
+            return self._database
+        Path(self.path).parent.mkdir(parents=True, exist_ok=True)
+        # SQLite gives its -wal and -shm files the same permissions as the database. An existing
+        # file is not opened here: closing it would drop the locks of this process's connections.
+        if not Path(self.path).exists():
+            os.close(os.open(self.path, os.O_RDWR | os.O_CREAT, 0o600))
+        busy_timeout_s = self._timeout_ms / 2000
+        database = sqlite3.connect(self.path, timeout=busy_timeout_s, isolation_level=None)
+        try:
+            _enable_wal(database, busy_timeout_s)
+            database.execute("PRAGMA synchronous=FULL")
+            database.execute("PRAGMA fullfsync=ON")  # on macOS, fsync does not flush the drive
+            tables.prepare(database, self._cluster_id)
+        except BaseException:
+            database.close()
+            raise
+        self._database = database
+        return database
+
+
+def _enable_wal(database: sqlite3.Connection, timeout_s: float) -> None:
+    """Switch the database to WAL mode, retrying while another connection has locked it.
+
+    The switch upgrades a read lock, so SQLite fails it without waiting for the busy timeout. That
+    happens when two nodes open a new file at the same time.
+    """
+    deadline = time.monotonic() + timeout_s
+    while True:
+        try:
+            database.execute("PRAGMA journal_mode=WAL")
+        except sqlite3.OperationalError as error:
+            if error.sqlite_errorcode != sqlite3.SQLITE_BUSY or time.monotonic() >= deadline:
+                raise
+            time.sleep(_BUSY_RETRY_S)
+        else:
+            return
