@@ -21,16 +21,17 @@ import uvloop
 from aiohttp import web
 
 import dss
-from dss.api import app as web_app
-from dss.api import backup, cluster, node_status, tls_status
-from dss.api.auth import Guard
-from dss.api.connections import Site
-from dss.api.disk_watchdog import DiskWatchdog
-from dss.api.node_status import NodeReporter, ServiceStatus
-from dss.api.plaintext import PlaintextClients
-from dss.api.routes import Route
-from dss.api.stream import ADMISSION_CHECK, close_streams, evict_streams
-from dss.api.token_monitor import TokenMonitor
+from dss.api.cluster import backup, node_status, tls_status
+from dss.api.cluster import routes as cluster
+from dss.api.cluster.node_status import NodeReporter, ServiceStatus
+from dss.api.common.auth import Guard
+from dss.api.common.plaintext import PlaintextClients
+from dss.api.common.routes import Route
+from dss.api.common.stream import ADMISSION_CHECK, close_streams, evict_streams
+from dss.api.common.token_monitor import TokenMonitor
+from dss.api.server import app as web_app
+from dss.api.server.connections import Site
+from dss.api.server.disk_watchdog import DiskWatchdog
 from dss.base import limits, node_problems
 from dss.base.errors import EXIT_CONFIG, EXIT_FAILED, ConfigProblem, CorruptData, DssError
 from dss.base.ids import LOCK_GROUP, META_GROUP
@@ -453,8 +454,8 @@ class Node:
     # --- roles --------------------------------------------------------------------------
 
     def _build_lock_role(self, host: Host | None, links: Links, data_dir: DataDir) -> _ReadStatus:
-        from dss.api import locks as locks_api
-        from dss.api import queue_nodes
+        from dss.api.cluster import queue_nodes
+        from dss.api.locks import routes as locks_api
         from dss.services.locks.service import LockService, register_metrics
         from dss.services.metadata.queue_nodes import QueueNodes
         from dss.services.metadata.service import MetadataService
@@ -481,7 +482,7 @@ class Node:
         return lambda: node_status.lock_status(locks)
 
     def _build_queue_role(self, host: Host | None, links: Links, data_dir: DataDir) -> _ReadStatus:
-        from dss.api import queues as queues_api
+        from dss.api.queues import routes as queues_api
         from dss.services.metadata.view import MetadataView
         from dss.services.queues import metrics as queue_metrics
         from dss.services.queues.service import QueueService
@@ -501,8 +502,8 @@ class Node:
         return lambda: node_status.queue_status(queues)
 
     def _build_cache_role(self, host: Host | None, links: Links, data_dir: DataDir) -> _ReadStatus:
-        from dss.api import cache as cache_api
-        from dss.api import store as store_api
+        from dss.api.cache import routes as cache_api
+        from dss.api.cluster import store as store_api
         from dss.backing_store import StoreChanged, open_memory, update_credentials
         from dss.services.cache import metrics
         from dss.services.cache.backups import Importer

@@ -10,8 +10,8 @@ from cache_cluster import Cluster
 from declared_statuses import check_declared_statuses
 from yarl import URL
 
-from dss.api import cache as cache_api
-from dss.api.app import build_app, serve
+from dss.api.cache import routes as cache_api
+from dss.api.server.app import build_app, serve
 from dss.observe.metrics import Registry
 from dss.services.cache import metrics
 

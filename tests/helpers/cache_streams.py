@@ -12,10 +12,10 @@ from cache_cluster import Cluster, cluster
 from raw_stream import RawStream
 from waiting import run
 
-from dss.api import cache as cache_api
-from dss.api.app import build_app, serve
-from dss.api.auth import Guard
-from dss.api.cache_stream import PATH
+from dss.api.cache import routes as cache_api
+from dss.api.cache.stream import PATH
+from dss.api.common.auth import Guard
+from dss.api.server.app import build_app, serve
 from dss.config.nodes import TokenSpec
 from dss.observe.metrics import Registry
 

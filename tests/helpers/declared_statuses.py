@@ -9,8 +9,8 @@ from typing import Any
 import msgspec
 from aiohttp import TraceConfig
 
-from dss.api import openapi
-from dss.api.routes import Route
+from dss.api.common.routes import Route
+from dss.api.server import openapi
 
 
 def check_declared_statuses(routes: Sequence[Route], *, tokens: bool = False) -> TraceConfig:

@@ -8,8 +8,8 @@ from typing import Any
 
 import msgspec
 
-from dss.api.audit import AuditLog
-from dss.api.callers import Caller
+from dss.api.common.audit import AuditLog
+from dss.api.common.callers import Caller
 from dss.base.errors import DssError, NoQuorum, RemoteError, Unavailable
 from dss.base.ids import LOCK_GROUP
 from dss.base.socket_reads import parse_only

@@ -12,11 +12,11 @@ from queue_world import World
 from raw_stream import RawStream, Response
 from waiting import run
 
-from dss.api.app import build_app, serve
-from dss.api.auth import Guard
-from dss.api.queue_stream import PATH
-from dss.api.queues import routes
-from dss.api.stream import close_streams
+from dss.api.common.auth import Guard
+from dss.api.common.stream import close_streams
+from dss.api.queues.routes import routes
+from dss.api.queues.stream import PATH
+from dss.api.server.app import build_app, serve
 from dss.observe.metrics import Registry
 from dss.services.queues.service import QueueService
 

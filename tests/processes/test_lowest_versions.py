@@ -50,7 +50,7 @@ def test_lowest_versions__run_a_cluster_the_sdk_and_the_command_line(tmp_path: P
         "tests/processes/test_celery_transport.py",
         "tests/processes/test_queues.py",
         "tests/processes/test_sdk_locks.py",
-        "tests/unit/api/test_problem.py",
+        "tests/unit/api/common/test_problem.py",
         "tests/unit/backup/test_archive.py",
         "tests/unit/cli/test_cli.py",
         "tests/unit/cli/test_queue_input.py",

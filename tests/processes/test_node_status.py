@@ -8,8 +8,8 @@ from cluster_process import Cluster, request
 from lock_requests import session
 from waiting import wait_until
 
-from dss.api.cluster import RaftEventList
-from dss.api.node_status import NodeStatus
+from dss.api.cluster.node_status import NodeStatus
+from dss.api.cluster.routes import RaftEventList
 from dss.base.limits import RESTART_REASON_CHARS_MAX
 
 pytestmark = pytest.mark.processes

@@ -10,10 +10,10 @@ from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 from unittest.mock import Mock
 
-from dss.api import node_status
-from dss.api.app import latency_histogram
-from dss.api.tls_status import register_metrics as register_tls_metrics
-from dss.api.token_monitor import TokenMonitor
+from dss.api.cluster import node_status
+from dss.api.cluster.tls_status import register_metrics as register_tls_metrics
+from dss.api.common.token_monitor import TokenMonitor
+from dss.api.server.app import latency_histogram
 from dss.consensus import metrics as raft_metrics
 from dss.core.queues.views import STATES
 from dss.observe.metrics import ProcessMonitor, Registry

@@ -169,7 +169,7 @@ def _is_bootstrapped(config: NodeConfig) -> bool:
 
     If so, a failed restore is not fatal, because this node can get its data from its peers.
     """
-    from dss.api.cluster import node_url
+    from dss.api.cluster.routes import node_url
 
     scheme = "https" if config.tls == "require" else "http"
     ca_file = config.tls_ca_file if scheme == "https" else None

@@ -2,7 +2,7 @@
 
 A node with a slow disk hands over its leaderships, and keeps serving as a follower. A node with a
 stalled disk has already lost them (`Engine.overlap_ms`), and refuses all work. This monitor needs a
-running event loop. api/disk_watchdog.py covers a loop that is blocked on the disk.
+running event loop. api/server/disk_watchdog.py covers a loop that is blocked on the disk.
 """
 
 from __future__ import annotations

@@ -236,7 +236,7 @@ class Consensus(Protocol):
 
 
 class StreamSink(Sink, Protocol):
-    """A client's stream connection, which limits its requests in flight (api/stream.py)."""
+    """A client's stream connection, which limits its requests in flight (api/common/stream.py)."""
 
     def take(self, request_ids: Sequence[int]) -> int:
         """Mark the requests of one client message as in flight, up to the connection's limit.

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from dss.api import problem
+from dss.api.common import problem
 from dss.base.errors import Invalid
 from dss.base.limits import NAME_BYTES_MAX
 from dss.base.names import has_dot_segment, size_if_too_long

@@ -10,7 +10,7 @@ from functools import partial
 import pytest
 from token_specs import token_entry
 
-from dss.api.auth import Guard
+from dss.api.common.auth import Guard
 from dss.cli.main import main
 from dss.cli.tokens import _add_to_file
 from dss.config.tokens import parse_tokens

@@ -5,7 +5,7 @@ from lock_fakes import FakeTransport, ListSink
 from raft_world import GROUP, Process, Sink, specs
 from waiting import run, until
 
-from dss.api.lock_stream import LockStream
+from dss.api.locks.stream import LockStream
 from dss.consensus.cycle_scheduler import LINGER_FROM_SUBMISSIONS, SHORT_READ_BYTES
 from dss.core.raft.messages import Configuration, Member
 from dss.services.locks.service import LockService

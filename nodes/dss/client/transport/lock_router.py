@@ -2,7 +2,7 @@
 
 Any node serves any request, but a follower must forward it, which costs a round trip. A client
 connects to the leader if there is one, so it ends up on a follower only around an election. That
-follower then pushes a hint (api/lock_stream.py). The client moves only if the leader responds to
+follower then pushes a hint (api/locks/stream.py). The client moves only if the leader responds to
 discovery, because a client behind an ingress may be unable to reach it.
 """
 

@@ -1,7 +1,7 @@
 """Connects clients that have a near cache (an in-process cache) to the node's coherence protocol.
 
 core/mesi/near.py decides which client may cache which key. This module gives each client's stream
-connection an id, and routes invalidations to it. The wire ops are in api/cache_near.py.
+connection an id, and routes invalidations to it. The wire ops are in api/cache/near.py.
 """
 
 from __future__ import annotations

@@ -61,7 +61,7 @@ def _with_session_id(command: SessionCreate) -> SessionCreate:
 
 
 class LockSink(StreamSink, Watcher, Subscriber, Protocol):
-    """A client's WebSocket connection, as the lock service uses it. See api/lock_stream.py."""
+    """A client's WebSocket connection, as the lock service uses it. See api/locks/stream.py."""
 
     def track_wait(self, request_id: int, command: Waiting) -> None:
         """Register a request that may wait, so that it is cancelled if the client disconnects."""

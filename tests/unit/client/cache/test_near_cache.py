@@ -16,7 +16,7 @@ from cache_cluster import Cluster, cluster
 from cache_http import http
 from waiting import run, until
 
-from dss.api.cache_near import NearCacheOps
+from dss.api.cache.near import NearCacheOps
 from dss.client import Client, connect, sync
 
 

@@ -23,8 +23,8 @@ from queue_servers import Setting, run_with_queue_servers
 from waiting import until, wait_until
 
 import dss.dramatiq
-from dss.api.app import KEEP_ALIVE_S
-from dss.api.connections import Site
+from dss.api.server.app import KEEP_ALIVE_S
+from dss.api.server.connections import Site
 from dss.client import sync
 from dss.client.queues import leases
 from dss.dramatiq import DssBroker

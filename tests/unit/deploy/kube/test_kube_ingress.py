@@ -7,7 +7,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from dss.api import cache, locks, queues
+from dss.api.cache import routes as cache
+from dss.api.locks import routes as locks
+from dss.api.queues import routes as queues
 from dss.deploy.crd import cluster_of_resource
 from dss.deploy.kube import ClusterRef, render_objects
 from dss.deploy.kube.ingress import COLON_ROUTES, PREFIXES

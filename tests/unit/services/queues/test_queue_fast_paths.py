@@ -8,7 +8,7 @@ import pytest
 from queue_servers import run_with_queue_servers
 from waiting import until
 
-from dss.api.queue_stream import PATH
+from dss.api.queues.stream import PATH
 from dss.client import NewMessage, connect
 from dss.client.transport.stream import Stream
 from dss.core.queues.receipts import parse_receipt, parse_receipts

@@ -9,7 +9,7 @@ import pytest
 from queue_servers import run_with_queue_servers
 from raw_stream import RawStream
 
-from dss.api.queue_stream import PATH
+from dss.api.queues.stream import PATH
 from dss.base.ids import partition_group
 from dss.client import connect
 from dss.core.queues.receipts import SECRET_MIN, parse_id, parse_receipt

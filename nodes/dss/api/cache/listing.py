@@ -1,0 +1,53 @@
+"""Lists the cache keys that a caller may read.
+
+The backing store scans one prefix at a time. If a token's scope has several prefixes within the
+requested one, the listing scans them in turn, and its cursor starts with a digest of the current
+prefix.
+"""
+
+from __future__ import annotations
+
+from hashlib import blake2b
+
+from dss.api.cache.schemas import CURSOR_DIGEST_CHARS, ListKeys
+from dss.api.common.callers import Caller
+from dss.base.errors import Invalid
+from dss.base.limits import NAME_BYTES_MAX
+from dss.config.scopes import CACHE_READ
+from dss.services.cache import prefixes
+from dss.services.cache.service import CacheService
+from dss.services.cache.views import Keys
+
+
+async def list_keys(service: CacheService, args: ListKeys, caller: Caller) -> Keys:
+    """Return one page of the keys that start with `args.prefix` and that the caller may read."""
+    allowed = caller.prefixes(CACHE_READ, args.prefix)
+    if allowed == (args.prefix,):
+        if len(args.after) > NAME_BYTES_MAX:
+            raise _invalid_cursor()
+        return await prefixes.list_keys(service, args.prefix, args.after, args.limit)
+    digests = [
+        blake2b(prefix.encode(), digest_size=CURSOR_DIGEST_CHARS // 2).hexdigest()
+        for prefix in allowed
+    ]
+    digest, after = args.after[:CURSOR_DIGEST_CHARS], args.after[CURSOR_DIGEST_CHARS:]
+    if digest and digest not in digests:
+        raise _invalid_cursor()
+    keys: list[str] = []
+    for index in range(digests.index(digest) if digest else 0, len(allowed)):
+        if len(keys) >= args.limit:
+            return Keys(keys, digests[index])
+        page = await prefixes.list_keys(service, allowed[index], after, args.limit - len(keys))
+        keys += page.keys
+        if page.next is not None:
+            return Keys(keys, digests[index] + page.next)
+        after = ""
+    return Keys(keys, None)
+
+
+def _invalid_cursor() -> Invalid:
+    return Invalid(
+        "field 'after' is not the `next` of a page, or the token's scope has changed: start again "
+        "without it",
+        field="after",
+    )

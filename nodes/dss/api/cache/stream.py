@@ -1,0 +1,209 @@
+"""`/v1/cache:stream`: the cache operations over the WebSocket stream protocol.
+
+| op | args | response |
+|---|---|---|
+| get | `key`, conditions | 200 `{value, version, content_type, ttl_ms}`; 304 `{version}` |
+| set | `key`, `value`, `content_type`, `ttl_ms`, `tags`, `claim`, conditions | `{version}` |
+| claim | `key`, `load_ms`, `wait_ms`, `stale_ms`, `tags` | 200 as get, and `claim` |
+| claim_back | `key`, `claim`, `failed` | 204 |
+| wait | `keys`: a map from key to known version, `wait_ms` | 200 `{ready}` |
+| touch | `key`, `ttl_ms` | 200 `{version}` |
+| delete | `key`, conditions | 204 |
+| incr | `key`, `delta`, `ttl_ms`, `ttl_from`, `create`, `request_id` | 200 `{value, version}` |
+| forget | `tags` | 200 `{}` |
+| get_many | `keys` | 200 `{results}`, each with its value |
+| set_many | `items`: `key`, `value`, `content_type`, `ttl_ms`, `tags` | 200 `{results}` |
+| delete_many | `keys` | 200 `{results}` |
+| keys | `prefix`, `after`, `limit` | 200 `{keys, next}` |
+| delete_prefix | `prefix`, `after` | 200 `{deleted, next}` |
+| homes | | 200 `{boot_id, nodes, slots}` |
+
+Values are msgpack bytes. The conditions are `if_match` and `if_none_match`: `"*"` or a list of
+versions. The ops for near caches are in cache_near.py. `set` also takes a `request_id`.
+
+A read of a value in this node's memory is served synchronously, without a task or an await. Other
+requests go to the key's home node, which coordinates its reads and writes. A callback sends their
+responses.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from functools import partial
+from typing import Any, Final
+
+from dss.api.cache.keys import check_key
+from dss.api.cache.listing import list_keys
+from dss.api.cache.near import NearCacheOps
+from dss.api.cache.operations import (
+    OPERATIONS,
+    Operation,
+    Response,
+    checked_keys,
+    is_not_modified,
+    render_lines,
+    render_values,
+)
+from dss.api.cache.schemas import (
+    DEFAULT_CONTENT_TYPE,
+    CachedValue,
+    ClaimValue,
+    GetArgs,
+    GetMany,
+    ListKeys,
+    NoArguments,
+    Version,
+    WaitForKeys,
+)
+from dss.api.common import permissions
+from dss.api.common.permissions import ANY_TOKEN
+from dss.api.common.routes import Route
+from dss.api.common.stream import StreamConnection, session_handler
+from dss.api.common.stream_dispatch import Op, StreamDispatcher
+from dss.base.clock import boottime_ms
+from dss.core.mesi.effects import FOREVER_MS, CacheResult
+from dss.core.mesi.lines import Line
+from dss.core.mesi.messages import TAGS
+from dss.services.cache import operations, tags
+from dss.services.cache.errors import require_success
+from dss.services.cache.service import CacheService
+
+PATH: Final = "/v1/cache:stream"
+
+
+class CacheStream(StreamDispatcher):
+    """Handles the cache requests of one WebSocket connection."""
+
+    waiting_ops = ("claim", "wait")
+    permissions = permissions.CACHE
+
+    def __init__(self, service: CacheService, connection: StreamConnection) -> None:
+        self._near = NearCacheOps(service, connection, self._get_key)
+        super().__init__(connection)
+        self._service = service
+        self._now_ms = 0
+        """The current time in ms, cached so that the clock is read at most once per incoming
+        WebSocket message. 0 if it has not been read for this message.
+        """
+
+    def ops(self) -> Mapping[str, Op]:
+        return {
+            **{name: (op.schema, partial(self._start, op)) for name, op in OPERATIONS.items()},
+            "get": (GetArgs, self._get),
+            "get_many": (GetMany, self._get_many),
+            "claim": (ClaimValue, partial(self._start_waiting, OPERATIONS["claim"])),
+            "wait": (WaitForKeys, partial(self._start_waiting, OPERATIONS["wait"])),
+            "keys": (ListKeys, self._keys),
+            "homes": (NoArguments, self._homes),
+            **self._near.ops(),
+        }
+
+    def end(self) -> None:
+        self._near.end()
+        super().end()
+
+    def after_message(self) -> None:
+        self._now_ms = 0
+
+    def _start(self, operation: Operation, request_id: int, args: Any, size: int) -> bool:
+        """Start a cache operation, and respond to the client when it completes."""
+        started = operation.start(self._service, args)
+        if operation.audit_event and self.connection.caller.is_audited(operation.audit_event):
+            audited = operation.finish_audited(args, started, self.connection.caller)
+            task = asyncio.ensure_future(audited)
+            return self.finish_when_done(request_id, task, lambda done: done)
+        future = started if type(started) is asyncio.Future else asyncio.ensure_future(started)
+        return self.finish_when_done(request_id, future, partial(operation.render, args))
+
+    def _keys(self, request_id: int, args: ListKeys, size: int) -> bool:
+        future = asyncio.ensure_future(list_keys(self._service, args, self.connection.caller))
+        return self.finish_when_done(request_id, future, lambda page: (200, page))
+
+    def _homes(self, request_id: int, args: NoArguments, size: int) -> bool:
+        self.connection.respond(request_id, 200, self._service.homes())
+        return False
+
+    def _get(self, request_id: int, args: GetArgs, size: int) -> bool:
+        key = args.key
+        check_key(key)
+        service = self._service
+        line = service.lookup(key)
+        if line is not None and TAGS not in line.content_type:
+            ttl_left_ms = 0
+            if line.expires_ms < FOREVER_MS:
+                self._now_ms = self._now_ms or boottime_ms()
+                ttl_left_ms = line.expires_ms - self._now_ms
+            self.connection.respond(request_id, *_render_value(args, line, ttl_left_ms))
+            return False
+        read = service.read(key) if line is None else service.result_from(line)
+        if (
+            isinstance(read, CacheResult)
+            and (result := tags.verify_locally(service, read)) is not None
+        ):
+            self.connection.respond(request_id, *_render_read(args, result))
+            return False
+        future = asyncio.ensure_future(operations.finish_read(service, read))
+        return self.finish_when_done(request_id, future, partial(_render_read, args))
+
+    def _get_key(self, request_id: int, key: str, size: int) -> bool:
+        return self._get(request_id, GetArgs(key), size)
+
+    def _get_many(self, request_id: int, args: GetMany, size: int) -> bool:
+        """Handle `get_many`, a read of several cache keys.
+
+        If all the values are in this node's memory and none has tags, respond immediately.
+        Otherwise respond when the reads finish. A tagged value first needs a check that its tags
+        are still valid.
+        """
+        service = self._service
+        lines = service.lookup_many(checked_keys(args))
+        plain = [line for line in lines if line is not None and TAGS not in line.content_type]
+        if len(plain) == len(lines):
+            self.connection.respond(request_id, *render_lines(plain))
+            return False
+        reads = [
+            service.read(key) if line is None else service.result_from(line)
+            for key, line in zip(args.keys, lines, strict=True)
+        ]
+        future = asyncio.ensure_future(operations.finish_reads(self._service, reads))
+        return self.finish_when_done(request_id, future, partial(render_values, args))
+
+    def _start_waiting(self, operation: Operation, request_id: int, args: Any, size: int) -> bool:
+        """Start an operation that can wait for other clients: `claim` or `wait`.
+
+        The request runs in a task that is cancelled if the client disconnects. A load lease can
+        then pass to another client.
+        """
+        pending = operation.start(self._service, args)
+
+        async def respond() -> None:
+            self.finish(request_id, *operation.render(args, await pending))
+
+        self.spawn([request_id], respond(), cancel_on_disconnect=True)
+        return True
+
+
+def stream_route(service: CacheService) -> Route:
+    """Return the route that opens a WebSocket for cache requests."""
+    return Route(
+        method="GET",
+        path=PATH,
+        handler=session_handler(partial(CacheStream, service)),
+        status=101,
+        errors=(400,),
+        action=ANY_TOKEN,
+        summary="Open a WebSocket that carries msgpack arrays of [request_id, op, args]",
+    )
+
+
+def _render_value(args: GetArgs, value: Line | CacheResult, ttl_left_ms: int) -> Response:
+    conditional = args.if_match is not None or args.if_none_match is not None
+    if conditional and is_not_modified(args, value.version):
+        return 304, Version(value.version)
+    content_type = value.content_type or DEFAULT_CONTENT_TYPE
+    return 200, CachedValue(value.value, value.version, content_type, ttl_left_ms or None)
+
+
+def _render_read(args: GetArgs, result: CacheResult) -> Response:
+    return _render_value(args, require_success(result), result.ttl_left_ms)

@@ -1,0 +1,1 @@
+"""The routes for administrators: status, membership, backups and the backing store."""

@@ -1,0 +1,389 @@
+"""`GET /v1/node`: a summary of one node's health and recent traffic.
+
+The console polls this route on every node, so its cost must not depend on the number of locks,
+queues or keys.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from datetime import datetime
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+from aiohttp import web
+
+from dss import __version__
+from dss.api.cluster.tls_status import NodeTls
+from dss.api.common.auth import Token
+from dss.api.common.callers import caller_of
+from dss.api.common.permissions import ANY_TOKEN
+from dss.api.common.problem import query_number, result_response
+from dss.api.common.routes import Route
+from dss.base import node_problems
+from dss.base.ids import LOCK_GROUP
+from dss.base.limits import LEADERLESS_SHOWN_MAX, TRAFFIC_STEP_MS
+from dss.base.store_status import StoreStatus
+from dss.config.nodes import NodeConfig
+from dss.consensus.host import Host
+from dss.engine.group import Group
+from dss.observe.metrics import Registry
+from dss.observe.resources import DiskProbe, resident_bytes
+from dss.observe.traffic import Traffic, TrafficSample
+from dss.transport.ports import Transport
+
+if TYPE_CHECKING:  # A node imports only the service of its own role.
+    from dss.services.cache.service import CacheService
+    from dss.services.cache.store_monitor import StoreMonitor
+    from dss.services.locks.service import LockService
+    from dss.services.queues.service import QueueService
+
+FULL_SHARE: Final = 0.93
+"""A queue node reports itself as full from this share, just before it refuses its largest queue."""
+
+
+class NodeMemory(msgspec.Struct):
+    """The memory of the node's process."""
+
+    used_bytes: int
+    """The resident memory, without mapped files. 0 if the operating system does not report it."""
+    limit_bytes: int | None
+    """The container's memory limit, or null if there is none. A queue node always reports the limit
+    to which it keeps.
+    """
+
+
+class NodeDisk(msgspec.Struct):
+    """The file system that holds the node's data directory."""
+
+    used_bytes: int
+    """The space in use, including the files of other programs."""
+    free_bytes: int
+    """The space that is still available to the node."""
+
+
+class NodeCapacity(msgspec.Struct, omit_defaults=True):
+    """How full the node is, from 0 to 1. Near 1, a queue node refuses sends, whereas a cache node
+    evicts values and keeps working.
+    """
+
+    memory: float
+    """The used share of the memory for messages or cached values."""
+    disk: float | None = None
+    """The used share of the disk space for messages. Absent on cache nodes."""
+
+
+class NodeGroups(msgspec.Struct):
+    """The Raft groups of which the node is a member. A cache node has none."""
+
+    total: int
+    """The number of groups."""
+    led: int
+    """The number of groups that the node leads."""
+    leaderless: list[int]
+    """The ids of up to 32 groups whose leader the node does not know."""
+    under_replicated: int
+    """The number of groups that the node leads, and in which a replica is unreachable, has lost its
+    disk or is still catching up.
+    """
+
+
+class NodeCaller(msgspec.Struct, omit_defaults=True):
+    """The token that was sent with the request."""
+
+    name: str
+    """The token's name."""
+    role: str
+    """The token's role: `admin`, `client` or `viewer`."""
+    allow: dict[str, tuple[str, ...]] | None = None
+    """The name prefixes on which the token may perform each action. Absent if it has no scope."""
+    until: datetime | None = None
+    """The time at which the token expires. Absent if it does not."""
+
+
+class NodeTraffic(msgspec.Struct):
+    """The node's lock, queue and cache requests in the last 15 minutes, except the console's."""
+
+    step_ms: int
+    """The period that one sample covers, in ms."""
+    samples: list[TrafficSample]
+    """The samples after `since_ms`, oldest first."""
+
+
+class NodeStatus(msgspec.Struct, kw_only=True, omit_defaults=True):
+    """The health of the responding node, from its own state."""
+
+    node_id: str
+    """The id of the responding node."""
+    role: str
+    """The node's role: `lock`, `queue` or `cache`."""
+    version: str
+    """The DSS release that the node runs."""
+    boot_id: str
+    """A random id that changes with every start of the process."""
+    feature_level: int
+    """The highest feature level that the node is configured to support."""
+    uptime_ms: int
+    """The time since the node started, in ms."""
+    ready: bool
+    """True if `/readyz` would succeed."""
+    not_ready_reason: str | None = None
+    """Why the node is not ready. Absent if it is ready."""
+    problems: dict[str, str] = {}
+    """What the node has found wrong with itself: a message for each cause, such as `disk_slow`.
+    Absent if there is nothing.
+    """
+    auth: bool
+    """True if the node requires a bearer token."""
+    caller: NodeCaller | None = None
+    """The caller's token. Absent if the node requires none."""
+    tokens_reload_failed: bool = False
+    """True if the token file is invalid or unreadable, so the node uses its previous tokens."""
+    memory: NodeMemory
+    """The memory of the node's process."""
+    disk: NodeDisk | None
+    """The node's disk. Null on a cache node, and if the disk does not respond."""
+    capacity: NodeCapacity | None = None
+    """How full a queue or cache node is. Absent on lock nodes."""
+    links_down: list[str]
+    """The ids of the nodes to which this node should be connected, but is not."""
+    groups: NodeGroups
+    """A summary of the node's Raft groups."""
+    leads_locks: bool
+    """True if the node leads the Raft group that holds the locks."""
+    lag: int
+    """The most log entries in any group that the node knows to be committed, and has not applied.
+    A node that is cut off cannot know its lag, so also check `peer_lag` on the other nodes.
+    """
+    peer_lag: dict[str, int]
+    """By node id, the most committed entries that a member lacks in any group led by this node."""
+    counts: dict[str, int]
+    """Current counts, which depend on the role. Lock nodes: `locks_held`, `holders`, `waiters` and
+    `sessions`. Queue nodes: `queues` and `waiting_receives`. Cache nodes: `keys`, `bytes`, and the
+    totals `hits`, `misses` and `evictions`.
+    """
+    traffic: NodeTraffic | None = None
+    """The recent client requests. Absent unless the request has `since_ms`."""
+    tls: NodeTls | None = None
+    """The node's certificate, and who still uses plaintext. Absent if TLS is off."""
+    store: StoreStatus | None = None
+    """The cache's backing store. Absent on lock and queue nodes."""
+
+
+class ServiceStatus(msgspec.Struct):
+    """The part of a node's status that its lock, queue or cache service supplies."""
+
+    counts: dict[str, int]
+    capacity: NodeCapacity | None = None
+    store: StoreStatus | None = None
+    problems: dict[str, str] = {}
+    """Detailed messages, which replace the standard ones for their causes."""
+
+
+def lock_status(service: LockService) -> ServiceStatus:
+    """Return the counts of a lock node's own replica."""
+    status = service.status()
+    names = {"locks_held": "locks", "holders": "held", "waiters": "waiting", "sessions": "sessions"}
+    return ServiceStatus({name: status.get(key, 0) for name, key in names.items()})
+
+
+def queue_status(service: QueueService) -> ServiceStatus:
+    """Return the counts of a queue node, and the usage on which its admission control acts."""
+    own = service.capacity.own()
+    memory, disk = (_used_share(usage.used, usage.capacity) for usage in (own.memory, own.disk))
+    counts = {"queues": len(service.queue_names()), "waiting_receives": service.polls.waiting}
+    return ServiceStatus(counts, NodeCapacity(memory, disk))
+
+
+def queue_problems(service: QueueService, host: Host) -> list[str]:
+    """Return the causes of the problems that only a queue node can have."""
+    own = service.capacity.own()
+    found = {
+        node_problems.DISK_FULL: _used_share(own.disk.used, own.disk.capacity) >= FULL_SHARE,
+        node_problems.MEMORY_FULL: _used_share(own.memory.used, own.memory.capacity) >= FULL_SHARE,
+        node_problems.CATCH_UP_STUCK: _catch_up_problem(host) is not None,
+    }
+    return [cause for cause, applies in found.items() if applies]
+
+
+def cache_status(service: CacheService, store: StoreMonitor) -> ServiceStatus:
+    """Return the counts of a cache node, how close it is to evicting values, and its store."""
+    agent = service.core.agent
+    counts = {"keys": agent.line_count, "bytes": agent.held_bytes}
+    counts |= {name: getattr(agent.counters, name) for name in ("hits", "misses", "evictions")}
+    capacity = NodeCapacity(_used_share(agent.held_bytes, service.capacity_bytes))
+    return ServiceStatus(counts, capacity, store.status(), store.problems())
+
+
+def _used_share(used: int, capacity: int) -> float:
+    """Return `used` as a share of `capacity`, from 0 to 1."""
+    return round(min(1.0, max(0, used) / capacity), 4) if capacity > 0 else 1.0
+
+
+class NodeReporter:
+    """Collects a node's status from its components.
+
+    Args:
+        nodes: returns the node's settings, with the current list of the cluster's nodes.
+        host: None on a cache node, which has no Raft groups.
+        readiness: returns None if the node is ready, or else the reason why it is not.
+        tokens_reload_failed: returns True while the node cannot reload its token file.
+        problems: returns the causes of the node's problems.
+    """
+
+    def __init__(
+        self,
+        *,
+        nodes: Callable[[], NodeConfig],
+        boot_id: str,
+        links: Transport,
+        host: Host | None,
+        readiness: Callable[[], str | None],
+        tokens_reload_failed: Callable[[], bool],
+        service: Callable[[], ServiceStatus],
+        memory_limit: int | None,
+        traffic: Traffic,
+        tls: Callable[[], NodeTls | None] = lambda: None,
+        problems: Callable[[], list[str]] = list,
+    ) -> None:
+        self._problems = problems
+        self._tls = tls
+        self._nodes = nodes
+        self._boot_id = boot_id
+        self._links = links
+        self._host = host
+        self._readiness = readiness
+        self._tokens_reload_failed = tokens_reload_failed
+        self._service = service
+        self._memory_limit = memory_limit
+        self._traffic = traffic
+        self._disk = DiskProbe(nodes().data_dir) if host is not None else None
+        self._started_s = time.monotonic()
+
+    async def status(self, caller: NodeCaller | None, since_ms: int | None) -> NodeStatus:
+        """Return the node's status, with the traffic after `since_ms` unless that is None."""
+        disk = await self._disk.usage() if self._disk is not None else None
+        config, service, reason = self._nodes(), self._service(), self._readiness()
+        groups = self._groups()
+        led = [group for group in groups if group.raft.role == "leader"]
+        leaderless = sorted(group.gid for group in groups if group.raft.leader is None)
+        links = self._links.links()
+        return NodeStatus(
+            node_id=config.node_id,
+            role=config.role,
+            version=__version__,
+            boot_id=self._boot_id,
+            feature_level=config.feature_level_max,
+            uptime_ms=int((time.monotonic() - self._started_s) * 1_000),
+            ready=reason is None,
+            not_ready_reason=reason,
+            auth=caller is not None,
+            caller=caller,
+            tokens_reload_failed=self._tokens_reload_failed(),
+            memory=NodeMemory(resident_bytes(), self._memory_limit),
+            disk=NodeDisk(*disk) if disk is not None else None,
+            capacity=service.capacity,
+            problems=self._describe_problems() | service.problems,
+            links_down=[peer.id for peer in config.peers if _is_down(links.get(peer.id))],
+            groups=NodeGroups(
+                total=len(groups),
+                led=len(led),
+                leaderless=leaderless[:LEADERLESS_SHOWN_MAX],
+                under_replicated=sum(map(self._is_under_replicated, led)),
+            ),
+            leads_locks=any(group.gid == LOCK_GROUP for group in led),
+            lag=max(map(_lag, groups), default=0),
+            peer_lag=_peer_lag(led),
+            counts=service.counts,
+            traffic=None
+            if since_ms is None
+            else NodeTraffic(TRAFFIC_STEP_MS, self._traffic.since(since_ms)),
+            tls=self._tls(),
+            store=service.store,
+        )
+
+    def _describe_problems(self) -> dict[str, str]:
+        problems = node_problems.describe(self._problems())
+        if detail := _catch_up_problem(self._host):
+            problems[node_problems.CATCH_UP_STUCK] = detail
+        return problems
+
+    def _groups(self) -> list[Group]:
+        """Return the Raft groups of which this node is a member."""
+        groups = self._host.engine.groups.values() if self._host is not None else ()
+        return [
+            group
+            for group in groups
+            if group.raft.membership.is_member and not group.raft.removed_at
+        ]
+
+    def _is_under_replicated(self, group: Group) -> bool:
+        members = group.raft.membership.configuration
+        for voter in members.voters:
+            if voter.node_id != group.raft.node_id:
+                peer = self._links.peer(voter.node_id)
+                if peer is None or peer.incarnation != voter.incarnation:
+                    return True
+        return bool(members.learners)
+
+
+def _is_down(link: dict[str, Any] | None) -> bool:
+    return link is not None and not link["up"]
+
+
+def _catch_up_problem(host: Host | None) -> str | None:
+    groups = host.engine.groups.values() if host is not None else ()
+    problems = [group.stall.problem for group in groups if group.stall and group.stall.problem]
+    if not problems:
+        return None
+    return f"cannot catch up on {len(problems)} of its partitions: {problems[0]}"
+
+
+def _lag(group: Group) -> int:
+    committed = max(group.raft.commit_index, group.first_leader_commit or 0)
+    return max(0, committed - group.applied_index)
+
+
+def _peer_lag(led: list[Group]) -> dict[str, int]:
+    lags: dict[str, int] = {}
+    for group in led:
+        for node_id, lag in group.raft.follower_lags().items():
+            lags[node_id] = max(lag, lags.get(node_id, 0))
+    return lags
+
+
+def _describe(token: Token) -> NodeCaller:
+    allow = None
+    if token.scope is not None:
+        allow = {action: some for action, some in token.scope.prefixes.items() if some}
+    return NodeCaller(token.name, token.role, allow, token.until)
+
+
+def register_metrics(registry: Registry, problems: Callable[[], list[str]]) -> None:
+    """Add the gauge of the node's problems."""
+
+    def read() -> dict[tuple[str, ...], float]:
+        found = problems()
+        return {(cause,): int(cause in found) for cause in node_problems.MESSAGES}
+
+    registry.gauge("dss_node_problem", "1 while the node has this problem.", read, ("cause",))
+
+
+def routes(reporter: NodeReporter) -> list[Route]:
+    """Return the route that reports a node's status."""
+
+    async def status(request: web.Request) -> web.Response:
+        token = caller_of(request).token
+        caller = None if token is None else _describe(token)
+        since_ms = query_number(request, "since_ms")
+        return result_response(200, await reporter.status(caller, since_ms))
+
+    return [
+        Route(
+            method="GET", path="/v1/node", handler=status, response=NodeStatus,
+            query={"since_ms": "Add `traffic` with the samples after this Unix time; 0 for all."},
+            action=ANY_TOKEN,
+            summary="Get this node's health: readiness, memory, disk, Raft groups and traffic",
+        ),
+    ]  # fmt: skip

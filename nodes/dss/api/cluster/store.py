@@ -1,0 +1,67 @@
+"""The routes that report on the cache's backing store, and that change a Redis pair's primary.
+
+They do not depend on the node's readiness, because they are needed most when the store is down.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+from aiohttp import web
+
+from dss.api.common.callers import caller_of
+from dss.api.common.permissions import ANY_TOKEN
+from dss.api.common.problem import read_json, result_response
+from dss.api.common.routes import Route
+from dss.backing_store.ports import Memory
+from dss.base.errors import Conflict
+from dss.base.limits import NAME_BYTES_MAX
+from dss.base.store_status import PairStatus, StoreStatus
+from dss.core.machine import Result
+from dss.services.cache.store_monitor import StoreMonitor
+
+
+class PromoteRequest(msgspec.Struct, forbid_unknown_fields=True):
+    """The server of a Redis pair that should become the primary."""
+
+    server: Annotated[str, msgspec.Meta(min_length=1, max_length=NAME_BYTES_MAX)]
+    """The server's name, as listed by `GET /v1/store`."""
+    force: bool = False
+    """True to promote the server even if it may lack acknowledged writes, which are then lost."""
+
+
+def routes(monitor: StoreMonitor, memory: Memory) -> list[Route]:
+    """Return a cache node's routes for its backing store."""
+
+    async def status(request: web.Request) -> web.Response:
+        return result_response(200, monitor.status())
+
+    async def change_primary(body: PromoteRequest) -> Result:
+        if memory.pair is None:
+            raise Conflict(
+                "not_a_pair",
+                "the backing store is not a Redis pair, so DSS cannot promote a server. A pair's "
+                "MEMORY_URL starts with redis+pair:// or rediss+pair://",
+            )
+        await memory.pair.promote(body.server, force=body.force)
+        return 200, memory.pair.status()
+
+    async def promote(request: web.Request) -> web.Response:
+        body = await read_json(request, PromoteRequest)
+        result = await caller_of(request).audit_outcome(
+            "store_promoted", change_primary(body), server=body.server, force=body.force
+        )
+        return result_response(*result)
+
+    return [
+        Route(
+            method="GET", path="/v1/store", handler=status, response=StoreStatus, action=ANY_TOKEN,
+            summary="Get the backing store's reachability and usage, and the roles in a Redis pair",
+        ),
+        Route(
+            method="POST", path="/v1/store/promote", handler=promote, errors=(409, 503),
+            admin=True, request=PromoteRequest, response=PairStatus,
+            summary="Make one server of a Redis pair the primary",
+        ),
+    ]  # fmt: skip

@@ -1,0 +1,1 @@
+"""What all routes share: authorization, request parsing, errors and the stream protocol."""

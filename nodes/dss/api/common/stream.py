@@ -1,0 +1,365 @@
+"""The stream protocol: multiplexed requests over a WebSocket (RFC 6455).
+
+A client message is a msgpack array of `[request_id, op, args]`. The node responds with arrays of
+`[request_id, status, result]`, and batches several responses into one WebSocket message. Request id
+0 marks an unsolicited message from the node (a push). This layer is the same for the lock, queue
+and cache services. Each service implements its operations in a StreamSession.
+
+Close codes:
+
+* 1001: the node is shutting down, is cut off from the cluster, or has a stalled disk. Requests
+  without a response were not accepted.
+* 1002: a violation of RFC 6455.
+* 1003: a text message.
+* 1007: a message that does not follow this protocol.
+* 1008: the client's token has expired, or was removed or narrowed. Requests without a response may
+  have been executed.
+* 1009: a message larger than STREAM_MESSAGE_BYTES_MAX.
+* 1011: an internal error.
+* 1012: the node is shutting down. Requests without a response may have been executed.
+
+A client that does not read its responses is disconnected.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Sequence
+from functools import partial
+from time import perf_counter
+from typing import Any, Final, Protocol, cast
+from weakref import WeakSet
+
+import msgspec
+from aiohttp import web
+
+from dss.api.common.callers import Caller, caller_of
+from dss.api.common.routes import Handler
+from dss.api.common.websocket_handshake import upgrade
+from dss.base.client_identity import parse_identity
+from dss.base.compact_encoding import (
+    COMPACT_ENCODING,
+    ENCODING_HEADER,
+    HINTS_HEADER,
+    SECRETS_HEADER,
+)
+from dss.base.errors import DssError, Indeterminate, Invalid
+from dss.base.limits import (
+    STREAM_CLOSE_S,
+    STREAM_HEARTBEAT_S,
+    STREAM_IN_FLIGHT_MAX,
+    STREAM_MESSAGE_BYTES_MAX,
+    STREAM_OUTBOX_BYTES_MAX,
+)
+from dss.base.socket_reads import ReadRunner
+from dss.base.websocket import GOING_AWAY, INVALID_DATA, WebSocketConnection
+from dss.observe.logs import log_unexpected
+from dss.observe.metrics import Registry
+from dss.observe.traffic import ERROR_STATUS_MIN, StreamMetrics
+
+
+class StreamSession(Protocol):
+    """A service's handler for the requests of one WebSocket connection."""
+
+    def submit(self, payload: bytes) -> None:
+        """Handle one incoming message. Each request in it gets exactly one response, now or later.
+
+        Raises:
+            Invalid: the payload does not follow the protocol.
+        """
+
+    def end(self) -> None:
+        """Clean up after the connection has closed. Called once; later responses are discarded."""
+
+
+POLICY_VIOLATION: Final = 1008
+SERVICE_RESTART: Final = 1012
+INTERNAL_ERROR: Final = 1011
+_SHUTDOWN_REASON: Final = "this node is shutting down"
+_ISOLATED_REASON: Final = "this node is cut off from the other nodes"
+_REVOKED_REASON: Final = "the token has expired, or was removed or narrowed"
+ISOLATION_GRACE_S: Final = 0.1
+"""How long a node that is cut off from the cluster lets accepted requests finish. After that, the
+node reports their outcome as unknown. Most requests fail within this time with a definite "not
+executed" error.
+"""
+ADMISSION_CHECK: Final = web.AppKey[Callable[[], DssError | None]]("refusal")
+"""The aiohttp application key for a function that decides whether to accept a new WebSocket. It
+returns the error to reject the connection with, or None to accept it.
+"""
+STREAM_METRICS: Final = web.AppKey("stream_metrics", StreamMetrics)
+"""The aiohttp application key for the metrics that all its WebSockets update."""
+
+_log = logging.getLogger("dss.http")
+_encode = msgspec.msgpack.Encoder().encode
+_Response = tuple[int, int, Any]
+
+
+class StreamConnection:
+    """One client's WebSocket connection. It implements engine.ports.StreamSink.
+
+    It reads from and writes to the asyncio transport directly, so that neither receiving nor
+    sending a message needs a task or an await.
+    """
+
+    __slots__ = (
+        "__weakref__",
+        "_metrics",
+        "_pending",
+        "_responses",
+        "_submit",
+        "_websocket",
+        "app",
+        "caller",
+        "compact",
+        "draining",
+        "identity",
+        "reads_secrets",
+        "timed_request",
+        "transport",
+        "wants_hints",
+    )
+
+    def __init__(self, app: web.Application, transport: asyncio.Transport, caller: Caller) -> None:
+        self.app = app
+        self.caller = caller
+        self.transport = transport
+        self.identity = ("", "")
+        """The id and the name that the client sent in its handshake, each "" if it sent none."""
+        self._websocket = WebSocketConnection(
+            transport,
+            self._on_message,
+            message_bytes_max=STREAM_MESSAGE_BYTES_MAX,
+            unread_bytes_max=STREAM_OUTBOX_BYTES_MAX,
+            heartbeat_s=STREAM_HEARTBEAT_S,
+            close_s=STREAM_CLOSE_S,
+        )
+        self._submit: Callable[[bytes], None] | None = None
+        self._metrics = app.get(STREAM_METRICS) or StreamMetrics(Registry())
+        self._pending: dict[int, float | None] = {}
+        """The requests in flight, by id. A request that is being timed maps to its arrival time."""
+        self.timed_request = 0
+        """The first request of the latest message. Timing every request would cost too much."""
+        self._responses: list[_Response] = []
+        self.compact = False
+        """True if the client requested the compact format for responses to batched queue
+        operations.
+        """
+        self.reads_secrets = False
+        """True if the client sent SECRETS_HEADER."""
+        self.wants_hints = False
+        self.draining = False
+        """True once the connection ignores new requests and only finishes the accepted ones."""
+
+    async def serve(self, request: web.Request, submit: Callable[[bytes], None]) -> None:
+        """Pass incoming messages to `submit` until the connection closes."""
+        self._submit = submit
+        # aiohttp only calls feed_data and feed_eof on a parser.
+        request.protocol.set_parser(cast(Any, self._websocket))
+        await asyncio.shield(self._websocket.closed)
+
+    def wrap_reads(self, run_read: ReadRunner) -> None:
+        """Process each socket read, which may contain several messages, through `run_read`."""
+        self._websocket.run_read = run_read
+
+    def _on_message(self, payload: bytes) -> None:
+        if self.draining or self._submit is None:
+            return
+        try:
+            self._submit(payload)
+        except Invalid as error:
+            self.close(INVALID_DATA, error.message)
+        except Exception as bug:
+            log_unexpected(_log, "stream", bug)
+            self.close(INTERNAL_ERROR, "internal error; the node's log has the cause")
+
+    @property
+    def in_flight(self) -> int:
+        return len(self._pending)
+
+    @property
+    def unread_bytes(self) -> int:
+        """The number of bytes that are buffered because the client has not read them yet."""
+        return self._websocket.unsent_bytes
+
+    def take(self, request_ids: Sequence[int]) -> int:
+        """Register the requests of one incoming message, and return how many of them may run.
+
+        The others exceed the connection's limit on requests in flight, and the caller must respond
+        to them with 429.
+
+        Raises:
+            Invalid: an id is 0 or is already in flight.
+        """
+        pending = self._pending
+        before, count = len(pending), len(request_ids)
+        if not count:
+            return 0
+        self._metrics.requests.value += count
+        first = self.timed_request = request_ids[0]
+        if not before and count == 1 and first:
+            pending[first] = perf_counter()
+            return 1
+        pending.update(dict.fromkeys(request_ids))
+        pending[first] = perf_counter()
+        if len(pending) != before + count:
+            raise Invalid("a request id was used twice while its first request was still in flight")
+        if 0 in pending:
+            raise Invalid("request id 0 is reserved for pushes")
+        return max(0, min(count, STREAM_IN_FLIGHT_MAX - before))
+
+    def skip_timing(self) -> None:
+        """Omit `timed_request` from the latency metric, because it can wait for other clients."""
+        if self.timed_request in self._pending:
+            self._pending[self.timed_request] = None
+
+    def respond(self, request_id: int, status: int, body: Any) -> None:
+        """Queue a response for the next flush. After the connection has closed, it is discarded."""
+        arrived_s = self._pending.pop(request_id, False)
+        if arrived_s is not None:
+            if arrived_s is False:
+                return
+            self._metrics.latency.observe(perf_counter() - arrived_s)
+        if status >= ERROR_STATUS_MIN:
+            self._metrics.error_counter(status).inc()
+        self._responses.append((request_id, status, body))
+
+    def push(self, body: Any) -> None:
+        """Queue an unsolicited message, with request id 0, for the next flush."""
+        self._responses.append((0, 200, body))
+
+    def flush(self) -> None:
+        """Send all queued responses as one message, or as several if they exceed the size limit."""
+        if self._responses:
+            self._send_responses()
+            if self.draining:
+                self._close_if_idle()
+
+    def _send_responses(self) -> None:
+        responses = self._responses
+        if responses:
+            self._responses = []
+            self._send(responses)
+
+    def drain(self) -> None:
+        """Stop accepting requests, and close as soon as all accepted ones have their response."""
+        self.draining = True
+        self._close_if_idle()
+
+    def _close_if_idle(self) -> None:
+        if not self._pending:
+            self._send_responses()  # or the client would resend completed requests to another node
+            self.close(GOING_AWAY, _SHUTDOWN_REASON)
+
+    async def stop(self) -> None:
+        """Close immediately for a node shutdown, and wait until the close completes."""
+        self._send_responses()
+        self.close(SERVICE_RESTART if self._pending else GOING_AWAY, _SHUTDOWN_REASON)
+        await asyncio.shield(self._websocket.closed)
+
+    def evict(self, reason: str) -> None:
+        """Close the connection because this node cannot serve it.
+
+        Requests in flight fail with 504, which means that their outcome is unknown.
+        """
+        unknown_outcome = Indeterminate(
+            f"{reason}: the request may or may not have been executed"
+        ).body()
+        for request_id in list(self._pending):
+            self.respond(request_id, Indeterminate.status, unknown_outcome)
+        self._send_responses()
+        self.close(GOING_AWAY, reason)
+
+    def _discard_pending(self) -> None:
+        """Forget all in-flight requests and queued responses, because the connection is closing."""
+        self._pending.clear()
+        self._responses.clear()
+
+    def abort(self) -> None:
+        """Drop the connection without a closing handshake."""
+        self._discard_pending()
+        self._websocket.abort()
+
+    def close(self, code: int, reason: str) -> None:
+        """Start the closing handshake. A client that ignores it is dropped after STREAM_CLOSE_S."""
+        self._discard_pending()
+        self._websocket.close(code, reason)
+
+    def _send(self, responses: list[_Response]) -> None:
+        message = _encode(responses)
+        if len(message) > STREAM_MESSAGE_BYTES_MAX and len(responses) > 1:
+            middle = len(responses) // 2
+            self._send(responses[:middle])
+            self._send(responses[middle:])
+            return
+        self._websocket.send(message)
+        if self._websocket.closed.done():
+            self._discard_pending()
+
+
+_connections: WeakSet[StreamConnection] = WeakSet()
+
+
+def drain_streams(app: web.Application) -> None:
+    """Start a graceful shutdown of all WebSocket connections. Each one closes once it is idle."""
+    for connection in _connections_of(app):
+        connection.drain()
+
+
+def evict_streams(app: web.Application, reason: str = _ISOLATED_REASON) -> None:
+    """Close all WebSockets because this node cannot serve them, so that clients go elsewhere.
+
+    Requests in flight get ISOLATION_GRACE_S to finish. Any that remain fail with 504 (outcome
+    unknown).
+    """
+    drain_streams(app)
+
+    def close_remaining() -> None:
+        for connection in _connections_of(app):
+            if connection.draining:
+                connection.evict(reason)
+
+    asyncio.get_running_loop().call_later(ISOLATION_GRACE_S, close_remaining)
+
+
+async def close_streams(app: web.Application) -> None:
+    """Close all remaining WebSockets immediately. Register this in `app.on_shutdown`."""
+    await asyncio.gather(*(connection.stop() for connection in _connections_of(app)))
+
+
+def _connections_of(app: web.Application) -> list[StreamConnection]:
+    return [connection for connection in _connections if connection.app is app]
+
+
+def session_handler(create_session: Callable[[StreamConnection], StreamSession]) -> Handler:
+    """Return the handler of a WebSocket route, which creates one StreamSession per connection."""
+
+    async def handle(request: web.Request) -> web.StreamResponse:
+        admission_check = request.app.get(ADMISSION_CHECK)
+        if admission_check is not None and (error := admission_check()) is not None:
+            raise error
+        response = await upgrade(request)
+        transport = request.transport
+        if transport is None or transport.is_closing():  # it closed during the handshake
+            return response
+        caller = caller_of(request)
+        connection = StreamConnection(request.app, transport, caller)
+        if caller.token is not None:  # app.py removes the entry when this handler returns
+            revoke = partial(connection.close, POLICY_VIOLATION, _REVOKED_REASON)
+            caller.token.connections[transport] = revoke
+        connection.compact = request.headers.get(ENCODING_HEADER) == COMPACT_ENCODING
+        connection.reads_secrets = SECRETS_HEADER in request.headers
+        connection.wants_hints = HINTS_HEADER in request.headers
+        connection.identity = parse_identity(request.headers)
+        _connections.add(connection)
+        session = create_session(connection)
+        try:
+            await connection.serve(request, session.submit)
+        finally:
+            connection.abort()
+            session.end()
+            _connections.discard(connection)
+        return response
+
+    return handle

@@ -1,0 +1,1 @@
+"""The HTTP routes and the stream of sessions and locks."""

@@ -1,0 +1,340 @@
+"""The operations that browse a queue's messages, and that list, requeue or delete dead letters."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Annotated, Any, ClassVar, Literal
+
+import msgspec
+from msgspec import UNSET, UnsetType
+
+from dss.api.queues.schemas import ReceivedMessage
+from dss.base.errors import Invalid
+from dss.base.limits import (
+    BATCH_ITEMS_MAX,
+    BODY_BYTES_MAX,
+    DEAD_REASONS_MAX,
+    LIST_ITEMS_DEFAULT,
+    LIST_ITEMS_MAX,
+    PARTITIONS_MAX,
+)
+from dss.core.machine import Result
+from dss.core.queues.commands import Name, Reason
+from dss.core.queues.failures import pattern_of
+from dss.core.queues.receipts import message_id, parse_id
+from dss.core.queues.search import EVERYTHING, Filter
+from dss.services.queues import peek
+from dss.services.queues.letters import Group
+from dss.services.queues.management import Selection
+from dss.services.queues.service import QueueService
+
+Id = Annotated[str, msgspec.Meta(max_length=64)]
+Ids = Annotated[list[Id], msgspec.Meta(max_length=BATCH_ITEMS_MAX)]
+PageSize = Annotated[int, msgspec.Meta(ge=1, le=LIST_ITEMS_MAX)]
+BodyRenderer = Callable[[bytes, bool], dict[str, Any]]
+"""The type of `render_body(body, is_binary)`, which returns the response field that holds a
+message's body. HTTP and the WebSocket stream each have their own implementation.
+"""
+_BodyBytes = Annotated[int, msgspec.Meta(ge=0, le=BODY_BYTES_MAX)]
+
+
+class PeekRequest(msgspec.Struct, forbid_unknown_fields=True):
+    limit: PageSize = 10
+    newest: bool = False
+    cursor: Annotated[str, msgspec.Meta(max_length=24 * PARTITIONS_MAX)] | None = None
+    state: Literal["ready", "leased", "delayed", "behind"] | None = None
+    id: Id | None = None
+    body_bytes_max: _BodyBytes | None = None
+
+
+class DeadMatch(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
+    """Selects the dead letters that meet all of the given conditions."""
+
+    # Null is refused. A caller that passes on a letter's missing reason must not select any reason.
+    reason: Reason | UnsetType = UNSET
+    """The exact reason. An empty text selects the dead letters without a reason."""
+    cause: Literal["nacked", "expired", "rejected", "ttl"] | UnsetType = UNSET
+    """How the last delivery attempt ended."""
+    contains: Reason | UnsetType = UNSET
+    """A text that the reason contains. Case matters."""
+    group: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{16}$")] | UnsetType = UNSET
+    """The id of a group in the summary of reasons."""
+    source: Name | UnsetType = UNSET
+    """Selects the messages that this other queue has moved to its `dead_letter_queue`, instead of
+    the dead letters of the queue in the path.
+    """
+
+    def to_filter(self, sequence: int | None = None) -> Filter:
+        return Filter(
+            sequence,
+            reason=None if self.reason is UNSET else self.reason,
+            cause=self.cause or None,
+            contains=self.contains or None,
+            group=int(self.group, 16) if self.group else None,
+            source=self.source or None,
+        )
+
+
+class DeadPageRequest(DeadMatch, forbid_unknown_fields=True):
+    limit: PageSize = LIST_ITEMS_DEFAULT
+    cursor: Id | None = None
+    id: Id | None = None
+    body_bytes_max: _BodyBytes | None = None
+
+
+class ReasonsRequest(msgspec.Struct, forbid_unknown_fields=True):
+    limit: Annotated[int, msgspec.Meta(ge=1, le=DEAD_REASONS_MAX)] = 50
+    source: Name | None = None
+
+
+class DropDeadRequest(msgspec.Struct, forbid_unknown_fields=True):
+    """Selects the dead letters to delete, with one of `ids`, `match` and `all`."""
+
+    ids: Ids | None = None
+    """The ids of the dead letters."""
+    all: bool = False
+    """If true, select all of the queue's dead letters."""
+    match: DeadMatch | None = None
+    """Selects all dead letters that match and were dead when the request began."""
+
+
+class RedriveRequest(DropDeadRequest, forbid_unknown_fields=True):
+    """Selects the dead letters to requeue, with one of `ids`, `match` and `all`."""
+
+    to: Name | None = None
+    """The destination queue. Null means the queue in which each message failed."""
+
+
+class Count(msgspec.Struct):
+    """The number of messages that an operation, such as a purge, affected."""
+
+    count: int
+    """The number of messages that were deleted, or of dead letters that were requeued."""
+
+
+class _MessageView(msgspec.Struct, omit_defaults=True, kw_only=True):
+    """A stored queue message as the HTTP API shows it.
+
+    On the WebSocket stream, the body is in `body_json` or `body_bytes` instead.
+    """
+
+    described_by: ClassVar[type] = ReceivedMessage
+
+    id: str
+    """The message's id."""
+    tries: int
+    """The number of deliveries that count towards `max_deliveries`. A delivery does not count if
+    the consumer released (requeued) the message.
+    """
+    deliveries: int
+    """The number of deliveries, including those after which the consumer released (requeued) the
+    message.
+    """
+    age_ms: int
+    """The time since the message was sent, in ms."""
+    body: Any = None
+    body_base64: str | None = None
+    headers: dict[str, str] | None = None
+    key: str | None = None
+    priority: int = 0
+    """The message's priority, from 0 to 9. Absent if it is 0."""
+    due_ms: int | None = None
+    """The time until the message's lease or delay ends, in ms. Absent if it has neither."""
+    body_preview: str | None = None
+    """The beginning of a body that exceeds `body_bytes_max`, as text, instead of the body."""
+    body_size: int | None = None
+    """The length of the whole body in bytes. Present only with `body_preview`."""
+    body_binary: bool = False
+    """True if `body_preview` is from a binary body. Absent otherwise."""
+    cause: str | None = None
+    """How the last delivery attempt ended: `nacked`, `rejected`, `expired` (its visibility timeout
+    ran out) or `ttl` (the message's `ttl_ms` passed before the next attempt). Absent unless
+    the message is a dead letter or has a `source`.
+    """
+    reason: str | None = None
+    """The reason that the consumer gave with its nack or reject. Absent if it gave none."""
+    source: str | None = None
+    """The queue in which the message failed, if that queue has moved it to this dead-letter queue.
+    """
+
+
+class PeekedMessage(_MessageView, omit_defaults=True, kw_only=True):
+    """A stored message. Peeking does not lease it or count as a delivery."""
+
+    state: str
+    """The message's state: `ready`, `leased`, `delayed`, or `behind` if it waits for an earlier
+    message with the same ordering key.
+    """
+
+
+class PeekedMessages(msgspec.Struct):
+    """The result of a peek."""
+
+    items: list[PeekedMessage]
+    """The oldest messages, or the newest ones if the request set `newest`, oldest first."""
+    next: str | None = None
+    """The `cursor` for the next page, or null if this is the last page."""
+
+
+class DeadLetter(_MessageView, omit_defaults=True, kw_only=True):
+    """A message that was rejected or has used up its delivery attempts."""
+
+    state: str | None = None
+    """The state of a message that has a `source`. It cannot be requeued while it is `leased`."""
+    dead_ms: int | None = None
+    """The time since the message was dead-lettered, in ms. This field and `cause` are absent if the
+    message was dead-lettered before the cluster was upgraded to feature level 3 (the version of its
+    feature set). This field is also absent if the message has a `source`.
+    """
+
+
+class DeadPage(msgspec.Struct):
+    """One page of dead letters."""
+
+    items: list[DeadLetter]
+    """The dead letters of this page."""
+    next: str | None = None
+    """The `cursor` for the next page, or null if this is the last page."""
+
+
+class DeadReason(msgspec.Struct):
+    """Dead letters with the same cause, whose reasons differ at most in ids and numbers."""
+
+    cause: str | None
+    """How the last delivery attempt ended, or null if that was not recorded."""
+    reason: str | None
+    """The reason, or null if the consumer gave none. If the reasons differ, each id or number is
+    replaced by `*`.
+    """
+    example: str | None
+    """One of the reasons if they differ, or else null."""
+    source: str | None
+    """The queue in which the messages failed if it has moved them to this queue, or else null."""
+    count: int
+    """The number of dead letters in the group."""
+    match: DeadMatch
+    """Selects exactly this group, as query parameters of the list or in a redrive or drop."""
+
+
+class DeadReasons(msgspec.Struct):
+    """A queue's dead letters, grouped by reason."""
+
+    items: list[DeadReason]
+    """The largest groups, largest first."""
+    other: int
+    """The number of dead letters that `items` does not count."""
+
+
+async def list_messages(
+    service: QueueService, queue: str, args: PeekRequest, render_body: BodyRenderer
+) -> Result:
+    partition, sequence = _parse_optional_id(args.id)
+    request = peek.PeekRequest(
+        queue,
+        args.limit,
+        newest=args.newest,
+        positions=_parse_positions(args.cursor) if args.cursor else {},
+        wanted=Filter(sequence, args.state),
+        only=partition,
+        body_bytes_max=args.body_bytes_max,
+    )
+    messages, positions = await service.peek(request)
+    items = [_render_message(message, render_body) for message in messages]
+    cursor = ".".join(message_id(*each) for each in sorted((positions or {}).items()))
+    return 200, {"items": items, "next": cursor or None}
+
+
+def _parse_optional_id(text: str | None) -> tuple[int, int] | tuple[None, None]:
+    return parse_id(text) if text else (None, None)
+
+
+def _parse_positions(cursor: str) -> peek.Positions:
+    """Parse the cursor for messages, which lists the id that was read last in each partition."""
+    try:
+        return dict(map(parse_id, cursor.split(".")))
+    except Invalid:
+        raise Invalid(
+            f"field 'cursor': {cursor[:40]!r} is not a cursor. Pass the previous page's `next`",
+            field="cursor",
+        ) from None
+
+
+async def list_dead(
+    service: QueueService, queue: str, args: DeadPageRequest, render_body: BodyRenderer
+) -> Result:
+    partition, sequence = _parse_optional_id(args.id)
+    request = peek.PeekRequest(
+        queue,
+        args.limit,
+        dead=True,
+        after=parse_id(args.cursor) if args.cursor else (-1, 0),
+        wanted=args.to_filter(sequence),
+        only=partition,
+        body_bytes_max=args.body_bytes_max,
+    )
+    messages, last = await service.dead_letters(request)
+    items = [_render_message(message, render_body) for message in messages]
+    return 200, {"items": items, "next": message_id(*last) if last is not None else None}
+
+
+async def list_reasons(
+    service: QueueService, queue: str, args: ReasonsRequest, _: BodyRenderer
+) -> Result:
+    groups, other = await service.dead_groups(queue, args.source, args.limit)
+    return 200, DeadReasons([_render_group(group) for group in groups], other)
+
+
+async def redrive(
+    service: QueueService, queue: str, args: RedriveRequest, _: BodyRenderer
+) -> Result:
+    return 200, Count(await service.redrive(queue, _selection(args), args.to))
+
+
+async def drop_dead(
+    service: QueueService, queue: str, args: DropDeadRequest, _: BodyRenderer
+) -> Result:
+    return 200, Count(await service.drop_dead(queue, _selection(args)))
+
+
+def _selection(args: DropDeadRequest) -> Selection:
+    if (args.ids is not None) + (args.match is not None) + args.all != 1:
+        raise Invalid(
+            "give either 'ids' (a list of dead letters), 'match' or 'all': true", field="ids"
+        )
+    if args.match is None:
+        return args.ids
+    if args.match.to_filter() == EVERYTHING:
+        raise Invalid(
+            "field 'match' has no condition. To select all dead letters, give 'all': true instead",
+            field="match",
+        )
+    return args.match.to_filter()
+
+
+def _render_group(group: Group) -> DeadReason:
+    cause, reason, source = group.example
+    match = DeadMatch(group=f"{group.id:016x}", source=source or UNSET)
+    if group.varies:
+        return DeadReason(cause, pattern_of(reason), reason, source, group.count, match)
+    return DeadReason(cause, reason or None, None, source, group.count, match)
+
+
+def _render_message(message: peek.PeekedItem, render_body: BodyRenderer) -> dict[str, Any]:
+    """Render a stored message with the fields of PeekedMessage or DeadLetter, omitting nulls."""
+    view: dict[str, Any] = {
+        "id": message_id(message.partition, message.sequence),
+        "tries": message.tries,
+        "deliveries": message.deliveries,
+        "age_ms": message.age_ms,
+        "state": message.state if message.state != "dead" else None,
+        "priority": message.priority or None,
+    }
+    if message.body_size is None:
+        view |= render_body(message.body, message.base64)
+    else:
+        # The cut can split the last character of a JSON body.
+        view["body_preview"] = message.body.decode(errors="replace" if message.base64 else "ignore")
+        view["body_binary"] = message.base64 or None
+    for name in ("body_size", "headers", "key", "due_ms", "dead_ms", "cause", "reason", "source"):
+        view[name] = getattr(message, name)
+    return {name: value for name, value in view.items() if value is not None}

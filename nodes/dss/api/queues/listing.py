@@ -1,0 +1,112 @@
+"""The list of queues, with its filter, sort orders and paging."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from typing import Annotated, ClassVar, Final, Literal
+
+import msgspec
+
+from dss.api.common.callers import Caller
+from dss.api.queues.schemas import QueueStats
+from dss.base.errors import Invalid
+from dss.base.limits import LIST_ITEMS_MAX, NAME_BYTES_MAX
+from dss.config.scopes import QUEUE_DESCRIBE
+from dss.services.queues.service import QueueService
+
+_Text = Annotated[str, msgspec.Meta(max_length=NAME_BYTES_MAX)]
+
+_SORT_FIGURES: Final = {"ready": "ready", "dead": "dead", "age": "oldest_ready_age_ms"}
+"""The statistic by which each order other than `name` sorts."""
+
+
+class ListRequest(msgspec.Struct):
+    prefix: _Text = ""
+    limit: Annotated[int, msgspec.Meta(ge=1, le=LIST_ITEMS_MAX)] | None = None
+    cursor: _Text | None = None
+    sort: Literal["name", "ready", "dead", "age"] = "name"
+
+
+class QueueItem(msgspec.Struct):
+    """A queue's name, current message counts and main lifetime counters."""
+
+    described_by: ClassVar[type] = QueueStats
+
+    name: str
+    ready: int
+    leased: int
+    delayed: int
+    dead: int
+    behind: int
+    bytes: int
+    sent: int
+    acked: int
+    dead_lettered: int
+    paused: bool
+    """True if the queue delivers no messages."""
+    dead_letter_queue: str | None
+    """The queue that receives this queue's failed messages, or null if they stay in this queue."""
+    consumers: int
+    """The number of clients that are receiving from the queue, or have done so recently."""
+    oldest_age_ms: int | None
+    """The age of the oldest stored message in ms, or null if there is none."""
+    oldest_ready_age_ms: int | None
+    """How long the oldest ready message has waited for a consumer in ms, or null if none is ready.
+    """
+
+
+class QueuePage(msgspec.Struct):
+    """One page of queues."""
+
+    items: list[QueueItem]
+    """One entry per queue."""
+    next: str | None
+    """The `cursor` for the next page, or null if this is the last page."""
+    total: int
+    """The number of queues whose names start with `prefix`, on all pages."""
+
+
+async def list_queues(service: QueueService, args: ListRequest, caller: Caller) -> QueuePage:
+    """Return a page of queues. The full statistics are read only for the queues on that page.
+
+    In name order, the cursor is the last name of the previous page. In the other orders it is a
+    position, because the figures change between requests.
+    """
+    entries = {one.name: one for one in await service.list_queues()}
+    prefixes = caller.prefixes(QUEUE_DESCRIBE, args.prefix)
+    names = [name for name in entries if name.startswith(prefixes)]
+    figure = _SORT_FIGURES.get(args.sort)
+    if figure is None:
+        start = bisect_right(names, args.cursor or "")
+    else:
+        start = _position(args.cursor or "0")
+        values = await service.figures(figure, names)
+        names.sort(key=lambda name: -values.get(name, -1))
+    end = start + (args.limit or len(names))
+    page = names[start:end]
+    following = None if end >= len(names) else page[-1] if figure is None else str(end)
+    stats, consumers = await service.stats(page), await service.consumers.counts(page)
+    if figure is not None:
+        page.sort(key=lambda name: (-stats[name].get(figure, -1), name))
+    items = []
+    for name in page:
+        part, settings = stats[name], entries[name].settings
+        items.append(
+            QueueItem(
+                name, part["ready"], part["leased"], part["delayed"], part["dead"], part["behind"],
+                part["bytes"], part["sent"], part["acked"], part["dead_lettered"], settings.paused,
+                settings.dead_letter_queue, consumers[name], part.get("oldest_age_ms"),
+                part.get("oldest_ready_age_ms"),
+            )
+        )  # fmt: skip
+    return QueuePage(items, following, len(names))
+
+
+def _position(cursor: str) -> int:
+    if not (cursor.isascii() and cursor.isdigit()):
+        raise Invalid(
+            f"field 'cursor': {cursor[:40]!r} is not a cursor of this sort order. Pass the `next` "
+            "of the previous page, with the same `sort`",
+            field="cursor",
+        )
+    return int(cursor)

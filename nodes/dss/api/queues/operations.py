@@ -1,0 +1,180 @@
+"""The tables of queue operations that HTTP and the WebSocket stream share.
+
+OPERATIONS holds the management operations, such as peek, purge and dead-letter handling.
+SETTLEMENTS holds ack, nack, reject, release and extend. A WebSocket request names an operation by
+its key in these tables, and has the additional argument `queue`. Send and receive are the hot path,
+so each transport has its own handlers for them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from operator import attrgetter
+from typing import Any, Final
+
+import msgspec
+
+from dss.api.common.audit import MESSAGES_WITHDRAWN
+from dss.api.common.callers import Caller
+from dss.api.queues import browsing
+from dss.api.queues.browsing import BodyRenderer, Count, Id, Ids
+from dss.api.queues.schemas import (
+    AckRequest,
+    ExtendRequest,
+    NackRequest,
+    QueueStats,
+    RejectRequest,
+    ReleaseRequest,
+    parse_settings,
+    render_detail,
+    render_settled,
+)
+from dss.base.errors import Invalid
+from dss.core.machine import Result
+from dss.services.queues.base import Outcome
+from dss.services.queues.consumers import Consumer
+from dss.services.queues.registry import PRESERVED_SETTINGS
+from dss.services.queues.service import QueueService
+
+
+class NoArgs(msgspec.Struct, forbid_unknown_fields=True):
+    pass
+
+
+class WithdrawRequest(msgspec.Struct, forbid_unknown_fields=True):
+    """The messages to withdraw (delete) from a queue: several `ids`, or a single `id`.
+
+    With `ids`, the response has one result per item.
+    """
+
+    ids: Ids | None = None
+    """The ids of several messages. Null if `id` is set."""
+    id: Id | None = None
+    """The id of one message. Null if `ids` is set."""
+
+
+async def put(
+    service: QueueService, queue: str, fields: dict[str, Any], *, nested: bool = False
+) -> Result:
+    """Create a queue, or replace its settings with those in `fields`.
+
+    Omitted settings are reset to their defaults, except PRESERVED_SETTINGS, which are kept.
+
+    `nested` is True if `fields` is the request's `settings` field rather than the whole request. It
+    only affects the field paths in errors.
+    """
+    settings, named = parse_settings(fields, nested=nested)
+    preserved = tuple(name for name in PRESERVED_SETTINGS if name in named)
+    entry, created = await service.put(queue, settings, preserved)
+    return 201 if created else 200, render_detail(entry)
+
+
+async def change(
+    service: QueueService, queue: str, fields: dict[str, Any], *, nested: bool = False
+) -> Result:
+    """Create a queue, or update only the settings that `fields` names."""
+    entry, created = await service.change(queue, *parse_settings(fields, nested=nested))
+    return 201 if created else 200, render_detail(entry)
+
+
+async def _get(service: QueueService, queue: str, args: NoArgs, _: BodyRenderer) -> Result:
+    return 200, render_detail(await service.get(queue))
+
+
+async def _delete(service: QueueService, queue: str, args: NoArgs, _: BodyRenderer) -> Result:
+    await service.delete(queue)
+    return 204, None
+
+
+async def _stats(service: QueueService, queue: str, args: NoArgs, _: BodyRenderer) -> Result:
+    await service.get(queue)
+    return 200, QueueStats(queue, **(await service.stats([queue]))[queue])
+
+
+async def _consumers(service: QueueService, queue: str, args: NoArgs, _: BodyRenderer) -> Result:
+    await service.get(queue)
+    return 200, await service.consumers.collect(queue)
+
+
+async def _withdraw(
+    service: QueueService, queue: str, args: WithdrawRequest, _: BodyRenderer
+) -> Result:
+    if (args.ids is None) == (args.id is None):
+        raise Invalid("give either 'ids' (a list) or one 'id'", field="ids")
+    ids = args.ids if args.ids is not None else [str(args.id)]
+    return render_settled(await service.withdraw(queue, ids), args.id is not None)
+
+
+async def _purge(service: QueueService, queue: str, args: NoArgs, _: BodyRenderer) -> Result:
+    return 200, Count(await service.purge(queue))
+
+
+class Operation(msgspec.Struct, frozen=True):
+    """The request schema and the handler of a queue management operation, such as purge."""
+
+    schema: Any
+    handler: Callable[[QueueService, str, Any, BodyRenderer], Awaitable[Result]]
+    audit_event: str = ""
+    """The operation's event in the audit log, if it deletes anything."""
+
+    def run(
+        self, service: QueueService, queue: str, args: Any, render: BodyRenderer, caller: Caller
+    ) -> Awaitable[Result]:
+        work = self.handler(service, queue, args, render)
+        if not self.audit_event or not caller.is_audited(self.audit_event):
+            return work
+        fields = {name: value or None for name, value in msgspec.to_builtins(args).items()}
+        return caller.audit_outcome(self.audit_event, work, queue=queue, **fields)
+
+
+OPERATIONS: Final[dict[str, Operation]] = {
+    "queue.get": Operation(NoArgs, _get),
+    "queue.delete": Operation(NoArgs, _delete, "queue_deleted"),
+    "queue.stats": Operation(NoArgs, _stats),
+    "queue.consumers": Operation(NoArgs, _consumers),
+    "withdraw": Operation(WithdrawRequest, _withdraw, MESSAGES_WITHDRAWN),
+    "purge": Operation(NoArgs, _purge, "queue_purged"),
+    "peek": Operation(browsing.PeekRequest, browsing.list_messages),
+    "dead.list": Operation(browsing.DeadPageRequest, browsing.list_dead),
+    "dead.reasons": Operation(browsing.ReasonsRequest, browsing.list_reasons),
+    "dead.redrive": Operation(browsing.RedriveRequest, browsing.redrive),
+    "dead.drop": Operation(browsing.DropDeadRequest, browsing.drop_dead, "dead_letters_dropped"),
+}
+
+
+class Settlement(msgspec.Struct, frozen=True):
+    """The request schema and the service method of an ack, nack, reject, release or extend."""
+
+    schema: type[AckRequest]
+    method: Callable[..., Awaitable[list[Outcome]]]
+    """The QueueService method that executes the operation, such as `ack`. It takes the queue's
+    name, the receipts and the options.
+    """
+    options: Callable[[Any], tuple[Any, ...]]
+    """Extracts the operation's options, such as a nack's delay, from a request. Requests on the
+    WebSocket stream are batched only if their options are equal.
+    """
+
+
+SETTLEMENTS: Final[dict[str, Settlement]] = {
+    "ack": Settlement(AckRequest, QueueService.ack, lambda args: ()),
+    "nack": Settlement(NackRequest, QueueService.nack, lambda args: (args.delay_ms, args.reason)),
+    "reject": Settlement(RejectRequest, QueueService.reject, lambda args: (args.reason,)),
+    "release": Settlement(
+        ReleaseRequest, QueueService.release, attrgetter("delay_ms", "interrupted")
+    ),
+    "extend": Settlement(
+        ExtendRequest, QueueService.extend, attrgetter("visibility_ms", "started", "final_delivery")
+    ),
+}
+"""The operations on received messages (ack, nack, reject, release and extend), by name. The name is
+both the WebSocket stream's op and the last segment of the HTTP path.
+"""
+
+
+def note_settlement(consumer: Consumer, op: str, count: int, options: tuple[Any, ...]) -> None:
+    """Record in the list of consumers that a client has settled or extended `count` messages."""
+    if op == "extend":
+        consumer.extend(count, options[0])
+    else:
+        consumer.settle(count)

@@ -1,0 +1,440 @@
+"""`/v1/queues:stream`: the queue operations over the WebSocket stream protocol.
+
+| op | args, besides `queue` | response |
+|---|---|---|
+| send | `body_json` or `body_bytes`, and the MessageFields; or a batch | 201, 200 |
+| receive | `max`, `wait_ms`, `visibility_ms`, `provisional` | 200 `{messages}` |
+| cancel | `request`: the id of a receive; no `queue` | 200, and the receive returns no messages |
+| ack, nack, reject, release, extend | `receipts` or `receipt`, and the options as over HTTP | 200 |
+| queue.put, queue.change | `settings` | 201 or 200, the queue |
+| queue.list | `prefix`, `limit`, `cursor`, `sort`; no `queue` | 200 `{items, next, total}` |
+| the other queue.… ops, peek, purge, withdraw, dead.… | queue_operations.py | 200 |
+
+Bodies are msgpack bytes: `body_json` holds JSON text (`body` over HTTP), and `body_bytes` holds
+binary data (`body_base64` over HTTP). A received message has the field that it was sent with.
+
+Requests in one WebSocket message that have the same op, queue and options go to the queue service
+as one batch, and sends are even merged across connections (queue_stream_sends.py). Each request
+still gets the same response as it would without batching.
+
+A client that sends the header `DSS-Leader-Hints` also gets pushes of `{queue, leader}`, which
+name the node to which it should send the queue's requests. A client may ignore them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Mapping, Sequence
+from functools import partial
+from typing import Any, Final
+
+import msgspec
+
+from dss.api.common import permissions
+from dss.api.common.permissions import ANY_TOKEN
+from dss.api.common.problem import check_name, field_error
+from dss.api.common.routes import Route
+from dss.api.common.stream import StreamConnection, session_handler
+from dss.api.common.stream_dispatch import Op, StreamDispatcher
+from dss.api.queues import compact as queue_compact
+from dss.api.queues import operations as queue_operations
+from dss.api.queues.listing import ListRequest, list_queues
+from dss.api.queues.operations import OPERATIONS, SETTLEMENTS, note_settlement
+from dss.api.queues.schemas import BatchResults, parse_receipts, render_settled
+from dss.api.queues.stream_schemas import (
+    SETTLEMENT_ARGS,
+    CancelArgs,
+    ReceiveArgs,
+    SendArgs,
+    SettingsArgs,
+    parse_messages,
+    render_received,
+    render_stream_body,
+)
+from dss.api.queues.stream_sends import SendBatches, SendRequest
+from dss.base.errors import Invalid, TooLarge
+from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX, QUEUES_MAX, STREAM_OUTBOX_BYTES_MAX
+from dss.core.machine import Result
+from dss.services.queues.base import Outcome
+from dss.services.queues.consumers import Client
+from dss.services.queues.leased import Leased
+from dss.services.queues.service import QueueService
+
+PATH: Final = "/v1/queues:stream"
+HINT_INTERVAL_S: Final = 1.0
+"""How often a connection gets a leader hint for a queue, while it uses the wrong node for it."""
+HINT_CHECK_S: Final = 0.05
+"""How often a node checks whether a connection needs a hint. A check per request costs too much."""
+UNREAD_BYTES_MAX: Final = STREAM_OUTBOX_BYTES_MAX // 4
+"""Receives wait while a client has more than this to read. With one more response of the largest
+size, the client stays below the limit at which it would be disconnected.
+"""
+UNREAD_POLL_S: Final = 0.002
+
+_encode: Final = msgspec.msgpack.Encoder().encode
+
+
+class _Request(msgspec.Struct, frozen=True, gc=False):
+    """One client request within a batch of requests that go to the queue service together.
+
+    `items` depends on the operation. It holds the receipts of an ack, nack, etc. For a request to
+    receive up to n messages, it is `range(n)`.
+    """
+
+    request_id: int
+    items: Sequence[Any]
+    single: bool = False
+    wait_ms: int = 0
+
+
+class _Batch:
+    """Requests that arrived in one WebSocket message, and are executed by one QueueService call."""
+
+    __slots__ = ("items", "requests")
+
+    def __init__(self) -> None:
+        self.requests: list[_Request] = []
+        self.items = 0
+
+
+_Options = tuple[Any, ...]
+_BatchKey = tuple[str, str, _Options]
+"""The op, queue and options that all requests of a batch have in common."""
+
+
+class QueueStream(StreamDispatcher):
+    """Handles the queue requests of one WebSocket connection."""
+
+    waiting_ops = ("receive",)
+    permissions = permissions.QUEUES
+
+    def __init__(
+        self, service: QueueService, sends: SendBatches, connection: StreamConnection
+    ) -> None:
+        super().__init__(connection)
+        self._service = service
+        self._sends = sends
+        self._client = Client.of(connection.transport, "stream", *connection.identity)
+        compact, packed = connection.compact, connection.compact and connection.reads_secrets
+        self._render_settled = queue_compact.render_settled if compact else render_settled
+        self._render_received = queue_compact.render_received if packed else render_received
+        self._batches: dict[_BatchKey, _Batch] = {}
+        self._batched_receives: dict[int, bool] = {}
+        """Tracks the receive requests that have not started a long poll yet. Maps each request's id
+        to True if the client has cancelled the request.
+        """
+        self._polls: dict[int, asyncio.Task[None]] = {}
+        """The task of each receive request that is long polling, by request id."""
+        self._hint_due_s: dict[str, float] = {}
+        self._unflushed_bytes = 0
+        """The size of the responses to receives that have not been written to the socket yet."""
+        self._unread_lock = asyncio.Lock()
+
+    def ops(self) -> Mapping[str, Op]:
+        return {
+            "send": (SendArgs, self._send),
+            "receive": (ReceiveArgs, self._receive),
+            "cancel": (CancelArgs, self._cancel),
+            "queue.put": (SettingsArgs, self._put),
+            "queue.change": (SettingsArgs, self._change),
+            "queue.list": (ListRequest, self._list),
+            **{op: (SETTLEMENT_ARGS[op], partial(self._settle, op)) for op in SETTLEMENTS},
+            **{op: (dict[str, Any], partial(self._operation, op)) for op in OPERATIONS},
+        }
+
+    # --- op handlers --------------------------------------------------------------------------
+
+    def _send(self, request_id: int, args: SendArgs, size: int) -> bool:
+        if size > BODY_BYTES_MAX:
+            limit = BODY_BYTES_MAX
+            raise TooLarge(f"the args of send are larger than {limit} bytes", limit=limit)
+        messages, single = parse_messages(args, self._service.unix_ms)
+        if not messages:
+            check_name(args.queue)
+            self.connection.respond(request_id, 200, BatchResults([]))
+            return False
+        self._sends.add(args.queue, SendRequest(self, request_id, messages, single), size)
+        self._hint_leader(args.queue)
+        return True
+
+    def _receive(self, request_id: int, args: ReceiveArgs, size: int) -> bool:
+        request = _Request(request_id, range(args.max), wait_ms=args.wait_ms)
+        self._add_to_batch(("receive", args.queue, (args.visibility_ms, args.provisional)), request)
+        self._batched_receives[request_id] = False
+        return True
+
+    def _cancel(self, request_id: int, args: CancelArgs, size: int) -> bool:
+        """Cancel a pending receive request.
+
+        The cancelled request gets an empty response. Messages already leased for it are requeued.
+        """
+        if args.request in self._batched_receives:
+            self._batched_receives[args.request] = True
+        elif args.request in self._polls:
+            # Defer the cancellation, because the task may not have started yet.
+            self._loop.call_soon(self._polls[args.request].cancel)
+        self.connection.respond(request_id, 200, {})
+        return False
+
+    def _settle(self, op: str, request_id: int, args: Any, size: int) -> bool:
+        request = _Request(request_id, parse_receipts(args), args.receipt is not None)
+        return self._add_to_batch((op, args.queue, SETTLEMENTS[op].options(args)), request)
+
+    def _put(self, request_id: int, args: SettingsArgs, size: int) -> bool:
+        check_name(args.queue)
+        work = queue_operations.put(self._service, args.queue, args.settings, nested=True)
+        return self._respond_later(request_id, work)
+
+    def _change(self, request_id: int, args: SettingsArgs, size: int) -> bool:
+        check_name(args.queue)
+        work = queue_operations.change(self._service, args.queue, args.settings, nested=True)
+        return self._respond_later(request_id, work)
+
+    def _list(self, request_id: int, args: ListRequest, size: int) -> bool:
+        async def page() -> Result:
+            return 200, await list_queues(self._service, args, self.connection.caller)
+
+        return self._respond_later(request_id, page())
+
+    def _operation(self, op: str, request_id: int, args: dict[str, Any], size: int) -> bool:
+        queue = args.pop("queue", None)
+        if not isinstance(queue, str):
+            raise Invalid("field 'queue': the queue's name is missing", field="queue")
+        check_name(queue)
+        operation = OPERATIONS[op]
+        try:
+            converted = msgspec.convert(args, operation.schema)
+        except msgspec.ValidationError as error:
+            raise field_error(str(error), f"the args of {op}") from error
+        caller = self.connection.caller
+        work = operation.run(self._service, queue, converted, render_stream_body, caller)
+        return self._respond_later(request_id, work)
+
+    def _respond_later(self, request_id: int, work: Awaitable[Result]) -> bool:
+        async def respond() -> None:
+            self.finish(request_id, *await work)
+
+        self.spawn([request_id], respond())
+        return True
+
+    # --- batches ------------------------------------------------------------------------------
+
+    def _add_to_batch(self, key: _BatchKey, request: _Request) -> bool:
+        """Add a request to the pending batch for `key`, which is (operation, queue, options).
+
+        A batch has the same item limit as an HTTP request. If the new request does not fit,
+        start executing the pending batch, and put the request in a new one.
+
+        Raises:
+            Invalid: the queue's name is invalid.
+        """
+        batch, count = self._batches.get(key), len(request.items)
+        if batch is None:
+            check_name(key[1])
+            batch = self._batches[key] = _Batch()
+        elif batch.items + count > BATCH_ITEMS_MAX:
+            self._start_batch(key, batch.requests)
+            batch = self._batches[key] = _Batch()
+        batch.requests.append(request)
+        batch.items += count
+        return True
+
+    def after_message(self) -> None:
+        """Start executing the request batches collected from one incoming WebSocket message."""
+        batches, self._batches = self._batches, {}
+        for key, batch in batches.items():
+            self._hint_leader(key[1])
+            if key[0] == "ack" and _is_followed_by_poll(batches):
+                (request,) = batch.requests
+                self.spawn([request.request_id], self._run_piggybacked_ack(key[1], request))
+            else:
+                self._start_batch(key, batch.requests)
+
+    def _hint_leader(self, queue: str) -> None:
+        """Tell the client which node leads the queue, unless this node does."""
+        if not self.connection.wants_hints:
+            return
+        now_s = self._loop.time()
+        if now_s < self._hint_due_s.get(queue, now_s):
+            return
+        if len(self._hint_due_s) >= QUEUES_MAX:  # The entries of deleted queues pile up.
+            self._hint_due_s.clear()
+        leader = self._service.better_node(queue)
+        self._hint_due_s[queue] = now_s + (HINT_CHECK_S if leader is None else HINT_INTERVAL_S)
+        if leader is not None:
+            self.connection.push({"queue": queue, "leader": leader})
+
+    def _start_batch(self, key: _BatchKey, requests: list[_Request]) -> None:
+        op, queue, options = key
+        request_ids = [request.request_id for request in requests]
+        if op == "receive" and len(requests) == 1:
+            cancelled = self._batched_receives.pop(request_ids[0])
+            self._start_poll(queue, options, requests[0], skip=cancelled)
+        elif op == "receive":
+            work = self._run_receive(queue, options, requests)
+            self.spawn(request_ids, work, cancel_on_disconnect=True)
+        else:
+            self.spawn(request_ids, self._run_settle(op, queue, options, requests))
+
+    async def _run_settle(
+        self, op: str, queue: str, options: _Options, requests: list[_Request]
+    ) -> None:
+        outcomes = await SETTLEMENTS[op].method(self._service, queue, _items(requests), *options)
+        note_settlement(self._service.consumers.of(queue, self._client), op, len(outcomes), options)
+        for request, own in _split_outcomes(requests, outcomes):
+            self.finish(request.request_id, *self._render_settled(own, request.single))
+
+    async def _run_piggybacked_ack(self, queue: str, request: _Request) -> None:
+        """Execute an ack, which may wait briefly to be written to the Raft log with other work."""
+        outcomes = await self._service.ack(queue, request.items, immediate=False)
+        self._service.consumers.of(queue, self._client).settle(len(outcomes))
+        self.finish(request.request_id, *self._render_settled(outcomes, request.single))
+
+    async def _run_receive(self, queue: str, options: _Options, requests: list[_Request]) -> None:
+        """Fetch ready messages for several receive requests at once, and distribute them in order.
+
+        A request that gets none of these messages continues with its own long poll.
+        """
+        waiting = deque(requests)
+        try:
+            while waiting:
+                max_messages = min(BATCH_ITEMS_MAX, sum(len(request.items) for request in waiting))
+                taken = await self._lease(queue, max_messages, 0, options)
+                if not taken:
+                    break
+                self._distribute(queue, waiting, taken)
+        finally:
+            cancelled = {
+                request.request_id: self._batched_receives.pop(request.request_id)
+                for request in requests
+            }
+        for request in waiting:
+            skip = cancelled[request.request_id] or not request.wait_ms
+            self._start_poll(queue, options, request, skip=skip)
+
+    def _distribute(self, queue: str, waiting: deque[_Request], taken: Sequence[Leased]) -> None:
+        """Distribute leased messages to the waiting receive requests, and requeue any surplus."""
+        given = 0
+        while waiting and given < len(taken):
+            request = waiting.popleft()
+            max_messages = 0 if self._batched_receives[request.request_id] else len(request.items)
+            self._finish_receive(request, taken[given : given + max_messages])
+            given += max_messages
+        if given < len(taken):
+            self._service.release_undelivered(queue, taken[given:])
+
+    def _start_poll(self, queue: str, options: _Options, request: _Request, *, skip: bool) -> None:
+        """Start a long poll for a receive request, or with `skip`, respond with no messages.
+
+        `skip` is True if the request was cancelled or does not want to wait.
+        """
+        if skip:
+            self._finish_receive(request, [])
+            return
+        work = self._run_poll(queue, options, request)
+        self._polls[request.request_id] = self.spawn(
+            [request.request_id], work, cancel_on_disconnect=True
+        )
+
+    async def _run_poll(self, queue: str, options: _Options, request: _Request) -> None:
+        taken: Sequence[Leased] = []
+        try:
+            taken = await self._lease(queue, len(request.items), request.wait_ms, options)
+        except asyncio.CancelledError:
+            self._finish_receive(request, [])
+            raise
+        finally:
+            del self._polls[request.request_id]
+        self._finish_receive(request, taken)
+
+    async def _lease(
+        self, queue: str, max_messages: int, wait_ms: int, options: _Options
+    ) -> list[Leased]:
+        """Lease messages, and return them once the connection can take another response."""
+        await self._wait_for_client()
+        visibility_ms, provisional = options
+        taken = await self._service.receive(
+            queue,
+            max_messages,
+            wait_ms,
+            visibility_ms,
+            client=self._client,
+            provisional=provisional,
+        )
+        try:
+            await self._wait_for_client()
+        except asyncio.CancelledError:
+            self._service.release_undelivered(queue, taken)
+            raise
+        return taken
+
+    @property
+    def _is_congested(self) -> bool:
+        return self._unflushed_bytes + self.connection.unread_bytes > UNREAD_BYTES_MAX
+
+    async def _wait_for_client(self) -> None:
+        """Wait while the client has much to read. The heartbeat detects a client that has hung."""
+        if self._is_congested:
+            async with self._unread_lock:  # Only one task polls the socket's buffer.
+                while self._is_congested:  # noqa: ASYNC110
+                    await asyncio.sleep(UNREAD_POLL_S)
+
+    def _finish_receive(self, request: _Request, taken: Sequence[Leased]) -> None:
+        body = _encode(self._render_received(taken))
+        self._unflushed_bytes += len(body)
+        self.finish(request.request_id, 200, msgspec.Raw(body))
+
+    def _flush(self) -> None:
+        self._unflushed_bytes = 0
+        super()._flush()
+
+
+def stream_route(service: QueueService) -> Route:
+    """Return the route that opens a WebSocket for queue requests."""
+    return Route(
+        method="GET",
+        path=PATH,
+        handler=session_handler(partial(QueueStream, service, SendBatches(service))),
+        status=101,
+        errors=(400, 503),
+        action=ANY_TOKEN,
+        summary="Open a WebSocket that carries msgpack arrays of [request_id, op, args]",
+    )
+
+
+def _is_followed_by_poll(batches: Mapping[_BatchKey, _Batch]) -> bool:
+    """Return True if `batches` hold just one request followed by a long poll on the same queue.
+
+    A consumer produces this pattern when it sends an ack and, without waiting for the response,
+    requests its next message. The node can then delay the ack briefly, and write it to the Raft log
+    together with a later operation.
+    """
+    if len(batches) != 2:
+        return False
+    (first, acks), (second, receives) = batches.items()
+    return (
+        second[:2] == ("receive", first[1])
+        and len(acks.requests) == len(receives.requests) == 1
+        and receives.requests[0].wait_ms > 0
+    )
+
+
+def _items(requests: Sequence[_Request]) -> list[Any]:
+    items: list[Any] = []
+    for request in requests:
+        items += request.items
+    return items
+
+
+def _split_outcomes(
+    requests: Sequence[_Request], outcomes: Sequence[Outcome]
+) -> list[tuple[_Request, Sequence[Outcome]]]:
+    """Pair each request with its slice of the batch's outcomes."""
+    pairs = []
+    start = 0
+    for request in requests:
+        end = start + len(request.items)
+        pairs.append((request, outcomes[start:end]))
+        start = end
+    return pairs

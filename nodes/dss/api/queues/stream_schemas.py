@@ -1,0 +1,190 @@
+"""The queue schemas for the WebSocket stream, where message bodies are msgpack bytes.
+
+Everything except the bodies is the same as over HTTP (queue_schemas.py).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Annotated, Any, Final
+
+import msgspec
+
+from dss.api.queues.operations import SETTLEMENTS
+from dss.api.queues.schemas import (
+    MessageFields,
+    ReceiveRequest,
+    mixed_batch_error,
+    with_options,
+)
+from dss.base.errors import Invalid
+from dss.base.limits import BATCH_ITEMS_MAX
+from dss.core.queues.commands import Message
+from dss.core.queues.receipts import message_id, receipt
+from dss.services.queues.base import AnyMessage, Bodies
+from dss.services.queues.leased import Leased
+
+_Bodies = Annotated[list[bytes], msgspec.Meta(max_length=BATCH_ITEMS_MAX)]
+_check_json: Final = msgspec.json.Decoder(msgspec.Raw).decode
+
+
+class StreamMessage(MessageFields, forbid_unknown_fields=True, kw_only=True):
+    """A message to send, with either `body_json` (JSON text) or `body_bytes`."""
+
+    body_json: bytes | None = None
+    body_bytes: bytes | None = None
+
+
+class SendArgs(StreamMessage, forbid_unknown_fields=True, kw_only=True):
+    """The arguments of a send over the WebSocket stream: one message, or a batch.
+
+    A batch uses exactly one of `messages`, `bodies_json` and `bodies_bytes`.
+    """
+
+    queue: str
+    messages: Annotated[list[StreamMessage], msgspec.Meta(max_length=BATCH_ITEMS_MAX)] | None = None
+    bodies_json: _Bodies | None = None
+    bodies_bytes: _Bodies | None = None
+    """`bodies_json` and `bodies_bytes` each hold a batch of bare message bodies, which have no
+    options such as headers or a delay.
+    """
+
+
+class ReceiveArgs(ReceiveRequest, forbid_unknown_fields=True, kw_only=True):
+    queue: str
+
+
+SETTLEMENT_ARGS: Final = {
+    op: msgspec.defstruct(
+        f"{op.title()}Args", [("queue", str)], bases=(settlement.schema,), kw_only=True
+    )
+    for op, settlement in SETTLEMENTS.items()
+}
+"""The argument schemas of ack, nack, reject, release and extend on the WebSocket stream. Each is
+the operation's HTTP request body plus the field `queue`.
+"""
+
+
+class SettingsArgs(msgspec.Struct, forbid_unknown_fields=True):
+    queue: str
+    settings: dict[str, Any] = {}
+
+
+class CancelArgs(msgspec.Struct, forbid_unknown_fields=True):
+    request: int
+
+
+class StreamReceived(msgspec.Struct, omit_defaults=True, gc=False):
+    """A received message on the WebSocket stream, like queue_schemas.ReceivedMessage over HTTP."""
+
+    id: str
+    receipt: str
+    deliveries: int
+    redelivered: bool
+    tries: int
+    token: int | None = None
+    body_json: bytes | None = None
+    body_bytes: bytes | None = None
+    headers: dict[str, str] | None = None
+    key: str | None = None
+    lost_leases: int | None = None
+    interruptions: int = 0
+
+
+class StreamReceivedMessages(msgspec.Struct):
+    messages: list[StreamReceived]
+
+
+def parse_messages(args: SendArgs, unix_ms: Callable[[], int]) -> tuple[Sequence[AnyMessage], bool]:
+    """Return the messages of a send request, and a flag that is True if it is not a batch request.
+
+    Raises:
+        Invalid: a field is invalid, or the request mixes a batch with other fields.
+    """
+    queue, batch, texts, data = args.queue, args.messages, args.bodies_json, args.bodies_bytes
+    if batch is None and texts is None and data is None:
+        return [_parse_message(args, "", unix_ms)], True
+    if data is not None and args == SendArgs(queue=queue, bodies_bytes=data):
+        return Bodies(data, True), False
+    if texts is not None and args == SendArgs(queue=queue, bodies_json=texts):
+        return Bodies(_validated_texts(texts), False), False
+    if batch is not None and args == SendArgs(queue=queue, messages=batch):
+        return [
+            _parse_message(new, f"messages[{i}].", unix_ms) for i, new in enumerate(batch)
+        ], False
+    if batch is not None:
+        raise mixed_batch_error()
+    raise mixed_batch_error("bodies_json" if data is None else "bodies_bytes")
+
+
+def _parse_message(new: StreamMessage, field_prefix: str, unix_ms: Callable[[], int]) -> AnyMessage:
+    """Convert one message. Raise Invalid unless it has exactly one body, which must be valid."""
+    if new.body_bytes is not None and new.body_json is None:
+        return with_options(
+            Message(new.body_bytes, True, new.headers, new.key), new, field_prefix, unix_ms
+        )
+    if new.body_json is None or new.body_bytes is not None:
+        field = f"{field_prefix}body_json"
+        raise Invalid(
+            f"field {field!r}: a message has either 'body_json' (a JSON text) or 'body_bytes'",
+            field=field,
+        )
+    body = _validated_json(new.body_json, "{}body_json", field_prefix)
+    return with_options(Message(body, False, new.headers, new.key), new, field_prefix, unix_ms)
+
+
+def _validated_texts(texts: list[bytes]) -> list[bytes]:
+    """Validate the texts of `bodies_json`, and return them without surrounding whitespace."""
+    try:
+        for text in texts:
+            _check_json(text)
+    except (msgspec.DecodeError, RecursionError):
+        return [_validated_json(one, "bodies_json[{}]", i) for i, one in enumerate(texts)]
+    return list(map(bytes.strip, texts))
+
+
+def _validated_json(text: bytes, field: str, argument: str | int) -> bytes:
+    """Validate JSON text and return it without surrounding whitespace.
+
+    An error names the invalid field as `field.format(argument)`, such as `bodies_json[3]`. The two
+    parts are passed separately, so that valid input costs no string formatting.
+    """
+    try:
+        _check_json(text)
+    except (msgspec.DecodeError, RecursionError) as error:
+        field = field.format(argument)
+        raise Invalid(f"field {field!r} is not JSON: {error}", field=field) from error
+    return text.strip()
+
+
+def render_stream_body(body: bytes, base64: bool) -> dict[str, Any]:
+    """Return the field that holds a message's body in a WebSocket response.
+
+    The field is `body_bytes` for a binary body (`base64` is True), and otherwise `body_json`.
+    """
+    return {"body_bytes" if base64 else "body_json": body}
+
+
+def render_received(taken: Sequence[Leased]) -> StreamReceivedMessages:
+    """Build the response to a `receive` for a client that did not request the compact format."""
+    messages = []
+    for each in taken:
+        one = each.delivered
+        deliveries = one.deliveries
+        messages.append(
+            StreamReceived(
+                message_id(each.partition, one.sequence),
+                receipt(each.partition, one.sequence, one.receipt_number),
+                deliveries,
+                deliveries > 1,
+                one.tries or deliveries,
+                one.token or None,
+                None if one.base64 else one.body,
+                one.body if one.base64 else None,
+                one.headers,
+                one.key,
+                one.lost_leases,
+                one.interruptions,
+            )
+        )
+    return StreamReceivedMessages(messages)

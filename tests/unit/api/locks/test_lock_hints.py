@@ -1,0 +1,31 @@
+"""A follower names the leader to the clients that request hints, once for each leader."""
+
+import pytest
+from lock_fakes import FakeConsensus, FakeTransport, ListSink
+from packed_commands import pack
+from waiting import run
+
+from dss.api.locks.stream import HINT_EVERY_MESSAGES, LockStream
+from dss.services.locks.service import LockService
+
+
+@pytest.mark.parametrize(
+    ("wants_hints", "leaders", "hinted"),
+    [
+        (True, ["lock-2", "lock-2", "lock-3"], ["lock-2", "lock-3"]),
+        (True, ["lock-1", None, "lock-2"], ["lock-2"]),
+        (False, ["lock-2"], []),
+    ],
+)
+def test_leaders_seen_by_lock_1__each_other_node_is_hinted_once(wants_hints, leaders, hinted):
+    async def scenario():
+        consensus, sink = FakeConsensus(), ListSink()
+        sink.wants_hints = wants_hints
+        stream = LockStream(LockService(consensus, FakeTransport()), sink)
+        for leader in leaders:
+            consensus.leader = leader
+            for _ in range(HINT_EVERY_MESSAGES):
+                stream.submit(pack([]))
+        assert sink.pushed == [{"event": "leader_hint", "leader": leader} for leader in hinted]
+
+    run(scenario())

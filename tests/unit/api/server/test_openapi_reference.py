@@ -1,0 +1,153 @@
+"""The API reference is complete, its examples are valid, and `/docs` covers all roles."""
+
+from __future__ import annotations
+
+import inspect
+import json
+import re
+import subprocess
+import sys
+from collections.abc import Iterator
+from typing import Any
+
+import msgspec
+import pytest
+from jsonschema import Draft202012Validator
+
+from dss.api.cache import routes as cache
+from dss.api.cache import schemas as cache_schemas
+from dss.api.common.routes import Route
+from dss.api.locks import schemas as lock_schemas
+from dss.api.queues import browsing as queue_browsing
+from dss.api.queues import schemas as queue_schemas
+from dss.api.server import app, openapi
+from dss.api.server.reference import catalog, docstrings
+
+NODE_ROUTES = app._node_routes(lambda: None, dict)
+BY_ROLE = catalog.routes_by_role(NODE_ROUTES)
+ROUTES = {f"{route.method} {route.path}": route for routes in BY_ROLE.values() for route in routes}
+JSON_REQUESTS = [name for name, route in ROUTES.items() if route.request not in (None, bytes)]
+
+
+def embedded_document(page: bytes) -> Any:
+    found = re.search(rb'<script id="document" type="application/json">(.*?)</script>', page)
+    assert found
+    return json.loads(found[1])
+
+
+def operations(api: Any) -> Iterator[tuple[str, Any]]:
+    for path, methods in api["paths"].items():
+        for method, operation in methods.items():
+            yield f"{method.upper()} {path}", operation
+
+
+@pytest.fixture(scope="module", params=[*BY_ROLE, "docs"])
+def api(request: pytest.FixtureRequest) -> Any:
+    """The document of each role, and the one that `/docs` embeds."""
+    if request.param == "docs":
+        return embedded_document(openapi.docs_page(NODE_ROUTES, tokens=True))
+    return json.loads(openapi.document(BY_ROLE[request.param], request.param))
+
+
+def test_reference__describes_exactly_the_routes_and_statuses_that_exist() -> None:
+    assert openapi.OPERATIONS.keys() == ROUTES.keys()
+    for name, route in ROUTES.items():
+        doc = openapi.OPERATIONS[name]
+        assert doc.description, name
+        assert doc.replies.keys() == {route.status, *route.also}, name
+        assert doc.errors.keys() <= set(route.errors), name
+        assert (doc.request is None) == (route.request is None), name
+
+
+def test_operations__every_parameter_and_response_has_a_description(api: Any) -> None:
+    for name, operation in operations(api):
+        for part in (operation, *operation.get("parameters", ()), *operation["responses"].values()):
+            assert len(part["description"].split()) > 1, (name, part)
+
+
+def test_schemas__every_schema_and_field_has_a_description_without_python_terms(api: Any) -> None:
+    for name, schema in api["components"]["schemas"].items():
+        for field, part in {"": schema, **schema["properties"]}.items():
+            text = part.get("description")
+            assert text, f"{name}.{field} needs a docstring"
+            assert not re.search(r"\bNone\b|\.py\b|\b[A-Z]{2,}_[A-Z]{2,}|`[A-Z][a-z]+[A-Z]", text)
+
+
+def test_examples__every_json_body_has_one_that_matches_its_schema(api: Any) -> None:
+    # Response schemas allow unknown fields, which would hide a misspelled field in an example.
+    closed = {
+        name: schema | {"additionalProperties": False}
+        for name, schema in api["components"]["schemas"].items()
+    }
+    bodies = [("Problem", api["components"]["responses"]["Problem"])]
+    for name, operation in operations(api):
+        parts = (operation.get("requestBody", {}), *operation["responses"].values())
+        bodies += [(name, part) for part in parts]
+    for name, body in bodies:
+        for media_type, media in body.get("content", {}).items():
+            if media_type.endswith("json"):
+                validator = Draft202012Validator(
+                    media["schema"] | {"components": {"schemas": closed}}
+                )
+                assert not list(validator.iter_errors(media["example"])), name
+
+
+@pytest.mark.parametrize("name", JSON_REQUESTS)
+def test_example_request__passes_the_decoder_and_the_checks_across_fields(name: str) -> None:
+    route: Route = ROUTES[name]
+    example = openapi.OPERATIONS[name].request
+    body = msgspec.json.decode(json.dumps(example), type=route.request)
+    for command, schema in lock_schemas.REQUESTS.items():
+        if schema is route.request:
+            from_path = {"name": "invoice-7"} if "{name}" in route.path else {}
+            command(**msgspec.structs.asdict(body), **from_path)
+    if isinstance(body, queue_schemas.SendRequest):
+        queue_schemas.parse_messages(body, unix_ms=lambda: 0)
+    elif isinstance(body, queue_schemas.AckRequest):
+        queue_schemas.parse_receipts(body)
+    elif isinstance(body, queue_browsing.DropDeadRequest):
+        queue_browsing._selection(body)
+    elif isinstance(body, cache_schemas.SetMany):
+        for item in body.items:
+            cache_schemas.check_put(cache._decode_item(item))
+
+
+def test_docs__covers_all_roles_and_says_which_serve_each_route() -> None:
+    api = embedded_document(openapi.docs_page(NODE_ROUTES))
+    roles = {name: operation["x-roles"] for name, operation in operations(api)}
+    assert roles.keys() == ROUTES.keys()
+    assert roles["POST /v1/locks/{name}/acquire"] == roles["GET /v1/raft/members"] == ["lock"]
+    assert roles["POST /v1/queues/{name}/receive"] == ["queue"]
+    assert roles["PUT /v1/cache/{key}"] == ["cache"]
+    assert roles["GET /v1/raft/groups/{group_id}/state"] == ["lock", "queue"]
+    assert roles["GET /healthz"] == ["lock", "queue", "cache"]
+
+
+def test_docs__markup_in_a_description_stays_text(monkeypatch: pytest.MonkeyPatch) -> None:
+    markup = "</script><!-- <b>bold</b>"
+    monkeypatch.setattr(openapi, "INTRODUCTION", markup)
+    page = openapi.docs_page(NODE_ROUTES)
+    assert embedded_document(page)["info"]["description"] == markup
+    assert not re.search(rb"<b>|innerHTML|outerHTML|insertAdjacentHTML|document\.write", page)
+
+
+def test_document__without_source_files_lacks_only_descriptions(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def no_source(module: object) -> str:
+        raise OSError("could not get source code")
+
+    monkeypatch.setattr(inspect, "getsource", no_source)
+    monkeypatch.setattr(docstrings, "_module_docstrings", docstrings._module_docstrings.__wrapped__)
+    api = json.loads(openapi.document(BY_ROLE["queue"], "queue"))
+    assert api["components"]["schemas"]["Count"]["properties"] == {"count": {"type": "integer"}}
+
+
+def test_imports__a_node_loads_the_reference_and_other_roles_only_on_demand() -> None:
+    script = """
+import sys, dss.node
+assert not [name for name in sys.modules if name.startswith(("dss.api.server.openapi", "dss.api.ref"))]
+import dss.api.server.openapi
+assert not {"dss.api.locks.routes", "dss.api.queues.routes", "dss.api.cache.routes"} & sys.modules.keys()
+"""
+    subprocess.run([sys.executable, "-c", script], check=True, timeout=60)
