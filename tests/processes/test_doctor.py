@@ -19,7 +19,7 @@ from free_ports import free_base_port
 from node_processes import NodeProcesses
 from waiting import wait_until
 
-from dss.cli.http import CliError
+from dss.cli.common.http import CliError
 from dss.cli.main import main
 from dss.local.port_owners import holder_of
 
@@ -84,7 +84,7 @@ def test_queue_and_cache_node_paused__both_are_named(cluster):
 
 
 def test_other_nodes_cannot_be_probed__the_verdict_is_not_healthy(cluster, capsys):
-    with mock.patch("dss.cli.doctor.probe_cluster", side_effect=CliError("timed out")):
+    with mock.patch("dss.cli.cluster.doctor.probe_cluster", side_effect=CliError("timed out")):
         assert main(["doctor", "--endpoints", cluster.endpoints()]) == 1
     assert "degraded: cannot check the other nodes: timed out" in capsys.readouterr().out
 

@@ -53,7 +53,7 @@ def test_lowest_versions__run_a_cluster_the_sdk_and_the_command_line(tmp_path: P
         "tests/unit/api/common/test_problem.py",
         "tests/unit/backup/test_archive.py",
         "tests/unit/cli/test_cli.py",
-        "tests/unit/cli/test_queue_input.py",
+        "tests/unit/cli/queues/test_queue_input.py",
         "tests/unit/django/test_django_cache.py",
         "tests/unit/client/test_client.py",
         "tests/unit/client/celery/test_celery_settings.py",

@@ -36,8 +36,9 @@ from dss.base.limits import (
     SESSION_TTL_MS_MAX,
     SESSION_TTL_MS_MIN,
 )
-from dss.cli.cache_options import add_cache
-from dss.cli.options import (
+from dss.cli.cache.parser import add_cache
+from dss.cli.cluster.tokens import add_tokens
+from dss.cli.common.options import (
     Parser,
     add_aliases,
     add_command,
@@ -48,12 +49,11 @@ from dss.cli.options import (
     interval,
     seconds,
 )
-from dss.cli.queue_options import add_queue
-from dss.cli.tokens import add_tokens
-from dss.cli.worker_options import add_worker
+from dss.cli.queues.parser import add_queue
+from dss.cli.queues.worker_parser import add_worker
 
 if TYPE_CHECKING:
-    from dss.cli.options import Commands
+    from dss.cli.common.options import Commands
 
 _WINDOWS = sys.platform == "win32"
 _INTERRUPTED = 130
@@ -101,7 +101,7 @@ def run_command(parser: argparse.ArgumentParser, argv: Sequence[str] | None) -> 
         _redirect_to_devnull(sys.stdout)
         return EXIT_FAILED
     except Exception as error:
-        from dss.cli.http import CliError
+        from dss.cli.common.http import CliError
 
         if isinstance(error, OSError) and not _is_writable(sys.stdout):  # such as a full disk
             _redirect_to_devnull(sys.stdout)
@@ -115,9 +115,13 @@ def run_command(parser: argparse.ArgumentParser, argv: Sequence[str] | None) -> 
 
 def _needs_posix(args: argparse.Namespace) -> bool:
     """Return True if the command runs a node or writes a node's data directory."""
-    if args.run == "dss.cli.backup:restore":
+    if args.run == "dss.cli.backup.commands:restore":
         return not args.check
-    return args.run in ("dss.cli.processes:up", "dss.cli.processes:down", "dss.cli.processes:node")
+    return args.run in (
+        "dss.cli.cluster.processes:up",
+        "dss.cli.cluster.processes:down",
+        "dss.cli.cluster.processes:node",
+    )
 
 
 def _is_writable(stream: TextIO) -> bool:
@@ -184,7 +188,11 @@ def _has_undecoded_bytes(word: str) -> bool:
 
 def _unknown_arguments_message(args: argparse.Namespace, unknown: Sequence[str]) -> str:
     words = " ".join(unknown)
-    if args.run == "dss.cli.locks:run" and not args.command_line and not unknown[0].startswith("-"):
+    if (
+        args.run == "dss.cli.locks.commands:run"
+        and not args.command_line
+        and not unknown[0].startswith("-")
+    ):
         return f"put the command after --: dss lock run {args.name} -- {words}"
     return f"unrecognized arguments: {words}"
 
@@ -303,7 +311,7 @@ def _add_up(commands: Commands) -> None:
         120.0,
         "with --detach, stop the nodes and fail if the cluster is not ready after this time",
     )
-    up.set_defaults(run="dss.cli.processes:up")
+    up.set_defaults(run="dss.cli.cluster.processes:up")
 
 
 def _add_down(commands: Commands) -> None:
@@ -313,7 +321,7 @@ def _add_down(commands: Commands) -> None:
     )  # fmt: skip
     _add_data_dir(down)
     _add_wait(down, 60.0, "how long to wait for the nodes to stop")
-    down.set_defaults(run="dss.cli.processes:down")
+    down.set_defaults(run="dss.cli.cluster.processes:down")
 
 
 def _add_completion(commands: Commands) -> None:
@@ -329,7 +337,7 @@ def _add_completion(commands: Commands) -> None:
 
 def _add_status(commands: Commands) -> None:
     status = add_command(
-        commands, "status", "dss.cli.cluster:status",
+        commands, "status", "dss.cli.cluster.status:status",
         "show the state of every node, the leader and any problems",
         "Exits with 1 if there is a problem.",
     )  # fmt: skip
@@ -360,12 +368,12 @@ def _add_node(commands: Commands) -> None:
         commands, "node", "run one node, configured by environment variables",
         "Use `dss config check` to list the variables that are missing or invalid.",
     )  # fmt: skip
-    node.set_defaults(run="dss.cli.processes:node")
+    node.set_defaults(run="dss.cli.cluster.processes:node")
 
 
 def _add_doctor(commands: Commands) -> None:
     doctor = add_command(
-        commands, "doctor", "dss.cli.doctor:doctor",
+        commands, "doctor", "dss.cli.cluster.doctor:doctor",
         "diagnose and repair stuck elections among the lock nodes",
         "Exits with 0 if the lock nodes are healthy, 1 if an election is stuck, a lock node is "
         "down, or any node reports a problem with itself or the backing store, 69 if no lock node "
@@ -387,7 +395,7 @@ def _add_doctor(commands: Commands) -> None:
 def _add_members(commands: Commands) -> None:
     members = add_group(commands, "members", "list, add, remove and replace lock and queue nodes")
     add_command(
-        members, "list", "dss.cli.members:list_", "list the members of the lock nodes' Raft groups",
+        members, "list", "dss.cli.cluster.members:list_", "list the members of the lock nodes' Raft groups",
         "On a terminal and with --json, the queue nodes are listed too.",
     )  # fmt: skip
     for name, summary, details in (
@@ -400,7 +408,7 @@ def _add_members(commands: Commands) -> None:
          "First start the node with an empty data directory. It then copies its data from the "
          "other nodes."),
     ):  # fmt: skip
-        parser = add_command(members, name, f"dss.cli.members:{name}", summary, details)
+        parser = add_command(members, name, f"dss.cli.cluster.members:{name}", summary, details)
         parser.add_argument("node_id", metavar="NODE", help="node id, such as lock-3 or queue-4")
         _add_wait(
             parser, 60.0,
@@ -419,12 +427,12 @@ def _add_members(commands: Commands) -> None:
 def _add_store(commands: Commands) -> None:
     store = add_group(commands, "store", "inspect the cache's backing store, or switch its primary")
     add_command(
-        store, "status", "dss.cli.store:status",
+        store, "status", "dss.cli.cluster.store:status",
         "show the backing store's usage, and the roles in a Redis pair",
         "Exits with 1 if no cache node reaches the store, or if a pair has no primary.",
     )  # fmt: skip
     promote = add_command(
-        store, "promote", "dss.cli.store:promote", "make one server of a Redis pair the primary",
+        store, "promote", "dss.cli.cluster.store:promote", "make one server of a Redis pair the primary",
         "Without --force, this is a planned switchover that loses no write. It needs a quorum of "
         "the lock nodes, and an admin token if authentication is enabled. The action is audited.",
     )  # fmt: skip
@@ -436,15 +444,15 @@ def _add_store(commands: Commands) -> None:
 
 
 def _add_partitions(commands: Commands) -> None:
-    add_command(commands, "ring", "dss.cli.ring:ring",
+    add_command(commands, "ring", "dss.cli.cluster.ring:ring",
                 "draw a map of the partitions that each queue node hosts and leads")  # fmt: skip
-    add_command(commands, "partitions", "dss.cli.cluster:partitions",
+    add_command(commands, "partitions", "dss.cli.cluster.status:partitions",
                 "list the queue partitions and their assigned replicas")  # fmt: skip
 
 
 def _add_backup(commands: Commands) -> None:
     backup = add_command(
-        commands, "backup", "dss.cli.backup:backup", "back up a running cluster",
+        commands, "backup", "dss.cli.backup.commands:backup", "back up a running cluster",
         "The backup contains the queues, their messages, the lock history, and the cache's "
         "control state: revocations, chords, bindings and last runs. "
         "The backup is read back and verified before the command succeeds.",
@@ -482,7 +490,7 @@ def _add_restore(commands: Commands) -> None:
     )  # fmt: skip
     target.add_argument("--check", action="store_true", help="only verify the backup")
     _add_counts(restore)
-    restore.set_defaults(run="dss.cli.backup:restore")
+    restore.set_defaults(run="dss.cli.backup.commands:restore")
 
 
 def _add_config(commands: Commands) -> None:
@@ -496,7 +504,7 @@ def _add_config(commands: Commands) -> None:
         help="check this Compose .env file (default: check the current environment)",
     )  # fmt: skip
     add_json(check)
-    check.set_defaults(run="dss.cli.processes:config_check")
+    check.set_defaults(run="dss.cli.cluster.processes:config_check")
 
 
 def _add_certs(commands: Commands) -> None:
@@ -505,7 +513,7 @@ def _add_certs(commands: Commands) -> None:
     def add(name: str, summary: str, details: str) -> argparse.ArgumentParser:
         parser = add_parser(certs, name, summary, details)
         parser.add_argument("directory", type=Path, metavar="DIR", help="directory for the files")
-        parser.set_defaults(run=f"dss.cli.certs:{name.replace('-', '_')}")
+        parser.set_defaults(run=f"dss.cli.cluster.certs:{name.replace('-', '_')}")
         return parser
 
     issue = add(
@@ -541,7 +549,7 @@ def _add_lock(commands: Commands) -> None:
     lock = add_group(commands, "lock", "acquire, release and inspect locks")
 
     def add(name: str, function: str, summary: str, details: str = "") -> argparse.ArgumentParser:
-        parser = add_command(lock, name, f"dss.cli.locks:{function}", summary, details)
+        parser = add_command(lock, name, f"dss.cli.locks.commands:{function}", summary, details)
         if name != "list":
             parser.add_argument("name", metavar="NAME", help="lock name")
         return parser

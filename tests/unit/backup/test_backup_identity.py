@@ -23,8 +23,8 @@ class Cluster(States):
 
 @pytest.fixture(autouse=True)
 def aws(tmp_path, monkeypatch):
-    monkeypatch.setattr("dss.cli.backup.StateFetcher", lambda client, wait_s: Cluster())
-    monkeypatch.setattr("dss.cli.backup._lock_disks", lambda client: frozenset({"disk"}))
+    monkeypatch.setattr("dss.cli.backup.commands.StateFetcher", lambda client, wait_s: Cluster())
+    monkeypatch.setattr("dss.cli.backup.commands._lock_disks", lambda client: frozenset({"disk"}))
     monkeypatch.setattr(job, "RESULT", tmp_path / "result")
     with aws_mock(tmp_path, monkeypatch) as mock:
         yield mock

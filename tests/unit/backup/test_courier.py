@@ -13,7 +13,7 @@ from backup_states import SpilledStates
 from dss.backup.archive import create_backup
 from dss.backup.locations import Folder
 from dss.base.errors import StorageFailed
-from dss.cli import backup as backup_command
+from dss.cli.backup import commands as backup_command
 from dss.cli.kube import courier
 from dss.deploy.model import cluster_of
 from dss.deploy.render_local import render_local

@@ -19,11 +19,11 @@ import pytest
 from fake_node import Node, Reply, dss
 from marks import linux_only
 
-from dss.cli import cluster
-from dss.cli.http import HttpClient
-from dss.cli.live import LiveOutput
+from dss.cli.cluster import status as cluster
+from dss.cli.common.http import HttpClient
+from dss.cli.common.live import LiveOutput
+from dss.cli.common.output import BAD, GOOD, Output, Styled, duration, style_of
 from dss.cli.main import main
-from dss.cli.output import BAD, GOOD, Output, Styled, duration, style_of
 
 LOCKS: dict[str, Any] = {
     "POST /v1/sessions": (201, {"session": "s1", "ttl_ms": 1000}),
@@ -40,7 +40,7 @@ LOCKS: dict[str, Any] = {
 def test_hanging_node__times_out_and_is_tried_last_afterwards(
     serve: Callable[..., Node], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dss.cli.http._READ_TIMEOUT_S", 2.0)
+    monkeypatch.setattr("dss.cli.common.http._READ_TIMEOUT_S", 2.0)
     node = serve({"GET .*": (200, {"nodes": []})})
     with socket.create_server(("127.0.0.1", 0)) as hangs:
         hangs.settimeout(1)
@@ -642,7 +642,7 @@ def test_status_watch__one_document_per_line_until_interrupted(
         if len(pauses) == 2:
             raise KeyboardInterrupt
 
-    monkeypatch.setattr("dss.cli.cluster.time.sleep", pause)
+    monkeypatch.setattr("dss.cli.cluster.status.time.sleep", pause)
     assert dss(node, "status", "--watch", "0.5", "--json") == 130
     documents = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
     assert len(documents) == 2
@@ -710,8 +710,8 @@ def test_lock_explain_history_and_break__print_the_nodes_response(
 
 def renew_often(monkeypatch: pytest.MonkeyPatch) -> None:
     """Split long waits into requests of at most 0.3 s, renewed every 0.1 s."""
-    monkeypatch.setattr("dss.cli.acquisition.WAIT_MS_MAX", 300)
-    monkeypatch.setattr("dss.cli.acquisition._RENEW_INTERVAL_S", 0.1)
+    monkeypatch.setattr("dss.cli.locks.acquisition.WAIT_MS_MAX", 300)
+    monkeypatch.setattr("dss.cli.locks.acquisition._RENEW_INTERVAL_S", 0.1)
 
 
 def test_long_acquire__renews_the_request_and_keeps_one_grant(
@@ -810,7 +810,7 @@ def test_env_file_missing__one_line_exit_78(capsys: pytest.CaptureFixture[str]) 
 def test_dss_node__loads_neither_tables_nor_the_http_client() -> None:
     """Every node process would otherwise pay for these imports in memory and startup time."""
     code = (
-        "import sys; sys.argv = ['dss', 'node']; import dss.cli.main, dss.cli.processes; "
+        "import sys; sys.argv = ['dss', 'node']; import dss.cli.main, dss.cli.cluster.processes; "
         "print([m for m in ('rich', 'urllib.request', 'locust') if m in sys.modules])"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)

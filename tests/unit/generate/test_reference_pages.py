@@ -8,7 +8,7 @@ import re
 import pytest
 from prometheus_client import generate_latest
 
-from dss.cli.options import ALIASES
+from dss.cli.common.options import ALIASES
 from dss_operator.metrics import Metrics
 from tools.generate.render_cli import render_cli_page
 from tools.generate.render_metrics import operator_metrics

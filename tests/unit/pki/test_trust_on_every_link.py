@@ -14,7 +14,7 @@ import dss
 # In TLS 1.3, the server's handshake ends only after the client has accepted the certificate.
 PROGRAM = """
 import asyncio, os, socket, ssl, threading
-from dss.cli.http import HttpClient
+from dss.cli.common.http import HttpClient
 from dss.client import connect
 from dss.backing_store.redis.tls import load_context
 from dss.pki import pem

@@ -13,9 +13,9 @@ from collections.abc import Callable, Iterator, Sequence
 import pytest
 from marks import linux_only
 
-from dss.cli import remedies
-from dss.cli.http import HttpClient, Problem
-from dss.cli.remedies import Remediator
+from dss.cli.cluster import remedies
+from dss.cli.cluster.remedies import Remediator
+from dss.cli.common.http import HttpClient, Problem
 from dss.remediation import Action
 
 STUB = """
@@ -194,7 +194,7 @@ def test_restart__is_reported_to_a_peer_without_waiting_for_one_that_hangs(
     monkeypatch.setattr(remedies, "_OTHER_SUPERVISOR_S", 0)
     monkeypatch.setattr(remedies, "_RESTART_TIMEOUT_S", 0)
     monkeypatch.setattr(remedies, "_start", lambda process: None)
-    monkeypatch.setattr("dss.cli.http._DEFAULT_TIMEOUT_S", None)
+    monkeypatch.setattr("dss.cli.common.http._DEFAULT_TIMEOUT_S", None)
     node, peer = stub(), stub("lock-2")
     with socket.create_server(("127.0.0.1", 0)) as hung:
         hung_url = f"http://127.0.0.1:{hung.getsockname()[1]}"

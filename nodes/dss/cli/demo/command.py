@@ -14,12 +14,12 @@ from contextlib import AsyncExitStack, contextmanager, suppress
 from typing import Final
 
 from dss.base.errors import EXIT_TRY_AGAIN
-from dss.cli.connect import http_client, sdk_headers
+from dss.cli.common.connect import http_client, sdk_headers
+from dss.cli.common.http import CliError, HttpClient, parse_node_list
+from dss.cli.common.output import escape_controls
+from dss.cli.common.suggestions import command
 from dss.cli.demo import cache, locks, queues
 from dss.cli.demo.shop import PREFIX, Shop
-from dss.cli.http import CliError, HttpClient, parse_node_list
-from dss.cli.output import escape_controls
-from dss.cli.suggestions import command
 from dss.client import Client, DssError, LockTimeout
 
 _REPORT_INTERVAL_S: Final = 5.0

@@ -9,10 +9,10 @@ import time
 from typing import Final
 
 from dss.base.errors import EXIT_FAILED, EXIT_TRY_AGAIN, EXIT_USAGE
-from dss.cli.http import CliError, HttpClient, Problem
+from dss.cli.common.http import CliError, HttpClient, Problem
+from dss.cli.common.output import Output, escape_controls
 from dss.cli.kube.kubectl import BACKUPS, Cluster, Object, ready_condition
 from dss.cli.kube.views import leader
-from dss.cli.output import Output, escape_controls
 from dss.deploy.kube.names import ClusterRef, service_host
 
 POLL_INTERVAL_S: Final = 1.0

@@ -14,9 +14,9 @@ from typing import Final, NoReturn
 from urllib.parse import urlsplit
 
 from dss.base.errors import EXIT_UNREACHABLE
-from dss.cli.http import ROLES, CliError
+from dss.cli.common.http import ROLES, CliError
+from dss.cli.common.output import escape_controls
 from dss.cli.kube.kubectl import Cluster, ForwardedClient, Object, is_ready, speaks_tls
-from dss.cli.output import escape_controls
 
 PROBE_INTERVAL_S: Final = 2.0
 _PROBE_TIMEOUT_S: Final = 5.0

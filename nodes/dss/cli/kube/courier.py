@@ -27,8 +27,8 @@ from aiohttp import web
 from dss.backup.locations import Location
 from dss.base.errors import EXIT_FAILED, DssError, StorageFailed
 from dss.base.limits import BACKUP_IDLE_MS_MAX
-from dss.cli.backup import restore_node
-from dss.cli.http import HttpClient, Problem
+from dss.cli.backup.commands import restore_node
+from dss.cli.common.http import HttpClient, Problem
 from dss.config.config import load_node_config
 from dss.deploy.model import HTTP_PORT
 from dss.storage.manifest import MANIFEST_NAME

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from dss.base.errors import EXIT_UNREACHABLE, EXIT_USAGE
-from dss.cli.http import CliError, HttpClient
+from dss.cli.common.http import CliError, HttpClient
 from dss.deploy.kube.names import ClusterRef, peer_host, tls_mode_of
 from dss.deploy.kube.tls import CA_FILE
 from dss.deploy.model import HTTP_PORT, ROLES

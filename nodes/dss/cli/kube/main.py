@@ -8,15 +8,15 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
 from dss import __version__
-from dss.cli.http import CliError
+from dss.cli.common.http import CliError
+from dss.cli.common.options import Parser, add_json, add_parser, bounded_int, seconds
 from dss.cli.kube import actions, console, views
 from dss.cli.kube.kubectl import Cluster, Kubectl, find_cluster
 from dss.cli.main import run_command
-from dss.cli.options import Parser, add_json, add_parser, bounded_int, seconds
 from dss.deploy.kube.names import REDIS_SERVERS
 
 if TYPE_CHECKING:
-    from dss.cli.options import Commands
+    from dss.cli.common.options import Commands
 
 _TARGET_OPTIONS: Final = (
     (("-n", "--namespace"), "NAME",

@@ -10,9 +10,9 @@ import sys
 from typing import Final
 
 from dss.base.errors import EXIT_FAILED, EXIT_USAGE
-from dss.cli.http import ROLES, CliError
+from dss.cli.common.http import ROLES, CliError
+from dss.cli.common.output import GOOD, Output, Styled, escape_controls
 from dss.cli.kube.kubectl import Cluster, Object, is_ready, ready_condition
-from dss.cli.output import GOOD, Output, Styled, escape_controls
 from dss.deploy.kube.secrets import TOKENS
 
 _STREAMS_MAX: Final = 64

@@ -12,7 +12,7 @@ from free_ports import free_port
 
 from dss.base.bearer import authorization
 from dss.base.errors import Invalid
-from dss.cli.http import CliError, HttpClient
+from dss.cli.common.http import CliError, HttpClient
 from dss.cli.main import main
 from dss.client.client import connect
 from dss.client.transport import discovery as sdk_nodes

@@ -1,0 +1,1 @@
+"""`dss backup` and `dss restore`."""

@@ -1,0 +1,82 @@
+"""Downloads control state and other chosen keys from the cache nodes, for `dss backup`."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Sequence
+from typing import Any, Final
+
+import msgspec
+
+from dss.base.control_keys import is_control_key
+from dss.base.errors import Unavailable
+from dss.base.limits import BATCH_ITEMS_MAX
+from dss.cli.common.http import CliError, HttpClient, Problem, Response, query
+from dss.storage.cache_files import SavedValue
+
+RETRY_S_MAX: Final = 15.0
+"""How long a request is retried. This outlasts the failover of a cache node or of a Redis pair."""
+_RETRY_DELAY_S: Final = 0.5
+
+
+class CacheFetcher:
+    """Yields the control state and the keys with one of `prefixes`, or raises Unavailable."""
+
+    def __init__(self, client: HttpClient, prefixes: Sequence[str], wait_s: float) -> None:
+        self._client = client
+        self._prefixes = tuple(prefixes)
+        self._retry_s = min(wait_s, RETRY_S_MAX)
+        self._has_skipped = False
+
+    def __iter__(self) -> Iterator[SavedValue]:
+        after: str | None = ""
+        try:
+            while after is not None:
+                page = self._request("GET", f"/v1/cache:keys{query(after=after)}").json()
+                keys = [
+                    k for k in page["keys"] if k.startswith(self._prefixes) or is_control_key(k)
+                ]
+                yield from self._values(keys)
+                after = page["next"]
+        except (CliError, msgspec.MsgspecError) as error:
+            raise Unavailable(str(error)) from error
+        if self._has_skipped:
+            raise Unavailable("--cache-prefix needs newer cache nodes: upgrade them")
+
+    def _values(self, keys: list[str]) -> Iterator[SavedValue]:
+        while keys:
+            try:
+                body = self._request("POST", "/v1/cache:export", {"keys": keys[:BATCH_ITEMS_MAX]})
+            except Problem as problem:
+                if problem.status not in (404, 405):
+                    raise
+                yield from filter(None, map(self._from_older_node, keys))
+                return
+            found = msgspec.msgpack.decode(body.body, type=list[SavedValue | None])
+            yield from filter(None, found)
+            keys = keys[len(found) :]
+
+    def _from_older_node(self, key: str) -> SavedValue | None:
+        # A plain read hides a value's tags, and without them it could never be invalidated.
+        if not is_control_key(key):
+            self._has_skipped = True
+            return None
+        try:
+            response = self._request("GET", f"/v1/cache:value{query(key=key)}")
+        except Problem as problem:
+            if problem.code != "not_found":
+                raise
+            return None
+        ttl_ms, now_ms = int(response.headers.get("dss-ttl-ms", 0)), time.time_ns() // 1_000_000
+        return SavedValue(key, response.body, response.headers["content-type"], ttl_ms, now_ms)
+
+    def _request(self, method: str, path: str, body: Any = None) -> Response:
+        deadline_s = time.monotonic() + self._retry_s
+        while True:
+            try:
+                return self._client.request("cache", method, path, body)
+            except CliError as error:
+                is_final = isinstance(error, Problem) and error.status < 429
+                if is_final or time.monotonic() >= deadline_s:
+                    raise
+            time.sleep(_RETRY_DELAY_S)

@@ -1,0 +1,217 @@
+"""The `dss backup` and `dss restore` commands."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import json
+import os
+import signal
+import sys
+import time
+from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from dss.backup import archive
+from dss.backup.locations import Location, file_errors, open_location
+from dss.backup.retention import Pruned, prune
+from dss.base.errors import DssError, StorageFailed
+from dss.base.limits import MIB
+from dss.cli.backup.cache_export import CacheFetcher
+from dss.cli.backup.group_states import StateFetcher
+from dss.cli.common import connect
+from dss.cli.common.http import CliError, HttpClient
+from dss.cli.common.suggestions import program
+from dss.config.config import load_node_config
+from dss.config.nodes import NodeConfig
+from dss.local.options import UpOptions
+from dss.storage.manifest import Manifest
+from dss.storage.seed import has_data
+
+PROGRESS_EVERY_S: Final = 5.0
+
+
+def backup(args: argparse.Namespace) -> int:
+    """Create and verify a backup. Then, with --keep N, delete all but the latest N backups."""
+    location = open_location(args.to, os.environ)
+    client = connect.http_client(args)
+    states = StateFetcher(client, args.wait)
+    with _interrupt_on_sigterm():
+        manifest = archive.create_backup(
+            location,
+            states.cluster_id,
+            states,
+            has_queues=states.has_queues,
+            lock_disks=partial(_lock_disks, client),
+            cache=CacheFetcher(client, args.cache_prefix or (), args.wait)
+            if states.has_cache
+            else (),
+            progress=_progress("copied"),
+        )
+    _warn_of_missing_cache(manifest)
+    address = location.child(manifest.name).address
+    try:
+        pruned = prune(location, manifest, args.keep) if args.keep else Pruned()
+    except StorageFailed as error:
+        message = f"{address} is complete, but older backups were not deleted: {error.message}"
+        if args.json:
+            print(_as_json(manifest, address, Pruned(), retention_error=error.message))
+        raise CliError(message, code="retention_failed") from error
+    if args.keep and not manifest.lock_disks:
+        print(
+            "warning: no lock node listed the cluster's members, so retention cannot tell which "
+            "backups belong to this cluster. It deleted none, and will never delete this one",
+            file=sys.stderr,
+        )
+    if args.json:
+        print(_as_json(manifest, address, pruned))
+        return 0
+    print(f"{address}\nverified: {_summary(manifest)}")
+    for name in pruned.deleted:
+        print(f"deleted {name}")
+    for last in pruned.previous:
+        print(
+            f"warning: {last.name} ({_summary(last)}) is the last backup of a previous cluster "
+            "with this id, or of an older DSS release. Retention keeps all such backups: delete "
+            "them when you no longer need them",
+            file=sys.stderr,
+        )
+    return 0
+
+
+def _warn_of_missing_cache(manifest: Manifest) -> None:
+    if manifest.cache_error:
+        print(
+            f"warning: backup {manifest.name} has the locks and queues, but lacks cache values, so "
+            f"revoked tasks may run after a restore. The cause: {manifest.cache_error}",
+            file=sys.stderr,
+        )
+
+
+def _progress(verb: str) -> archive.Progress:
+    """Return a callback that prints the bytes done so far to stderr, every few seconds."""
+    total, printed_s = 0, time.monotonic()
+
+    def report(size: int) -> None:
+        nonlocal total, printed_s
+        total += size
+        if time.monotonic() - printed_s >= PROGRESS_EVERY_S:
+            printed_s = time.monotonic()
+            print(f"{verb} {total // MIB:,} MiB so far", file=sys.stderr, flush=True)
+
+    return report
+
+
+def _lock_disks(client: HttpClient) -> frozenset[str]:
+    """Return the ids of the lock nodes' data directories, or an empty set if the request fails."""
+    try:
+        groups = client.request("lock", "GET", "/v1/raft/members").json()["groups"]
+    except CliError:
+        return frozenset()
+    return frozenset(member["incarnation"] for group in groups for member in group["members"])
+
+
+def restore(args: argparse.Namespace) -> int:
+    """Restore a backup for one node (--node) or for `dss up` (--data-dir), or just verify it."""
+    if args.node:
+        open_source = partial(open_location, args.source, os.environ)
+        print(restore_node(open_source, load_node_config(os.environ)))
+        return 0
+    source = open_location(args.source, os.environ)
+    if args.check:
+        manifest = archive.verify(source, _progress("verified"))
+        _warn_of_missing_cache(manifest)
+        print(f"verified: {_summary(manifest)}")
+        return 0
+    # Imported here because it needs POSIX, and `dss backup` must work on Windows.
+    from dss.local.restore import restore_all
+
+    options = UpOptions(
+        lock=args.lock,
+        queue=args.queue,
+        cache=args.cache,
+        data_dir=args.data_dir,
+        program=program(),
+    )
+    manifest = restore_all(source, options, _progress("copied"))
+    _warn_of_missing_cache(manifest)
+    print(f"restored: {_summary(manifest)}\nStart it: {options.command_line()}")
+    return 0
+
+
+def restore_node(open_source: Callable[[], Location], config: NodeConfig) -> str:
+    """Restore a backup into one node's data directory if it is empty, and return a status line."""
+    from dss.backup.restore import discard_partial_seed, write_seed  # also needs POSIX
+
+    node_id, path = config.node_id, Path(config.data_dir)
+    if config.role == "cache":
+        return f"{node_id}: nothing to restore: the lock nodes restore the cache values"
+    with file_errors(path):
+        if has_data(path):
+            return f"{node_id}: nothing to restore: {path} already has data"
+    try:
+        manifest = write_seed(open_source(), config, _progress("copied"))
+    except DssError as error:
+        # This runs before every start of the node. A node that loses its disk long after the backup
+        # was deleted must still start, so that it can rejoin the running cluster.
+        if not _is_bootstrapped(config):
+            raise
+        discard_partial_seed(config)
+        return f"{node_id}: starting empty, to rejoin the running cluster ({error.message})"
+    _warn_of_missing_cache(manifest)
+    return f"{node_id}: ready to bootstrap from {manifest.name}: {_summary(manifest)}"
+
+
+def _is_bootstrapped(config: NodeConfig) -> bool:
+    """Return True if the cluster is already running: a lock node other than this node is ready.
+
+    If so, a failed restore is not fatal, because this node can get its data from its peers.
+    """
+    from dss.api.cluster.routes import node_url
+
+    scheme = "https" if config.tls == "require" else "http"
+    ca_file = config.tls_ca_file if scheme == "https" else None
+    urls = [node_url(peer, scheme) for peer in config.raft_peers if peer.id != config.node_id]
+    for url in urls:
+        with contextlib.suppress(CliError):
+            if HttpClient([url], ca_file=ca_file).get_from(url, "/readyz") is not None:
+                return True
+    return False
+
+
+@contextlib.contextmanager
+def _interrupt_on_sigterm() -> Iterator[None]:
+    """Make SIGTERM raise KeyboardInterrupt, so that an unfinished backup removes its files."""
+    before = signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGTERM, before)
+
+
+def _summary(manifest: Manifest) -> str:
+    return (
+        f"queues {manifest.queues:,}, messages {manifest.messages:,}, bytes {manifest.size:,}, "
+        f"as of {manifest.created:%Y-%m-%d %H:%M:%S} UTC"
+    ) + (f", cache keys {manifest.cache_keys:,}" if manifest.cache else "")
+
+
+def _as_json(manifest: Manifest, address: str, pruned: Pruned, retention_error: str = "") -> str:
+    fields = ("cluster_id", "partitions", "feature_level", "queues", "messages", "cache_keys")
+    return json.dumps(
+        {
+            "name": manifest.name,
+            "location": address,
+            "bytes": manifest.size,
+            "created": f"{manifest.created:%Y-%m-%dT%H:%M:%SZ}",
+            **{field: getattr(manifest, field) for field in fields},
+            "cache_error": manifest.cache_error or None,
+            "retention_error": retention_error or None,
+            "deleted": pruned.deleted,
+            "previous_clusters": [
+                {"name": last.name, "messages": last.messages} for last in pruned.previous
+            ],
+        }
+    )

@@ -1,0 +1,1 @@
+"""The commands that start, inspect, secure and repair a cluster."""

@@ -1,0 +1,122 @@
+"""The commands that run nodes or check their settings: `up`, `down`, `node` and `config check`."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from dss.base.errors import EXIT_CONFIG, ConfigProblem
+from dss.cli.common.suggestions import command, program
+
+if TYPE_CHECKING:
+    from dss.config.config import Problem
+    from dss.config.envfile import EnvFile
+
+
+def node(args: argparse.Namespace) -> int:
+    """Run one node, configured by environment variables, until SIGTERM."""
+    from dss.node import run
+
+    return run(os.environ)
+
+
+def up(args: argparse.Namespace) -> int:
+    """Run a whole cluster on this machine, in the foreground or in the background."""
+    from dss.local.options import UpOptions
+    from dss.local.up import up as run_cluster
+
+    options = UpOptions(
+        lock=args.lock,
+        queue=args.queue,
+        cache=args.cache,
+        base_port=args.base_port,
+        data_dir=args.data_dir,
+        log_dir=args.log_dir,
+        memory=args.memory or "",
+        memory_mib=args.memory_mib,
+        tls=args.tls,
+        detach=args.detach,
+        wait=args.wait,
+        program=program(),
+    )
+    return run_cluster(options, os.environ, sys.stdout)
+
+
+def down(args: argparse.Namespace) -> int:
+    """Stop the cluster of a data directory, if one is running."""
+    from dss.local.down import down as stop_cluster
+
+    path = args.data_dir.absolute()
+    if stop_cluster(path, args.wait):
+        print(f"stopped the cluster; its data stays in {path}")
+    else:
+        print(f"no cluster is running on {path}; --data-dir selects another directory")
+    return 0
+
+
+def _certificate_problems() -> list[Problem]:
+    """Return the problem, if any, with the certificate files of an otherwise valid environment."""
+    from dss.config.config import Problem, load_node_config
+    from dss.transport.tls import Tls
+
+    config = load_node_config(os.environ)
+    try:
+        if config.tls != "off":
+            Tls(config)
+    except ConfigProblem as problem:
+        variable, _, message = problem.message.partition(": ")
+        return [Problem(variable, message.removesuffix("."))]
+    return []
+
+
+def load_env_file(path: Path) -> EnvFile:
+    """Read a Compose `.env` file. Raises ConfigProblem if it cannot be read."""
+    from dss.config.envfile import read_env_file
+
+    try:
+        return read_env_file(path, os.environ)
+    except FileNotFoundError:
+        # .env.example exists only in a source checkout.
+        hint = f". Create it: cp .env.example {path}" if os.path.exists(".env.example") else ""
+        raise ConfigProblem(f"{path} does not exist{hint}") from None
+    except (OSError, ValueError) as error:
+        raise ConfigProblem(f"{path}: {getattr(error, 'strerror', None) or error}") from None
+
+
+def config_check(args: argparse.Namespace) -> int:
+    """Print every configuration problem on its own line. Return exit code 78 if there is any."""
+    from dss.config.config import check, report
+
+    warnings: list[Problem] = []
+    if args.env_file is None:
+        problems = check(os.environ) or _certificate_problems()
+        source = "the environment"
+    else:
+        from dss.deploy.stack import check_env_file, env_file_warnings
+
+        source = str(args.env_file)
+        env = load_env_file(args.env_file)
+        problems = check_env_file(env, os.environ)
+        warnings = env_file_warnings(env, os.environ)
+    if args.json:
+        import msgspec
+
+        found = {"problems": problems, "warnings": warnings}
+        print(json.dumps(msgspec.to_builtins(found), ensure_ascii=False, indent=2))
+        return EXIT_CONFIG if problems else 0
+    for warning in warnings:
+        print(f"warning: {warning}", file=sys.stderr)
+    if problems:
+        print(report(problems), file=sys.stderr)
+    else:
+        print(f"{source}: no problems found", flush=True)
+    if problems and args.env_file is None and "NODE_ID" not in os.environ:
+        words = command(args, "config", "check", "--env-file", ".env")
+        print(
+            f"This is not a node's environment. To check a Compose stack: {words}", file=sys.stderr
+        )
+    return EXIT_CONFIG if problems else 0

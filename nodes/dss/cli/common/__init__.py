@@ -1,0 +1,1 @@
+"""What all commands share: options, connections to the nodes, and output."""

@@ -1,0 +1,1 @@
+"""`dss queue` and `dss worker`."""

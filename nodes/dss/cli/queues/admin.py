@@ -1,0 +1,252 @@
+"""The `dss queue` commands that inspect and clean up queues. None of them leases a message."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+import time
+from typing import Any, Final
+
+from dss.base.errors import EXIT_FAILED, EXIT_USAGE
+from dss.base.limits import LIST_ITEMS_MAX, SWEEP_WAIT_MS
+from dss.cli.common.http import CliError, query
+from dss.cli.common.json_bodies import dumps
+from dss.cli.common.output import GOOD, Output, Styled, duration, truncate
+from dss.cli.common.suggestions import command
+from dss.cli.queues.nodes import QueueClient, body_of
+
+_LIVE_STATES: Final = ("ready", "leased", "delayed", "behind")
+_SOURCE_QUEUE_HEADER: Final = "dss-dead-queue"
+"""The header that names the source queue of a message in a dead-letter queue."""
+_NOT_DEAD: Final = "the remaining ids are not dead letters of this queue"
+_ORPHAN_SCAN_LIMIT: Final = 100
+_BODY_CHARS: Final = 60
+"""The maximum length of a message body in a table. --json prints the whole body."""
+
+
+def list_(args: argparse.Namespace) -> int:
+    found = QueueClient(args).request("GET", "").json()
+    items = [item for item in found["items"] if item["name"].startswith(args.prefix)]
+    columns = ("ready", "leased", "delayed", "dead")
+    rows = [(item["name"], *(item[column] for column in columns)) for item in items]
+    if found["items"]:
+        empty = f'no queue name starts with "{args.prefix}"'
+    else:
+        empty = f"no queues yet. Create one: {command(args, 'queue', 'create', 'NAME')}"
+    Output(args.json).table({"items": items}, ("queue", *columns), rows, empty)
+    return 0
+
+
+def show(args: argparse.Namespace) -> int:
+    client = QueueClient(args)
+    settings = client.request("GET", args.queue).json()
+    stats = client.request("GET", args.queue, "/stats").json()
+    counts = [f"{stats[state]} {state}" for state in _LIVE_STATES if stats.get(state)]
+    rows = [
+        ("messages", ", ".join(counts) or "none"),
+        ("oldest", duration(stats.get("oldest_age_ms"))),
+        ("dead letters", stats["dead"]),
+        *(
+            (name.removesuffix("_ms").replace("_", " "),
+             duration(value) if name.endswith("_ms") else value)
+            for name, value in settings.items() if name not in ("name", "version")
+        ),
+    ]  # fmt: skip
+    found = {"name": args.queue, "settings": settings, "stats": stats}
+    Output(args.json).table(found, ("", args.queue), rows, "")
+    return 0
+
+
+def peek(args: argparse.Namespace) -> int:
+    """Print the oldest messages, the newest messages or the dead letters, without leasing them."""
+    if args.dead or _match(args):
+        return _peek_dead(args)
+    found = _first_page(args, "/messages", newest="true" if args.newest else None, state=args.state)
+    rows = [
+        (
+            message["id"],
+            _state(message),
+            message["tries"],
+            duration(message["age_ms"]),
+            message.get("key"),
+            _body(message),
+        )
+        for message in found["items"]
+    ]
+    header = ("id", "state", "attempts", "age", "key", "body")
+    empty = f"has no messages that are {args.state}" if args.state else "is empty"
+    Output(args.json).table(found, header, rows, f'queue "{args.queue}" {empty}')
+    return 0
+
+
+def _first_page(args: argparse.Namespace, path: str, **filters: str | None) -> dict[str, Any]:
+    """Return the first page that has any items. A long search returns empty pages before that."""
+    client, cursor = QueueClient(args), None
+    while True:
+        target = path + query(limit=args.max, cursor=cursor, **filters)
+        page: dict[str, Any] = client.request("GET", args.queue, target).json(exact=True)
+        cursor = page.get("next")
+        if page["items"] or cursor is None:
+            return page
+
+
+def _match(args: argparse.Namespace) -> dict[str, str]:
+    """Return the conditions on dead letters that the command line gives."""
+    given = {name: getattr(args, name) for name in ("contains", "cause", "source")}
+    return {name: value for name, value in given.items() if value is not None}
+
+
+def _selection(args: argparse.Namespace) -> dict[str, Any]:
+    """Return the request fields for the dead letters that the command line selects, if any."""
+    match = _match(args)
+    if args.id and match:
+        raise CliError(f"give either ids or --{next(iter(match))}, not both", EXIT_USAGE)
+    return {"ids": args.id} if args.id else {"match": match} if match else {}
+
+
+def _peek_dead(args: argparse.Namespace) -> int:
+    if args.state:
+        raise CliError("--state does not apply to dead letters", EXIT_USAGE)
+    found = _first_page(args, "/dead", **_match(args))
+    rows = [
+        (message["id"], message.get("cause"), message.get("reason"), message["tries"],
+         duration(message.get("dead_ms")), message.get("key"), _body(message))
+        for message in found["items"]
+    ]  # fmt: skip
+    header = ("id", "cause", "reason", "attempts", "dead for", "key", "body")
+    empty = "has no dead letters that match" if _match(args) else "has no dead letters"
+    Output(args.json).table(found, header, rows, f'queue "{args.queue}" {empty}')
+    return 0
+
+
+def tail(args: argparse.Namespace) -> int:
+    """Poll for new messages until Ctrl-C, and print each one on its own line."""
+    client = QueueClient(args)
+    newest: dict[str, int] = {}
+    limit = args.max
+    while True:
+        path = f"/messages{query(limit=limit, newest='true')}"
+        found = client.request("GET", args.queue, path).json(exact=True)["items"]
+        for message in sorted(found, key=_send_order):
+            partition, _, sequence = message["id"].partition("-")
+            if int(sequence) > newest.get(partition, -1):
+                _print(args, message)
+        sys.stdout.flush()
+        for message in found:
+            partition, _, sequence = message["id"].partition("-")
+            newest[partition] = max(newest.get(partition, -1), int(sequence))
+        limit = LIST_ITEMS_MAX
+        time.sleep(args.every)
+
+
+def _send_order(message: dict[str, Any]) -> tuple[int, int]:
+    """Return a sort key that orders messages oldest first, then by sequence number."""
+    return -message["age_ms"], int(message["id"].partition("-")[2])
+
+
+def _print(args: argparse.Namespace, message: dict[str, Any]) -> None:
+    if args.json:
+        print(dumps(message))
+        return
+    sent = time.strftime("%H:%M:%S", time.localtime(time.time() - message["age_ms"] / 1_000))
+    key = f"{message['key']}: " if message.get("key") else ""
+    Output(False).show(None, f"{sent}  {message['id']}  {key}{body_of(message)}")
+
+
+def redrive(args: argparse.Namespace) -> int:
+    """Requeue the dead letters with the given ids, those that match, or all of them."""
+    body = _selection(args) or {"all": True}
+    if args.to is not None:
+        body["to"] = args.to
+    client = QueueClient(args)
+    found = client.request("POST", args.queue, "/dead/redrive", body, SWEEP_WAIT_MS).json()
+    where = f' to "{args.to}"' if args.to is not None else ""
+    Output(args.json).show(found, f"{_count(found, 'dead letter')} requeued{where}")
+    hint = _orphan_hint(args, client) if args.to is None else ""
+    if found["count"] < len(args.id):
+        raise CliError(hint or _NOT_DEAD, EXIT_FAILED)
+    if hint:
+        print(hint, file=sys.stderr)
+    return 0
+
+
+def _orphan_hint(args: argparse.Namespace, client: QueueClient) -> str:
+    """Return a hint about dead letters whose original queue was deleted, or "" if there are none.
+
+    Only the oldest messages in the dead-letter queue `args.queue` are checked. The hint tells the
+    user to choose another destination with --to.
+    """
+    try:
+        oldest = client.request(
+            "GET", args.queue, f"/messages{query(limit=_ORPHAN_SCAN_LIMIT)}"
+        ).json()["items"]
+        origins = {message.get("headers", {}).get(_SOURCE_QUEUE_HEADER) for message in oldest} - {
+            None
+        }
+        if origins:
+            origins -= {queue["name"] for queue in client.request("GET", "").json()["items"]}
+    except CliError:  # the redrive succeeded, and the hint is optional
+        return ""
+    if not origins:
+        return ""
+    names = ", ".join(f'"{name}"' for name in sorted(origins))
+    retry = command(args, "queue", "redrive", args.queue, "--to", "OTHER")
+    return (
+        f"dead letters from {names} were not requeued, because their queue no longer exists. "
+        f"Choose another destination: {retry}"
+    )
+
+
+def drop(args: argparse.Namespace) -> int:
+    """Delete the dead letters with the given ids, or those that match."""
+    selection = _selection(args)
+    if not selection:
+        purge_all = command(args, "queue", "purge", args.queue, "--dead")
+        raise CliError(
+            f"give ids, --contains, --cause or --source. To delete all dead letters: {purge_all}",
+            EXIT_USAGE,
+        )
+    if _drop(args, selection) < len(set(args.id)):
+        raise CliError(_NOT_DEAD, EXIT_FAILED)
+    return 0
+
+
+def _drop(args: argparse.Namespace, selection: dict[str, Any]) -> int:
+    """Delete the selected dead letters, print the result, and return how many were deleted."""
+    found = (
+        QueueClient(args).request("POST", args.queue, "/dead/drop", selection, SWEEP_WAIT_MS).json()
+    )
+    Output(args.json).show(found, f"{_count(found, 'dead letter')} deleted")
+    return int(found["count"])
+
+
+def purge(args: argparse.Namespace) -> int:
+    """Delete all messages that are not leased, or all dead letters with --dead."""
+    if args.dead:
+        _drop(args, {"all": True})
+        return 0
+    found = QueueClient(args).request("POST", args.queue, "/purge", {}, SWEEP_WAIT_MS).json()
+    line = f"{_count(found, 'message')} deleted; leased messages and dead letters were kept"
+    Output(args.json).show(found, line)
+    return 0
+
+
+def delete(args: argparse.Namespace) -> int:
+    QueueClient(args).request("DELETE", args.queue)
+    Output(args.json).show({"name": args.queue}, f'queue "{args.queue}" deleted')
+    return 0
+
+
+def _count(found: dict[str, Any], noun: str) -> str:
+    return f"{found['count']} {noun}{'' if found['count'] == 1 else 's'}"
+
+
+def _state(message: dict[str, Any]) -> str:
+    """Format a message's state with the time left in that state, such as `leased, 12 s`."""
+    due_ms = message.get("due_ms")
+    text = message["state"] if due_ms is None else f"{message['state']}, {duration(due_ms)}"
+    return Styled(text, GOOD if message["state"] == "ready" else "")
+
+
+def _body(message: dict[str, Any]) -> str:
+    return truncate(body_of(message), _BODY_CHARS)

@@ -1,0 +1,268 @@
+"""The `dss queue` commands that configure queues, and send, receive and settle messages."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from typing import Any, Final
+
+from dss.base.errors import EXIT_FAILED, Invalid
+from dss.base.limits import BATCH_ITEMS_MAX, WAIT_MS_MAX
+from dss.cli.common.http import CliError, Problem
+from dss.cli.common.output import Output
+from dss.cli.common.suggestions import command
+from dss.cli.queues.input import BodyParser
+from dss.cli.queues.nodes import QueueClient, UnsupportedRoute, announce_created, body_of
+
+_REJECTED_STATUSES: Final = (413, 422, 429)
+"""The HTTP statuses that prove a send had no effect: too large, invalid, and over a limit."""
+
+
+def create(args: argparse.Namespace) -> int:
+    given = _without_none(
+        visibility_ms=_ms(args.visibility),
+        max_deliveries=args.max_deliveries,
+        max_length=args.max_length,
+        max_bytes=args.max_bytes,
+        max_dead_letters=args.max_dead_letters,
+        dead_letter_queue=args.dead_letter_queue,
+        ordered=args.ordered,
+        partitions=args.partitions,
+        dedup_window_ms=_ms(args.dedup_window),
+        expires_ms="" if args.expires == "" else _ms(args.expires),
+    )
+    settings = {name: None if value == "" else value for name, value in given.items()}
+    result = _create(QueueClient(args), args.queue, settings)
+    Output(args.json).show(result, f'queue "{args.queue}" is ready')
+    return 0
+
+
+def pause(args: argparse.Namespace) -> int:
+    return _set_paused(args, True, "paused: it accepts messages but does not deliver them")
+
+
+def resume(args: argparse.Namespace) -> int:
+    return _set_paused(args, False, "resumed")
+
+
+def _set_paused(args: argparse.Namespace, paused: bool, done: str) -> int:
+    client = QueueClient(args)
+    client.request("GET", args.queue)  # check first, because PATCH would create a mistyped queue
+    result = client.request("PATCH", args.queue, "", {"paused": paused}).json()
+    Output(args.json).show(result, f'queue "{args.queue}" {done}')
+    return 0
+
+
+def send(args: argparse.Namespace) -> int:
+    """Send every BODY in order, and create the queue if it does not exist."""
+    if args.body == ["-"]:
+        from dss.cli.queues.stdin import send_lines
+
+        return send_lines(args)
+    check_dedup_id(args, len(args.body))
+    options = _without_none(
+        key=args.key,
+        delay_ms=_ms(args.delay),
+        ttl_ms=_ms(args.ttl),
+        priority=args.priority,
+        dedup_id=args.dedup_id,
+    )
+    bodies = BodyParser(args)
+    messages = [
+        {"body": bodies.parse(text, f"body {number}"), **options}
+        for number, text in enumerate(args.body, 1)
+    ]
+    sent: list[Any] = []
+    try:
+        for result in _send_all(QueueClient(args), args.queue, messages):
+            sent.append(result)
+    except BaseException:
+        if sent:  # report the messages that were sent before the failure
+            _show_sent(args, sent)
+        raise
+    _show_sent(args, sent)
+    return 0
+
+
+def check_dedup_id(args: argparse.Namespace, count: int) -> None:
+    """Raise Invalid if --dedup-id is given with more than one message.
+
+    The messages would share one id, so the queue would drop all but the first as duplicates.
+    """
+    if args.dedup_id is not None and count > 1:
+        raise Invalid(
+            "--dedup-id applies to a single message, but several were given: nothing was sent. "
+            "Send each message separately, with its own id"
+        )
+
+
+def _send_all(
+    client: QueueClient, queue: str, messages: Sequence[dict[str, Any]]
+) -> Iterator[dict[str, Any]]:
+    """Send the messages in one batch if possible, and yield each message's result.
+
+    If the whole batch is rejected, send the messages one by one. A nearly full queue then accepts
+    as many as fit, and any error refers to the one message that failed.
+    """
+    results: list[dict[str, Any]] = []
+    if 1 < len(messages) <= BATCH_ITEMS_MAX:
+        try:
+            results = _send(client, queue, {"messages": messages})["results"]
+        except Problem as problem:
+            if problem.status not in _REJECTED_STATUSES:
+                raise
+    if all(result.get("status") in _REJECTED_STATUSES for result in results):
+        for message in messages:
+            yield _send(client, queue, message)
+        return
+    for result in results:
+        if not result.pop("ok"):
+            raise Problem(result["status"], {**result, "detail": result["message"]}, queue)
+        yield result
+
+
+def _show_sent(args: argparse.Namespace, sent: list[Any]) -> None:
+    Output(args.json).show(
+        sent[0] if len(sent) == 1 else {"results": sent},
+        *map(sent_line, sent),
+    )
+
+
+def sent_line(result: dict[str, Any]) -> str:
+    """Return the output line for an accepted message: its id, and whether it was a duplicate."""
+    if result.get("duplicate"):
+        return f"duplicate of {result['id']}: nothing was added"
+    return f"sent {result['id']}"
+
+
+def _send(client: QueueClient, queue: str, message: dict[str, Any]) -> Any:
+    try:
+        return client.request("POST", queue, "/messages", message).json()
+    except Problem as problem:
+        if problem.status != 404:
+            raise
+    _create(client, queue, {})
+    announce_created(queue)
+    return client.request("POST", queue, "/messages", message).json()
+
+
+def receive(args: argparse.Namespace) -> int:
+    """Receive and print messages. Receiving nothing within --wait is not an error."""
+    client = QueueClient(args)
+    request = _without_none(max=min(args.max, BATCH_ITEMS_MAX), visibility_ms=_ms(args.visibility))
+    left_ms = round(args.wait * 1000)
+    deadline_s = time.monotonic() + args.wait
+    while True:  # a node waits at most WAIT_MS_MAX for each request
+        wait_ms = min(WAIT_MS_MAX, left_ms)
+        body = {**request, "wait_ms": wait_ms}
+        response = client.request("POST", args.queue, "/receive", body, wait_ms).json(exact=True)
+        messages = response["messages"]
+        if messages or wait_ms == left_ms:
+            break
+        left_ms = max(0, round((deadline_s - time.monotonic()) * 1000))
+    rows = [(m["id"], m.get("deliveries"), body_of(m), m["receipt"]) for m in messages]
+    header = ("id", "deliveries", "body", "receipt")
+    Output(args.json).table(response, header, rows, f'queue "{args.queue}": no messages')
+    if args.ack and messages:
+        sys.stdout.flush()  # if the output fails, skip the ack so that the messages are redelivered
+        return _settle(client, args.queue, "ack", {"receipts": [m["receipt"] for m in messages]})
+    return 0
+
+
+def ack(args: argparse.Namespace) -> int:
+    return _settle_receipts(args, "ack", "acknowledged")
+
+
+def nack(args: argparse.Namespace) -> int:
+    return _settle_receipts(args, "nack", "nacked", delay_ms=_ms(args.delay), reason=args.reason)
+
+
+def reject(args: argparse.Namespace) -> int:
+    return _settle_receipts(args, "reject", "rejected", reason=args.reason)
+
+
+def extend(args: argparse.Namespace) -> int:
+    return _settle_receipts(args, "extend", "extended", visibility_ms=_ms(args.visibility))
+
+
+def release(args: argparse.Namespace) -> int:
+    try:
+        return _settle_receipts(args, "release", "released")
+    except UnsupportedRoute:  # older nodes only have nack, which counts as a delivery attempt
+        return _settle_receipts(args, "nack", "released (counted as attempts)")
+
+
+def withdraw(args: argparse.Namespace) -> int:
+    body = {"ids": args.id}
+    return _settle(QueueClient(args), args.queue, "withdraw", body, Output(args.json), "withdrawn")
+
+
+def stats(args: argparse.Namespace) -> int:
+    client = QueueClient(args)
+    if args.queue:
+        result = client.request("GET", args.queue, "/stats").json()
+        rows = [(name, value) for name, value in result.items() if name != "name"]
+        Output(args.json).table(result, ("", args.queue), rows, "no statistics")
+        return 0
+    listed = client.request("GET", "").json()
+    items = listed["items"]
+    names = list(dict.fromkeys(name for item in items for name in item))
+    rows = [[item.get(name) for name in names] for item in items]  # type: ignore[misc]
+    empty = f"no queues yet. Create one: {command(args, 'queue', 'create', 'NAME')}"
+    Output(args.json).table(listed, names, rows, empty)
+    return 0
+
+
+def _create(client: QueueClient, queue: str, given: dict[str, Any]) -> Any:
+    """Create the queue with the `given` settings. If it exists, update only those settings."""
+    try:
+        return client.request("PATCH", queue, "", given).json()
+    except UnsupportedRoute:  # older nodes only have PUT, which replaces all settings
+        pass
+    try:
+        found = client.request("GET", queue).json()
+    except Problem as problem:
+        if problem.status != 404:
+            raise
+        found = {}
+    present = {name: found[name] for name in found if name not in ("name", "version")}
+    return client.request("PUT", queue, "", {**present, **given}).json()
+
+
+def _settle_receipts(args: argparse.Namespace, verb: str, done: str, **more: Any) -> int:
+    """Apply `verb` (ack, nack, …) to the messages whose receipts are on the command line.
+
+    `done` is the verb's past tense, for the output.
+    """
+    body = {"receipts": args.receipt, **_without_none(**more)}
+    return _settle(QueueClient(args), args.queue, verb, body, Output(args.json), done)
+
+
+def _settle(
+    client: QueueClient,
+    queue: str,
+    verb: str,
+    body: dict[str, Any],
+    output: Output | None = None,
+    done: str = "",
+) -> int:
+    """Apply `verb` (ack, nack, …) to a batch of messages. Raise CliError if any of them fails."""
+    response = client.request("POST", queue, f"/{verb}", body).json()
+    results = response.get("results", [])
+    bad = [result for result in results if not result.get("ok", True)]
+    if output is not None:
+        count = len(body.get("receipts") or body["ids"])
+        output.show(response, f"{done} {count - len(bad)} of {count}")
+    if bad:
+        raise CliError(str(bad[0].get("message", f"{verb} failed")), EXIT_FAILED)
+    return 0
+
+
+def _without_none(**values: Any) -> dict[str, Any]:
+    return {name: value for name, value in values.items() if value is not None}
+
+
+def _ms(seconds: float | None) -> int | None:
+    return None if seconds is None else round(seconds * 1000)

@@ -1,0 +1,171 @@
+"""Converts the arguments and standard input of `dss queue send` to message bodies."""
+
+from __future__ import annotations
+
+import argparse
+import codecs
+import io
+import json
+import sys
+from collections.abc import Iterator
+from itertools import chain
+from typing import Final
+
+import msgspec
+
+from dss.base.errors import Invalid
+from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX
+from dss.cli.common.json_bodies import validate
+
+_BOM: Final = "\ufeff"
+_ENCODING_OF_BOM: Final = {
+    codecs.BOM_UTF8: "utf-8",
+    codecs.BOM_UTF32_LE: "utf-32-le",  # first, because it starts with UTF-16's mark
+    codecs.BOM_UTF32_BE: "utf-32-be",
+    codecs.BOM_UTF16_LE: "utf-16-le",
+    codecs.BOM_UTF16_BE: "utf-16-be",
+}
+_UNDECODABLE: Final = "\udcff"
+"""A marker that replaces undecodable bytes, so that the error can later name their line."""
+_WARNINGS_MAX: Final = 3
+_STRUCTURED: Final = ("{", "[")
+
+
+class BodyParser:
+    """Converts text to message bodies as `--format` says, and warns about likely mistakes."""
+
+    def __init__(self, args: argparse.Namespace) -> None:
+        self._format: str = args.format
+        self._as_json: bool = args.json
+        self._warnings = 0
+        self._first_text = ""
+        """The location, such as "line 7", of the first message body that was plain text instead of
+        JSON. If a later body is a JSON object or array, a warning names this location, because
+        mixed input is likely a mistake.
+        """
+        self._has_records = False
+
+    def parse(self, text: str, location: str) -> msgspec.Raw | str:
+        """Convert `text` to a message body: raw JSON, with numbers exactly as written, or a string.
+
+        The body is a string if `--format` is `text`, or if it is `auto` and the text is not JSON.
+
+        Args:
+            location: identifies the text in warnings and errors, such as "line 7".
+
+        Raises:
+            Invalid: `--format` is `json`, and the text is not JSON.
+        """
+        if self._format == "text":
+            return text
+        structured = text.lstrip().lstrip(_BOM).startswith(_STRUCTURED)
+        try:
+            body = validate(text)
+        except ValueError as error:
+            if self._format == "json":
+                raise Invalid(f"{location} is not JSON: {error}") from None
+            if structured:
+                self._warn(f"{location} looks like JSON but is not: {error}")
+            elif self._has_records:
+                self._warn(f"{location} is not JSON, but other messages are")
+            else:
+                self._first_text = self._first_text or location
+            return text
+        if structured and not self._has_records:
+            self._has_records = True
+            if self._first_text:
+                self._warn(f"{self._first_text} is not JSON, but other messages are")
+        return body
+
+    def _warn(self, problem: str) -> None:
+        self._warnings += 1
+        if self._warnings == 1:
+            message = (
+                f"{problem}. It is sent as text. Use --format json to reject such input, or "
+                "--format text if it is text. Each message must be on one line (jq -c)"
+            )
+        elif self._warnings <= _WARNINGS_MAX:
+            message = f"{problem}. It is sent as text"
+        elif self._warnings == _WARNINGS_MAX + 1:
+            message = "more messages are not JSON, and are sent as text without a warning"
+        else:
+            return
+        line = json.dumps({"warning": message}) if self._as_json else f"warning: {message}"
+        print(line, file=sys.stderr)
+
+
+def stdin_lines(body_format: str) -> Iterator[tuple[int, str]]:
+    """Yield the line number and the text of each message on standard input.
+
+    If the input is JSON Lines, blank lines are skipped and a lone CR ends a line. If it is plain
+    text, a blank line is a message and a lone CR is part of its line. With the format `auto`, the
+    input counts as JSON Lines if its first non-blank line is JSON.
+    """
+    lines = _decoded_lines()
+    start: list[str] = []
+    for line in lines:
+        start.append(line if start else line.removeprefix(_BOM))
+        if start[-1].strip() or len(start) == BATCH_ITEMS_MAX:
+            break
+    lines = chain(start, lines)
+    if body_format == "json" or (body_format == "auto" and start and _is_json(start[-1])):
+        for number, line in enumerate(lines, 1):
+            # Concatenated files have a byte order mark at the start of each part.
+            text = line.removeprefix(_BOM).rstrip("\r\n")
+            if text.strip() or len(text) > BODY_BYTES_MAX:
+                yield number, text
+    else:
+        for number, line in enumerate(_rejoin_at_cr(lines), 1):
+            yield number, line.removesuffix("\n").removesuffix("\r")
+
+
+def check_decoded(text: str, location: str) -> None:
+    """Raise Invalid if a line from `stdin_lines` contained bytes that could not be decoded."""
+    if _UNDECODABLE in text:
+        raise Invalid(f"{location} of standard input is not {sys.stdin.encoding} text")
+
+
+def _decoded_lines() -> Iterator[str]:
+    """Yield the lines of standard input with their line endings.
+
+    A line that exceeds the message size limit is yielded in pieces, to bound memory use.
+    """
+    stdin = sys.stdin
+    assert isinstance(stdin, io.TextIOWrapper)
+    head: bytes = stdin.buffer.peek(4)
+    if not head:
+        return
+    default = "utf-8" if codecs.lookup(stdin.encoding).name == "ascii" else stdin.encoding
+    marked = (name for mark, name in _ENCODING_OF_BOM.items() if head.startswith(mark))
+    codecs.register_error("dss-mark", _mark_undecodable)
+    stdin.reconfigure(encoding=next(marked, default), errors="dss-mark", newline="")
+    # Two more for the byte order mark and for one character beyond the limit.
+    while line := stdin.readline(BODY_BYTES_MAX + 2):
+        yield line
+
+
+def _mark_undecodable(error: UnicodeError) -> tuple[str, int]:
+    assert isinstance(error, UnicodeDecodeError)
+    return _UNDECODABLE, error.end
+
+
+def _rejoin_at_cr(lines: Iterator[str]) -> Iterator[str]:
+    """Undo line splits at a CR without an LF. In plain text, such a CR is part of the line."""
+    parts: list[str] = []
+    size = 0
+    for line in lines:
+        parts.append(line)
+        size += len(line)
+        if not line.endswith("\r") or size > BODY_BYTES_MAX + 1:
+            yield "".join(parts)
+            parts, size = [], 0
+    if parts:
+        yield "".join(parts)
+
+
+def _is_json(text: str) -> bool:
+    try:
+        validate(text)
+    except ValueError:
+        return False
+    return True

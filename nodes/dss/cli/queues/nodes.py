@@ -1,0 +1,79 @@
+"""The HTTP client of the `dss queue` commands, which adapts node errors to the command line."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from typing import Any, Final
+
+from dss.base import error_text
+from dss.base.errors import EXIT_FAILED
+from dss.cli.common.connect import http_client
+from dss.cli.common.http import CliError, Problem, Response, segment
+from dss.cli.common.json_bodies import dumps
+from dss.cli.common.output import escape_controls
+from dss.cli.common.suggestions import command
+
+_NO_SUCH_ROUTE: Final = ("not_found", "unknown_route")
+_NOT_ALLOWED: Final = 405
+
+
+class UnsupportedRoute(CliError):
+    """The node runs an older release that lacks this route, so the request was not executed."""
+
+
+class QueueClient:
+    """Sends the requests of one `dss queue` command to the queue nodes."""
+
+    def __init__(self, args: argparse.Namespace) -> None:
+        self._args = args
+        self._nodes = http_client(args)
+
+    def request(
+        self, method: str, queue: str, path: str = "", body: Any = None, wait_ms: int = 0
+    ) -> Response:
+        """Send a request to `/v1/queues/{queue}{path}`, or to `/v1/queues` if `queue` is "".
+
+        Raises:
+            Problem: the node returned an error. Advice in its message is rewritten as commands.
+            UnsupportedRoute: the node is too old for this request.
+        """
+        route = f"/v1/queues{queue and '/'}{segment(queue)}{path}"
+        try:
+            return self._nodes.request("queue", method, route, body, wait_ms=wait_ms)
+        except Problem as problem:
+            if problem.status == _NOT_ALLOWED or problem.code in _NO_SUCH_ROUTE:
+                raise UnsupportedRoute(
+                    f"{problem}: the queue node runs an older release. Upgrade it first",
+                    EXIT_FAILED,
+                    problem.code,
+                ) from None
+            problem.args = (in_commands(str(problem), self._args, queue),)
+            raise
+
+
+def in_commands(message: str, args: argparse.Namespace, queue: str) -> str:
+    """Replace the generic advice in a node's error message with `dss` commands, ready to paste."""
+    for words in error_text.CAPACITY_COMMANDS:
+        hint = error_text.suggested_command(words, queue)
+        message = message.replace(hint, f"({command(args, 'queue', *words, queue)})")
+    missing = error_text.queue_to_create(message)
+    if missing is None:
+        return message
+    cause, name = missing
+    check, create = command(args, "queue", "list"), command(args, "queue", "create", name)
+    return f"{cause}: check the name ({check}), or create it: {create}"
+
+
+def announce_created(queue: str) -> None:
+    """Report on a terminal that a send created the queue, so that a mistyped name is noticed."""
+    if sys.stderr.isatty():
+        print(escape_controls(f'created queue "{queue}"'), file=sys.stderr)
+
+
+def body_of(message: dict[str, Any]) -> str:
+    """Return a message's body as text. A binary body is shown as `base64:…`."""
+    if "body" not in message:
+        return f"base64:{message.get('body_base64', '')}"
+    body = message["body"]
+    return body if isinstance(body, str) else dumps(body)

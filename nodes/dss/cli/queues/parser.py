@@ -1,0 +1,239 @@
+"""The argument parsers of the `dss queue` commands."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Mapping
+from functools import partial
+from typing import TYPE_CHECKING
+
+from dss.base.limits import (
+    BATCH_ITEMS_MAX,
+    DEDUP_WINDOW_MS_DEFAULT,
+    LIST_ITEMS_MAX,
+    QUEUE_LENGTH_MAX,
+    VISIBILITY_MS_DEFAULT,
+)
+from dss.cli.common.options import (
+    add_aliases,
+    add_command,
+    add_group,
+    bounded_int,
+    interval,
+    seconds,
+    size,
+)
+
+if TYPE_CHECKING:
+    from dss.cli.common.options import Commands, add_aliases
+
+_COMMANDS = {
+    "list": ("admin:list_", "list the queues and their message counts", ""),
+    "show": ("admin:show", "show a queue's message counts and settings", ""),
+    "stats": ("commands:stats", "show the statistics of one queue or of all queues", ""),
+    "create": ("commands:create", "create a queue, or update its settings",
+               "The options' defaults apply only to a new queue. An existing queue keeps every "
+               "setting that is not specified."),
+    "delete": ("admin:delete", "delete a queue and all its messages", ""),
+    "pause": ("commands:pause", "stop delivering a queue's messages",
+              "Producers can still send while the queue is paused."),
+    "resume": ("commands:resume", "resume delivery for a paused queue", ""),
+    "send": ("commands:send", "send messages", "The queue is created if it does not exist."),
+    "receive": ("commands:receive", "receive messages",
+                "Each message is leased: it is redelivered unless it is acknowledged within the "
+                "visibility timeout. Exits with 0 even if there is no message."),
+    "ack": ("commands:ack", "acknowledge received messages, which deletes them", ""),
+    "nack": ("commands:nack", "report received messages as failed, so that they are retried",
+             "A message that has used up --max-deliveries becomes a dead letter instead."),
+    "reject": ("commands:reject", "dead-letter received messages without retrying them", ""),
+    "release": ("commands:release", "requeue received messages without counting an attempt",
+                "The delivery does not count towards the queue's --max-deliveries."),
+    "extend": ("commands:extend", "extend the visibility timeout of received messages", ""),
+    "peek": ("admin:peek", "show the oldest messages without receiving them", ""),
+    "tail": ("admin:tail", "follow new messages without receiving them",
+             "Runs until Ctrl-C. Messages that are consumed between two polls are not shown."),
+    "withdraw": ("commands:withdraw", "delete messages by id, unless they are leased", ""),
+    "purge": ("admin:purge", "delete all messages that are not leased",
+              "Dead letters are kept. With --dead, only the dead letters are deleted."),
+    "redrive": ("admin:redrive", "requeue dead letters", ""),
+    "drop": ("admin:drop", "delete dead letters by id or by reason",
+             "To delete all dead letters, use `dss queue purge --dead`."),
+}  # fmt: skip
+"""For each command: its `module:function` in `dss.cli`, its summary, and further help text."""
+
+Parsers = Mapping[str, argparse.ArgumentParser]
+
+
+def add_queue(commands: Commands) -> None:
+    """Add `dss queue` and its subcommands."""
+    queue = add_group(commands, "queue", "manage queues, and send and receive messages")
+    parsers = {
+        name: add_command(queue, name, f"dss.cli.queues.{function}", summary, details)
+        for name, (function, summary, details) in _COMMANDS.items()
+    }
+    for name, parser in parsers.items():
+        if name == "list":
+            parser.add_argument(
+                "prefix", nargs="?", default="", metavar="PREFIX",
+                help="list only the names that start with PREFIX (default: all)",
+            )  # fmt: skip
+        elif name == "stats":
+            parser.add_argument("queue", nargs="?", metavar="QUEUE",
+                                help="queue name (default: all queues)")  # fmt: skip
+        else:
+            parser.add_argument("queue", metavar="QUEUE", help="queue name")
+    _add_create_arguments(parsers["create"])
+    _add_send_arguments(parsers["send"])
+    _add_consumer_arguments(parsers)
+    _add_admin_arguments(parsers)
+    add_aliases(queue)
+
+
+def _add_create_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--visibility", type=seconds, metavar="SECONDS",
+        help="visibility timeout: how long a received message stays leased before it is "
+        f"redelivered (default: {VISIBILITY_MS_DEFAULT // 1_000})",
+    )  # fmt: skip
+    parser.add_argument(
+        "--dedup-window", type=seconds, metavar="SECONDS",
+        help="how long a message's --dedup-id is remembered "
+        f"(default: {DEDUP_WINDOW_MS_DEFAULT // 1_000})",
+    )  # fmt: skip
+    parser.add_argument(
+        "--max-deliveries", type=int, metavar="N",
+        help="number of delivery attempts before a message becomes a dead letter (default: 20)",
+    )  # fmt: skip
+    parser.add_argument(
+        "--max-length", type=int, metavar="N",
+        help="maximum number of messages, excluding dead letters; further sends are rejected "
+        f"(default: {QUEUE_LENGTH_MAX:,})",
+    )  # fmt: skip
+    parser.add_argument(
+        "--max-bytes", type=_size_or_empty, metavar="SIZE",
+        help="maximum total size of bodies and headers, in bytes or with a unit such as 64MiB; "
+        "'' removes the limit (default: no limit)",
+    )  # fmt: skip
+    parser.add_argument(
+        "--max-dead-letters", type=int, metavar="N",
+        help="maximum number of dead letters; above it, the oldest are deleted "
+        f"(default: {QUEUE_LENGTH_MAX:,})",
+    )  # fmt: skip
+    parser.add_argument(
+        "--dead-letter-queue", metavar="OTHER",
+        help="move dead letters to this queue; '' unsets it (default: keep them in this queue)",
+    )  # fmt: skip
+    parser.add_argument(
+        "--expires", type=_seconds_or_empty, metavar="SECONDS",
+        help="delete the queue after it has been unused for this long; '' unsets it "
+        "(default: never)",
+    )  # fmt: skip
+    parser.add_argument(
+        "--ordered", action="store_true", default=None,
+        help="strict FIFO per key: lease only one message of each key at a time; can be set only "
+        "when the queue is created",
+    )  # fmt: skip
+    parser.add_argument(
+        "--partitions", type=int, metavar="N",
+        help="spread the queue over this many partitions, for more throughput but FIFO order only "
+        "per key; can be set only when the queue is created (default: 1)",
+    )  # fmt: skip
+
+
+def _add_send_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "body", metavar="BODY", nargs="+",
+        help="message bodies, as JSON or text; a single - reads one message per line from standard "
+        f"input, and sends them in batches of up to {BATCH_ITEMS_MAX:,} lines",
+    )  # fmt: skip
+    parser.add_argument("--delay", type=seconds, metavar="SECONDS",
+                        help="delay before the first delivery (default: 0)")  # fmt: skip
+    parser.add_argument(
+        "--ttl", type=seconds, metavar="SECONDS",
+        help="expire a message that is not delivered within this time (default: never)",
+    )  # fmt: skip
+    parser.add_argument(
+        "--format", choices=("auto", "json", "text"), default="auto",
+        help="auto: send a body as JSON if it is valid, or else as text; json: reject invalid "
+        "JSON; text: never parse a body (default: auto)",
+    )  # fmt: skip
+    parser.add_argument("--key", help="ordering key: messages with the same key keep their order")
+    parser.add_argument("--priority", type=int, metavar="0…9",
+                        help="higher priorities are delivered first (default: 0)")  # fmt: skip
+    parser.add_argument(
+        "--dedup-id", metavar="ID",
+        help="deduplication id for a single message: another send with this id within the queue's "
+        "--dedup-window is ignored",
+    )  # fmt: skip
+
+
+def _add_consumer_arguments(parsers: Parsers) -> None:
+    receive = parsers["receive"]
+    receive.add_argument(
+        "--visibility", type=seconds, metavar="SECONDS",
+        help="how long the messages stay leased (default: the queue's visibility timeout)",
+    )  # fmt: skip
+    receive.add_argument("--max", type=int, default=1, metavar="N",
+                         help="maximum number of messages to receive (default: 1)")  # fmt: skip
+    receive.add_argument("--wait", type=seconds, default=0.0, metavar="SECONDS",
+                         help="how long to wait for a message (default: 0)")  # fmt: skip
+    receive.add_argument("--ack", action="store_true",
+                         help="acknowledge the messages after printing them")  # fmt: skip
+    for name in ("ack", "nack", "reject", "release", "extend"):
+        parsers[name].add_argument("receipt", nargs="+", metavar="RECEIPT",
+                                   help="receipts, from dss queue receive")  # fmt: skip
+    parsers["nack"].add_argument("--delay", type=seconds, metavar="SECONDS",
+                                 help="delay before redelivery (default: 0)")  # fmt: skip
+    for name in ("nack", "reject"):
+        parsers[name].add_argument(
+            "--reason", help="text to record if the message becomes a dead letter"
+        )
+    parsers["extend"].add_argument(
+        "--visibility", type=seconds, default=30.0, metavar="SECONDS",
+        help="new visibility timeout, counted from now (default: 30)",
+    )  # fmt: skip
+
+
+def _add_admin_arguments(parsers: Parsers) -> None:
+    peek, tail, redrive = parsers["peek"], parsers["tail"], parsers["redrive"]
+    for parser, text in (
+        (peek, "maximum number of messages to show"),
+        (tail, "number of existing messages to show first"),
+    ):
+        parser.add_argument(
+            "--max", type=partial(bounded_int, low=1, high=LIST_ITEMS_MAX), default=10, metavar="N",
+            help=f"{text} (default: 10)",
+        )  # fmt: skip
+    peek.add_argument("--newest", action="store_true", help="show the newest messages instead")
+    peek.add_argument("--dead", action="store_true", help="show the dead letters instead")
+    peek.add_argument("--state", choices=("ready", "leased", "delayed", "behind"),
+                      help="show only the messages in this state")  # fmt: skip
+    for parser in (peek, redrive, parsers["drop"]):
+        parser.add_argument("--contains", metavar="TEXT",
+                            help="only dead letters whose reason contains this text")  # fmt: skip
+        parser.add_argument("--cause", choices=("nacked", "rejected", "expired", "ttl"),
+                            help="only dead letters whose last attempt ended this way")  # fmt: skip
+        parser.add_argument(
+            "--source", metavar="OTHER",
+            help="in a dead-letter queue, the messages that failed in this other queue",
+        )  # fmt: skip
+    tail.add_argument("--every", type=interval, default=1.0, metavar="SECONDS",
+                      help="polling interval (default: 1)")  # fmt: skip
+    parsers["withdraw"].add_argument("id", nargs="+", metavar="ID",
+                                     help="message ids, from dss queue send or peek")  # fmt: skip
+    parsers["drop"].add_argument("id", nargs="*", metavar="ID",
+                                 help="dead letter ids, from dss queue peek --dead")  # fmt: skip
+    redrive.add_argument("id", nargs="*", metavar="ID", help="dead letter ids (default: all)")
+    redrive.add_argument(
+        "--to", metavar="OTHER", help="destination queue (default: the queue that they came from)"
+    )
+    parsers["purge"].add_argument("--dead", action="store_true",
+                                  help="delete all dead letters instead")  # fmt: skip
+
+
+def _seconds_or_empty(text: str) -> float | str:
+    return text and seconds(text)
+
+
+def _size_or_empty(text: str) -> int | str:
+    return text and size(text)

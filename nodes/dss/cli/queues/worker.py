@@ -1,0 +1,67 @@
+"""`dss worker`: imports a `Worker` from the user's code, and runs it."""
+
+from __future__ import annotations
+
+import argparse
+import importlib
+import importlib.util
+import inspect
+import os
+import sys
+
+from dss.base.errors import Invalid
+from dss.cli.common.connect import sdk_headers, session_label
+from dss.client import Worker, sync
+
+_OPTIONS = ("queues", "concurrency", "processes", "max_tasks", "max_memory_mib", "grace")
+
+
+def worker(args: argparse.Namespace) -> int:
+    """Run the worker until a signal stops it."""
+    if args.endpoints:  # the module may connect while it is imported
+        os.environ["DSS_ENDPOINTS"] = args.endpoints
+    sys.path.insert(0, os.getcwd())
+    if os.environ.get("DJANGO_SETTINGS_MODULE") and importlib.util.find_spec("django"):
+        importlib.import_module("django").setup()
+    found = _load(args.target)
+    given = {name: getattr(args, name) for name in _OPTIONS}
+    found.configure(**{name: value for name, value in given.items() if value is not None})
+    if isinstance(found, Worker):
+        found.main(name=session_label(), headers=sdk_headers())
+    elif found.client is None:
+        with sync.connect(name=session_label(), headers=sdk_headers()) as found.client:
+            found.run()
+    else:
+        found.run()
+    return 0
+
+
+def _load(target: str) -> Worker | sync.Worker:
+    """Return the worker that `module:name` names. An error in the module keeps its traceback."""
+    module_name, _, name = target.partition(":")
+    name = name or "worker"
+    parts = module_name.split(".")
+    if not all(part.isidentifier() for part in (*parts, name)) or module_name.endswith(".py"):
+        raise Invalid(
+            f"{target!r:.200} is not MODULE:NAME: write shop.tasks:worker for the variable "
+            "`worker` in shop/tasks.py"
+        )
+    try:
+        module = importlib.import_module(module_name)
+    except ModuleNotFoundError as error:
+        if not f"{module_name}.".startswith(f"{error.name}."):
+            raise
+        raise Invalid(
+            f"there is no module {module_name!r}: run this command in the project's directory, or "
+            "set PYTHONPATH"
+        ) from None
+    found = getattr(module, name, None)
+    if inspect.isfunction(found) and not inspect.iscoroutinefunction(found):
+        found = found()
+    if not isinstance(found, Worker | sync.Worker):
+        workers = [
+            key for key, value in vars(module).items() if type(value) in (Worker, sync.Worker)
+        ]
+        advice = f"try {module_name}:{workers[0]}" if workers else "create one with Worker(…)"
+        raise Invalid(f"{module_name}:{name} is not a Worker: {advice}")
+    return found

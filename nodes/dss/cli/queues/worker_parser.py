@@ -1,0 +1,50 @@
+"""The arguments of `dss worker`."""
+
+from __future__ import annotations
+
+import sys
+from functools import partial
+from typing import TYPE_CHECKING
+
+from dss.base.limits import BATCH_ITEMS_MAX, WORKER_PROCESSES_MAX
+from dss.cli.common.options import add_parser, bounded_int, seconds
+
+if TYPE_CHECKING:
+    from dss.cli.common.options import Commands
+
+
+def add_worker(commands: Commands) -> None:
+    """Add `dss worker`."""
+    worker = add_parser(
+        commands, "worker", "run a task worker until Ctrl-C",
+        "The options override those of the Worker object. If DJANGO_SETTINGS_MODULE is set, Django "
+        "is set up first.",
+    )  # fmt: skip
+    worker.set_defaults(run="dss.cli.queues.worker:worker")
+    worker.add_argument(
+        "target", metavar="MODULE[:NAME]",
+        help="a Worker, or a function that returns one, such as shop.tasks:worker; the module may "
+        "be in the current directory, and NAME defaults to worker",
+    )  # fmt: skip
+    worker.add_argument(
+        "--queue", dest="queues", action="append", metavar="NAME",
+        help="receive only from this queue; can be repeated",
+    )  # fmt: skip
+    for option, most, text in (
+        ("--concurrency", BATCH_ITEMS_MAX, "the most tasks at once in each process"),
+        ("--processes", WORKER_PROCESSES_MAX, "run the tasks in N child processes"),
+        ("--max-tasks", sys.maxsize, "replace a child process after N tasks"),
+        ("--max-memory-mib", sys.maxsize, "replace a child process that has used more than N MiB"),
+    ):
+        worker.add_argument(
+            option, type=partial(bounded_int, low=1, high=most), metavar="N", help=text
+        )
+    worker.add_argument(
+        "--grace", type=seconds, metavar="SECONDS",
+        help="how long running tasks get to finish after SIGTERM (default: the worker's setting)",
+    )  # fmt: skip
+    worker.add_argument(
+        "--endpoints", metavar="URL,…",
+        help="comma-separated URLs of nodes or of an ingress, unless the module names its own "
+        "(default: $DSS_ENDPOINTS, or else the local ports of dss up)",
+    )  # fmt: skip

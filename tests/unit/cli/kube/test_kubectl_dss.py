@@ -1,0 +1,135 @@
+"""`kubectl dss` with a fake kubectl. The tests in tests/kube/e2e use the real one."""
+
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+import sys
+from typing import Any
+
+import pytest
+
+from dss.cli.common.http import CliError
+from dss.cli.kube.kubectl import BACKUPS, CLUSTERS, Kubectl, Object
+from dss.cli.kube.main import main
+
+Capture = pytest.CaptureFixture[str]
+
+
+class FakeKubectl:
+    """A fake kubectl that replaces `subprocess.run`. The context's namespace is `here`."""
+
+    def __init__(self) -> None:
+        self.clusters = ["here/demo"]
+        self.backups: list[Object] = []
+        self.state = "Succeeded"
+        self.done: list[tuple[str, str]] = []
+        """The (command line, standard input) of every call other than `get`."""
+
+    def run(self, command: list[str], **options: Any) -> subprocess.CompletedProcess[bytes]:
+        if "get" in command:
+            return subprocess.CompletedProcess(command, 0, json.dumps(self._get(command)).encode())
+        self.done.append((" ".join(command), options["input"].decode()))
+        return subprocess.CompletedProcess(command, 0, b"")
+
+    def _get(self, command: list[str]) -> Object:
+        if CLUSTERS in command:
+            named = [word.partition("=")[2] for word in command if word.startswith("--namespace")]
+            return {"items": [
+                {"apiVersion": "v", "metadata": {"namespace": namespace, "name": name},
+                 "spec": {"auth": {"enabled": True}}}
+                for namespace, name in (each.split("/") for each in self.clusters)
+                if namespace in (named or ["here"]) or "--all-namespaces" in command
+            ]}  # fmt: skip
+        if BACKUPS in command:
+            ready = {"type": "Ready", "reason": self.state, "message": "its words"}
+            status = {"conditions": [ready], "lastSuccessfulBackup": {"path": "p", "bytes": 1}}
+            return {"items": self.backups, "status": status}
+        if "secret" in command:
+            return {"data": {"admin": "c2VzYW1l"}}
+        return {"items": [{"metadata": {"name": "demo-lock-1"}, "status": {"phase": "Running"}}]}
+
+
+@pytest.fixture
+def kubectl(monkeypatch: pytest.MonkeyPatch) -> FakeKubectl:
+    fake = FakeKubectl()
+    monkeypatch.setattr("shutil.which", lambda name: name)
+    monkeypatch.setattr("subprocess.run", fake.run)
+    return fake
+
+
+@pytest.mark.parametrize(
+    ("clusters", "words", "expected"),
+    [
+        ("here/a there/b", "status", "here/a:"),
+        ("there/b", "status", "there/b:"),
+        ("here/a there/b", "-c b status", "there/b:"),
+        ("here/a there/b", "status -n there", "there/b:"),
+        ("here/a here/b", "status", "Choose one: -n here -c a, -n here -c b"),
+        ("there/b", "-n here status", "no DSSCluster in the namespace here"),
+        ("", "status", "no DSSCluster in any namespace"),
+    ],
+)
+def test_cluster__is_found_and_never_guessed(
+    kubectl: FakeKubectl, capsys: Capture, clusters: str, words: str, expected: str
+) -> None:
+    kubectl.clusters = clusters.split()
+    assert main(words.split()) != 0, "none is ready"
+    assert expected in "".join(capsys.readouterr())
+
+
+def test_token_value__never_appears_in_listings_or_command_lines(
+    kubectl: FakeKubectl, capsys: Capture
+) -> None:
+    assert main(["tokens", "--json"]) == main(["--context=other", "replace", "lock-2"]) == 0
+    ((command, stdin),) = kubectl.done
+    assert "sesame" not in command + capsys.readouterr().out
+    assert "--context=other" in command
+    assert stdin == "sesame\n"
+    assert main(["tokens", "admin"]) == 0
+    assert capsys.readouterr().out == "sesame\n"
+
+
+def test_promote__names_the_server_as_the_cache_nodes_do(kubectl: FakeKubectl) -> None:
+    assert main(["promote", "redis-2", "--force"]) == 0
+    ((command, _),) = kubectl.done
+    assert re.search(r"store promote \w+-redis-2\.\w+\.svc --force", command)
+
+
+def test_viewer_token_not_generated_yet__says_when_it_will_be(
+    kubectl: FakeKubectl, capsys: Capture
+) -> None:
+    assert main(["tokens", "viewer"]) == 1
+    assert "once every node is ready and upgraded" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("words", ["logs locks", "hand-over cache-1", "tokens root", "backup"])
+def test_unknown_or_missing_target__is_a_usage_error(kubectl: FakeKubectl, words: str) -> None:
+    assert main(words.split()) == 2
+    assert kubectl.done == []
+
+
+@pytest.mark.parametrize(("state", "code"), [("Succeeded", 0), ("Failed", 1), ("Stalled", 75)])
+def test_backup__uses_the_destination_of_the_schedule(
+    kubectl: FakeKubectl, state: str, code: int
+) -> None:
+    spec = {"cluster": "demo", "to": {"claimName": "c"}, "resources": {}, "timeoutSeconds": 60}
+    spec["podTemplate"] = {"spec": {"serviceAccountName": "backups"}}
+    kubectl.backups = [{"metadata": {"name": "n"}, "spec": spec | {"schedule": "@daily"}}]
+    kubectl.state = state
+    assert main(["backup", "--wait=0.000001"]) == code
+    assert json.loads(kubectl.done[0][1])["spec"] == spec | {"keep": 0}
+
+
+def test_port_forward__works_without_select_and_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    def printing(line: str) -> Kubectl:
+        program = f"import time; print({line!r}, end='', flush=True); time.sleep(600)"
+        return Kubectl([sys.executable, "-c", program])
+
+    monkeypatch.delattr("select.select")  # on Windows it accepts only sockets
+    with printing("Forwarding from 127.0.0.1:4711 -> 8000\n").port_forward("pod") as url:
+        assert url == "http://127.0.0.1:4711"
+    monkeypatch.setattr("dss.cli.kube.kubectl._FORWARD_TIMEOUT_S", 0.1)
+    with pytest.raises(CliError, match="cannot port-forward"), printing("").port_forward("pod"):
+        pass
