@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, cast
 from dss.core.raft.messages import Configuration
 from dss.engine.engine import Engine
 from dss.services.metadata.view import MetadataView
-from dss.services.queues.leadership import LeaderBalancer
-from dss.services.queues.moves import Moves
-from dss.services.queues.partitions import Partitions
+from dss.services.queues.replicas.leadership import LeaderBalancer
+from dss.services.queues.replicas.moves import Moves
+from dss.services.queues.replicas.partitions import Partitions
 from dss.transport.ports import Peer
 from simulation.moving.loop import SimLoop
 from simulation.moving.ports import SimConsensus, SimTransport, dispatch_call

@@ -13,8 +13,8 @@ from dss.base.ids import partition_group
 from dss.core.raft import membership
 from dss.core.raft.messages import Configuration
 from dss.core.raft.raft import Raft
-from dss.services.queues.bootstrap import Bootstrap
-from dss.services.queues.moves import Moves
+from dss.services.queues.replicas.bootstrap import Bootstrap
+from dss.services.queues.replicas.moves import Moves
 
 
 @contextlib.contextmanager

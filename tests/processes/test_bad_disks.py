@@ -14,7 +14,7 @@ from node_processes import NodeProcesses
 
 from dss.base.limits import DISK_EXIT_MS
 from dss.base.node_problems import MESSAGES
-from dss.services.queues.leadership import INTERVAL_S
+from dss.services.queues.replicas.leadership import INTERVAL_S
 from tools.cluster.host_faults import SUPPORTED
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not SUPPORTED, reason="needs Linux and cc")]

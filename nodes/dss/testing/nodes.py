@@ -31,7 +31,7 @@ from dss.core.queues.commands import Drop
 from dss.deploy.render_local import HOST
 from dss.node import SWITCH_INTERVAL_S, Node
 from dss.observe import logs
-from dss.services.queues.reconcile import configure
+from dss.services.queues.replicas.reconcile import configure
 from dss.services.queues.service import QueueService
 
 _SETTINGS: Final = {

@@ -23,9 +23,9 @@ from dss.core.queues.commands import Name, Reason
 from dss.core.queues.failures import pattern_of
 from dss.core.queues.receipts import message_id, parse_id
 from dss.core.queues.search import EVERYTHING, Filter
-from dss.services.queues import peek
-from dss.services.queues.letters import Group
-from dss.services.queues.management import Selection
+from dss.services.queues.admin import peek
+from dss.services.queues.admin.dead_letters import Group
+from dss.services.queues.admin.management import Selection
 from dss.services.queues.service import QueueService
 
 Id = Annotated[str, msgspec.Meta(max_length=64)]

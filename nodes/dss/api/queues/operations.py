@@ -32,7 +32,7 @@ from dss.api.queues.schemas import (
 from dss.base.errors import Invalid
 from dss.core.machine import Result
 from dss.services.queues.base import Outcome
-from dss.services.queues.consumers import Consumer
+from dss.services.queues.receive.consumers import Consumer
 from dss.services.queues.registry import PRESERVED_SETTINGS
 from dss.services.queues.service import QueueService
 

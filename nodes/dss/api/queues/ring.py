@@ -19,7 +19,7 @@ from dss.api.common.permissions import ANY_TOKEN
 from dss.api.common.problem import read_query, reject_cursor, result_response
 from dss.api.common.routes import Route
 from dss.core.ring.ring import LOAD_PERCENT_MAX, VIRTUAL_NODES, fraction, node_points
-from dss.services.queues.placement import PartitionView
+from dss.services.queues.replicas.placement import PartitionView
 from dss.services.queues.service import QueueService
 
 _QUERY: Final = {

@@ -70,7 +70,7 @@ from dss.config.scopes import (
     QUEUE_SEND,
 )
 from dss.core.queues.commands import QueueSettings
-from dss.services.queues.consumers import Client, ConsumerList
+from dss.services.queues.receive.consumers import Client, ConsumerList
 from dss.services.queues.service import QueueService
 
 _LIST_QUERY: Final = {

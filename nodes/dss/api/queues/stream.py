@@ -57,8 +57,8 @@ from dss.base.errors import Invalid, TooLarge
 from dss.base.limits import BATCH_ITEMS_MAX, BODY_BYTES_MAX, QUEUES_MAX, STREAM_OUTBOX_BYTES_MAX
 from dss.core.machine import Result
 from dss.services.queues.base import Outcome
-from dss.services.queues.consumers import Client
 from dss.services.queues.leased import Leased
+from dss.services.queues.receive.consumers import Client
 from dss.services.queues.service import QueueService
 
 PATH: Final = "/v1/queues:stream"

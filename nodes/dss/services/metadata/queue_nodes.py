@@ -1,7 +1,7 @@
 """Adding, removing and replacing queue nodes. This runs on the lock nodes.
 
 Each operation is a single change to the table that assigns partitions to queue nodes. The
-partitions' leaders then move the replicas on their own (services/queues/moves.py).
+partitions' leaders then move the replicas on their own (services/queues/replicas/moves.py).
 """
 
 from __future__ import annotations

@@ -12,14 +12,14 @@ from dss.base.errors import Invalid
 from dss.config.nodes import NodeConfig
 from dss.core.queues.commands import Message, MessageWithOptions
 from dss.services.metadata.view import MetadataView
-from dss.services.queues.admission import Admission
-from dss.services.queues.letters import Letters
+from dss.services.queues.admin.dead_letters import Letters
+from dss.services.queues.admin.maintenance import Maintenance
 from dss.services.queues.levels import Levels
-from dss.services.queues.maintenance import Maintenance
-from dss.services.queues.partitions import Partitions
 from dss.services.queues.polls import Polls
 from dss.services.queues.registry import Registry
+from dss.services.queues.replicas.partitions import Partitions
 from dss.services.queues.scheduler import Scheduler
+from dss.services.queues.send.admission import Admission
 from dss.transport.ports import Transport
 
 AnyMessage = Message | MessageWithOptions

@@ -42,7 +42,7 @@ from dss.base.limits import (
 from dss.core.queues.machine import QueueMachine
 from dss.engine.ports import Consensus
 from dss.observe.resources import Resources
-from dss.services.queues.partitions import Partitions
+from dss.services.queues.replicas.partitions import Partitions
 from dss.transport.ports import Peer, Transport
 
 REPORT: Final = "queue.capacity"

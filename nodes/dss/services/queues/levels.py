@@ -20,7 +20,7 @@ from dss.core.queues.commands import Configure, QueueSettings, queue_codec
 from dss.engine.levels import refusal
 from dss.services.metadata.calls import LED
 from dss.services.metadata.view import MetadataView
-from dss.services.queues.partitions import Partitions
+from dss.services.queues.replicas.partitions import Partitions
 from dss.transport.ports import Transport
 
 LAYOUT_LEVEL: Final = QueueSettings.field_levels["partitions"]

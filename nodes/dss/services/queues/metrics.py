@@ -12,9 +12,9 @@ from typing import Final
 from dss.core.queues.machine import QueueMachine
 from dss.core.queues.views import STATES
 from dss.observe.metrics import Registry
+from dss.services.queues.admin.statistics import in_steps
 from dss.services.queues.capacity import Usage
 from dss.services.queues.service import QueueService
-from dss.services.queues.statistics import in_steps
 
 Samples = dict[tuple[str, ...], float]
 _Led = dict[QueueMachine, int]

@@ -29,10 +29,10 @@ from dss.core.queues.commands import Drop, QueueSettings
 from dss.engine.levels import is_too_new
 from dss.services.metadata.view import CATCH_UP_S, MetadataView
 from dss.services.queues.levels import LAYOUT_LEVEL, Levels
-from dss.services.queues.partitions import Partitions
 from dss.services.queues.peers import call_each, serve
-from dss.services.queues.receiver import as_kind, unknown_queue
-from dss.services.queues.reconcile import configure
+from dss.services.queues.receive.receiver import as_kind, unknown_queue
+from dss.services.queues.replicas.partitions import Partitions
+from dss.services.queues.replicas.reconcile import configure
 from dss.transport.ports import Transport
 
 CATCH_UP: Final = "queue.catch_up"

@@ -26,8 +26,8 @@ from typing import Final
 
 from dss.base.errors import Indeterminate
 from dss.core.queues.commands import QueueSettings, Receive, Send, SendBodies, SendWithOptions
-from dss.services.queues.partitions import Partitions, ResultFuture
 from dss.services.queues.polls import Polls
+from dss.services.queues.replicas.partitions import Partitions, ResultFuture
 
 LINGER_S: Final = 0.002
 """The longest that an ack waits to share another command's log write. If writes are rarer than

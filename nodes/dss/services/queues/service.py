@@ -14,28 +14,28 @@ from dss.core.queues.commands import Delivered, QueueSettings
 from dss.engine.ports import Consensus, Seeds
 from dss.observe.resources import Resources
 from dss.services.metadata.view import MetadataView
-from dss.services.queues.admission import Admission
+from dss.services.queues.admin.dead_letters import Group
+from dss.services.queues.admin.management import Management
+from dss.services.queues.admin.peek import PeekedItem, Peeker, PeekRequest, Positions
+from dss.services.queues.admin.statistics import Statistics, Stats
 from dss.services.queues.base import AnyMessage, Outcome, count_succeeded
 from dss.services.queues.capacity import Capacity
-from dss.services.queues.consumers import NO_CLIENT, Client, Consumers
-from dss.services.queues.leadership import LeaderBalancer
 from dss.services.queues.leased import Leased
-from dss.services.queues.letters import Group
-from dss.services.queues.management import Management
-from dss.services.queues.moves import Moves
-from dss.services.queues.partitions import Partitions
 from dss.services.queues.payloads import PayloadLoader
-from dss.services.queues.peek import PeekedItem, Peeker, PeekRequest, Positions
-from dss.services.queues.placement import Placement
-from dss.services.queues.queue_limits import QueueLimits
-from dss.services.queues.receive_budget import ReceiveBudget
-from dss.services.queues.receiver import Receiver, ReceiveRequest
-from dss.services.queues.reconcile import Reconciler
+from dss.services.queues.receive.consumers import NO_CLIENT, Client, Consumers
+from dss.services.queues.receive.receive_budget import ReceiveBudget
+from dss.services.queues.receive.receiver import Receiver, ReceiveRequest
+from dss.services.queues.receive.settlements import Settlements
 from dss.services.queues.registry import PRESERVED_SETTINGS
-from dss.services.queues.send_window import SendWindow
-from dss.services.queues.sender import Sender
-from dss.services.queues.settlements import Settlements
-from dss.services.queues.statistics import Statistics, Stats
+from dss.services.queues.replicas.leadership import LeaderBalancer
+from dss.services.queues.replicas.moves import Moves
+from dss.services.queues.replicas.partitions import Partitions
+from dss.services.queues.replicas.placement import Placement
+from dss.services.queues.replicas.reconcile import Reconciler
+from dss.services.queues.send.admission import Admission
+from dss.services.queues.send.queue_limits import QueueLimits
+from dss.services.queues.send.send_window import SendWindow
+from dss.services.queues.send.sender import Sender
 from dss.transport.ports import Transport
 
 

@@ -13,7 +13,8 @@ from dss.core.queues import index, search
 from dss.core.queues.commands import Message, QueueSettings
 from dss.core.queues.machine import QueueMachine
 from dss.core.queues.receipts import parse_id, receipt
-from dss.services.queues import letters, peek
+from dss.services.queues.admin import dead_letters as letters
+from dss.services.queues.admin import peek
 
 REASONS = ["order 1 not found", "timeout", "order 22 not found", "", "order 333 not found"] * 3
 

@@ -12,7 +12,9 @@ from waiting import until
 from dss.base.client_identity import identity_headers
 from dss.core.queues.commands import Message, QueueSettings
 from dss.observe.metrics import Registry
-from dss.services.queues import consumers, metrics, statistics
+from dss.services.queues import metrics
+from dss.services.queues.admin import statistics
+from dss.services.queues.receive import consumers
 
 
 async def listed(setting, node=1, **query):

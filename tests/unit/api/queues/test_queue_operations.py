@@ -11,7 +11,7 @@ from waiting import until
 
 from dss.base.limits import DELAY_MS_MAX
 from dss.core.queues.commands import QueueSettings
-from dss.services.queues import maintenance
+from dss.services.queues.admin import maintenance
 
 
 async def create_queue(setting: Setting, **settings: Any) -> Any:

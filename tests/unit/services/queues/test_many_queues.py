@@ -13,7 +13,9 @@ from dss.core.metadata.commands import PutQueue
 from dss.core.queues.commands import Message
 from dss.core.queues.machine import QueueMachine
 from dss.observe import metrics as observe_metrics
-from dss.services.queues import metrics, reconcile, statistics
+from dss.services.queues import metrics
+from dss.services.queues.admin import statistics
+from dss.services.queues.replicas import reconcile
 
 NAMES = [f"queue-{number}" for number in range(20)]
 PARTITIONS = 4

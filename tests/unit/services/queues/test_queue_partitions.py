@@ -17,8 +17,10 @@ from dss.core.metadata.commands import Origin, PutQueue
 from dss.core.metadata.machine import MetaMachine
 from dss.core.queues.commands import Message, MessageWithOptions, QueueSettings
 from dss.core.queues.receipts import receipt
-from dss.services.queues import balancing, levels, maintenance
-from dss.services.queues.peek import PeekRequest
+from dss.services.queues import levels
+from dss.services.queues.admin import maintenance
+from dss.services.queues.admin.peek import PeekRequest
+from dss.services.queues.receive import balancing
 
 OLDER_S = 2 * balancing.AGE_TOLERANCE_MS / 1_000
 

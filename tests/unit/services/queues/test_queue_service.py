@@ -17,17 +17,17 @@ from dss.core.queues.commands import Message, MessageWithOptions, QueueSettings
 from dss.core.queues.receipts import receipt
 from dss.services.metadata import view
 from dss.services.metadata.calls import REGISTER
-from dss.services.queues import leadership
-from dss.services.queues import partitions as queue_partitions
 from dss.services.queues import polls as queue_polls
-from dss.services.queues import receiver as queue_receiver
-from dss.services.queues.balancing import AGE_TOLERANCE_MS
 from dss.services.queues.base import Outcome
 from dss.services.queues.leased import Leased
-from dss.services.queues.receiver import RECEIVE
+from dss.services.queues.receive import receiver as queue_receiver
+from dss.services.queues.receive.balancing import AGE_TOLERANCE_MS
+from dss.services.queues.receive.receiver import RECEIVE
 from dss.services.queues.registry import CATCH_UP
+from dss.services.queues.replicas import leadership
+from dss.services.queues.replicas import partitions as queue_partitions
 from dss.services.queues.scheduler import STALL_TIMEOUT_S, InFlightSends
-from dss.services.queues.sender import DRAINED_MESSAGES
+from dss.services.queues.send.sender import DRAINED_MESSAGES
 from dss.services.queues.service import QueueService
 from dss.transport.ports import Peer
 from dss.transport.reachability import REACH

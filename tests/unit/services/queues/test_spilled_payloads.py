@@ -13,7 +13,7 @@ from dss.base.ids import partition_group
 from dss.base.limits import MIB, RECEIVE_BYTES_MAX
 from dss.core.queues.commands import Message, QueueSettings
 from dss.core.queues.receipts import receipt
-from dss.services.queues.peek import PeekRequest
+from dss.services.queues.admin.peek import PeekRequest
 
 MESSAGES = [Message(b"%d" % n, n == 1, {"n": str(n)}, "k") for n in range(3)]
 at_any_node = pytest.mark.parametrize("node", [0, 1], ids=["leader", "peer"])

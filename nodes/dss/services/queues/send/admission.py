@@ -29,7 +29,7 @@ from dss.core.queues.commands import Send, SendBodies, SendWithOptions
 from dss.core.queues.machine import QueueMachine
 from dss.core.queues.sizes import send_memory
 from dss.services.queues.capacity import Capacity, Report, Usage
-from dss.services.queues.partitions import Partitions
+from dss.services.queues.replicas.partitions import Partitions
 
 log = logging.getLogger("dss.queues")
 

@@ -28,8 +28,8 @@ from dss.core.raft.messages import Configuration
 from dss.engine.levels import is_too_new
 from dss.engine.ports import Consensus, Seeds
 from dss.services.metadata.view import MetadataView
-from dss.services.queues.bootstrap import Bootstrap
-from dss.services.queues.forwarding import Forwarder
+from dss.services.queues.replicas.bootstrap import Bootstrap
+from dss.services.queues.replicas.forwarding import Forwarder
 from dss.transport.ports import Transport
 
 ResultFuture = asyncio.Future[Result]

@@ -27,13 +27,13 @@ from dss.base.limits import QUEUES_MAX, RECEIVE_BYTES_MAX, RECEIVE_PARTITIONS_MA
 from dss.core.machine import Result
 from dss.core.metadata.commands import QueueEntry
 from dss.core.queues.commands import Delivered, Receive
-from dss.services.queues.balancing import NO_RANK, Rank, ReceiveBalancer
 from dss.services.queues.leased import Leased, expand_batches
-from dss.services.queues.partitions import Partitions
 from dss.services.queues.payloads import PayloadLoader, is_complete
 from dss.services.queues.polls import Poll, Polls
-from dss.services.queues.receipt_secrets import receipt_secrets
-from dss.services.queues.receive_budget import ReceiveBudget
+from dss.services.queues.receive.balancing import NO_RANK, Rank, ReceiveBalancer
+from dss.services.queues.receive.receipt_secrets import receipt_secrets
+from dss.services.queues.receive.receive_budget import ReceiveBudget
+from dss.services.queues.replicas.partitions import Partitions
 from dss.services.queues.scheduler import Scheduler
 from dss.transport.ports import Peer, Transport
 

@@ -11,8 +11,8 @@ import msgspec
 from dss.core.queues.queue import Queue
 from dss.core.queues.records import Counters
 from dss.core.queues.views import STATES
-from dss.services.queues.partitions import Partitions
 from dss.services.queues.peers import call_each, serve
+from dss.services.queues.replicas.partitions import Partitions
 from dss.transport.ports import Peer, Transport
 
 STATS: Final = "queue.stats"

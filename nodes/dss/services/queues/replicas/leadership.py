@@ -10,7 +10,7 @@ from dss.base.errors import Indeterminate, Unavailable
 from dss.base.ids import partition_group
 from dss.engine.ports import Consensus
 from dss.services.metadata.view import MetadataView
-from dss.services.queues.partitions import Partitions
+from dss.services.queues.replicas.partitions import Partitions
 from dss.transport.ports import Transport
 from dss.transport.reachability import decode_reachable, probe_via
 

@@ -29,9 +29,10 @@ from dss.core.raft.messages import Member
 from dss.services.metadata import service, view
 from dss.services.metadata.calls import LED, REGISTER, WATCH, Response
 from dss.services.metadata.queue_nodes import QueueNodes
-from dss.services.queues import maintenance, moves
-from dss.services.queues.forwarding import COMMAND
-from dss.services.queues.moves import IS_MEMBER, JOIN, JOINS_MAX
+from dss.services.queues.admin import maintenance
+from dss.services.queues.replicas import moves
+from dss.services.queues.replicas.forwarding import COMMAND
+from dss.services.queues.replicas.moves import IS_MEMBER, JOIN, JOINS_MAX
 from dss.transport.ports import Peer
 
 PARTITIONS = 8

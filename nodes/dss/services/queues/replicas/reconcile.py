@@ -18,7 +18,7 @@ from dss.core.metadata.commands import QueueEntry
 from dss.core.queues.commands import Configure, Drop
 from dss.core.queues.machine import QueueMachine
 from dss.services.metadata.view import MetadataView
-from dss.services.queues.partitions import Partitions
+from dss.services.queues.replicas.partitions import Partitions
 
 INTERVAL_S: Final = 5.0
 """How often the partitions are reconciled if neither the metadata nor a leadership changes."""

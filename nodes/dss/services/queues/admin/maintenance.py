@@ -28,9 +28,9 @@ from dss.base.limits import BATCH_ITEMS_MAX, QUEUE_EXPIRES_MS_MIN, QUEUE_LENGTH_
 from dss.core.metadata.commands import QueueEntry
 from dss.core.queues.commands import DropDead
 from dss.services.metadata.view import MetadataView
-from dss.services.queues.partitions import Partitions
 from dss.services.queues.peers import call_each
 from dss.services.queues.registry import Registry
+from dss.services.queues.replicas.partitions import Partitions
 from dss.transport.ports import Peer, Transport
 
 log = logging.getLogger("dss.queues")

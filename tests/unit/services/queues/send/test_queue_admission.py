@@ -15,9 +15,9 @@ from dss.core.queues.commands import Message, MessageWithOptions, QueueSettings
 from dss.core.queues.receipts import receipt
 from dss.observe.metrics import Registry
 from dss.services.queues import metrics
-from dss.services.queues.admission import OMITTED_REASON
+from dss.services.queues.admin.peek import PeekRequest
 from dss.services.queues.capacity import REPORT_EVERY_S, Usage
-from dss.services.queues.peek import PeekRequest
+from dss.services.queues.send.admission import OMITTED_REASON
 
 LARGE = Message(bytes(MIB))
 SMALL = Message(b"1")

@@ -20,7 +20,7 @@ from dss.core.queues import views
 from dss.core.queues.commands import MessageWithOptions
 from dss.core.queues.sizes import payload_bytes
 from dss.services.queues.base import AnyMessage, Bodies, partition_key
-from dss.services.queues.partitions import Partitions
+from dss.services.queues.replicas.partitions import Partitions
 from dss.transport.ports import Peer, Transport
 
 USAGE: Final = "queue.usage"

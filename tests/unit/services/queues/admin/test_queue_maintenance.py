@@ -11,7 +11,7 @@ from waiting import run, until
 from dss.base.ids import partition_group
 from dss.core.queues.commands import Message, QueueSettings
 from dss.core.queues.receipts import receipt
-from dss.services.queues import maintenance
+from dss.services.queues.admin import maintenance
 
 
 @pytest.fixture(autouse=True)

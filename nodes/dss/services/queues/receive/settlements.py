@@ -23,8 +23,8 @@ from dss.core.queues.commands import (
 )
 from dss.core.queues.receipts import parse_receipt, parse_receipts, receipt_ranges
 from dss.services.queues.base import DONE, Outcome, QueueBase, count_succeeded
-from dss.services.queues.partitions import gather_results
-from dss.services.queues.receiver import as_kind
+from dss.services.queues.receive.receiver import as_kind
+from dss.services.queues.replicas.partitions import gather_results
 
 Deliveries = tuple[tuple[int, int], ...]
 """The messages to settle in one partition, as (sequence number, receipt number) pairs."""

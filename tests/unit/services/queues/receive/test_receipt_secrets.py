@@ -13,8 +13,8 @@ from dss.api.queues.stream import PATH
 from dss.base.ids import partition_group
 from dss.client import connect
 from dss.core.queues.receipts import SECRET_MIN, parse_id, parse_receipt
-from dss.services.queues.receipt_secrets import receipt_secrets
-from dss.services.queues.receiver import RECEIVE
+from dss.services.queues.receive.receipt_secrets import receipt_secrets
+from dss.services.queues.receive.receiver import RECEIVE
 
 
 async def fill(setting, count):

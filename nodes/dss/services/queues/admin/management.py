@@ -13,7 +13,7 @@ from dss.core.queues.commands import BulkResult, DropDead, Purge, Redrive, Withd
 from dss.core.queues.receipts import parse_id
 from dss.core.queues.search import Filter
 from dss.services.queues.base import Outcome, QueueBase, set_outcomes
-from dss.services.queues.receiver import as_kind
+from dss.services.queues.receive.receiver import as_kind
 
 Selection = Sequence[str] | Filter | None
 """Dead letters: those with the given ids, those that match a filter, or all if it is None."""

@@ -17,9 +17,9 @@ from dss.core.ring.ring import fraction
 from dss.engine.ports import Consensus
 from dss.services.metadata.calls import LED
 from dss.services.metadata.view import MetadataView
-from dss.services.queues.moves import Moves
-from dss.services.queues.partitions import Partitions
 from dss.services.queues.peers import call_each, serve
+from dss.services.queues.replicas.moves import Moves
+from dss.services.queues.replicas.partitions import Partitions
 from dss.transport.ports import Transport
 
 PLACEMENT: Final = "queue.placement"

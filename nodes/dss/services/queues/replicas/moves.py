@@ -34,8 +34,8 @@ from dss.engine.ports import Consensus
 from dss.observe.logs import log_unexpected
 from dss.services.metadata.calls import LED
 from dss.services.metadata.view import MetadataView
-from dss.services.queues.leadership import REACH_TIMEOUT_MS
-from dss.services.queues.partitions import Partitions
+from dss.services.queues.replicas.leadership import REACH_TIMEOUT_MS
+from dss.services.queues.replicas.partitions import Partitions
 from dss.transport.ports import Peer, Transport
 from dss.transport.reachability import probe_reachable
 

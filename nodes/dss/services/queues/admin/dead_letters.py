@@ -26,9 +26,9 @@ from dss.core.queues.blocks import SEQUENCE
 from dss.core.queues.failures import Death
 from dss.core.queues.index import MessageIndex
 from dss.core.queues.search import Filter, index_of
-from dss.services.queues.partitions import Partitions
-from dss.services.queues.peek import Search, require_partitions
+from dss.services.queues.admin.peek import Search, require_partitions
 from dss.services.queues.peers import call_each, serve
+from dss.services.queues.replicas.partitions import Partitions
 from dss.transport.ports import Transport
 
 REASONS: Final = "queue.reasons"

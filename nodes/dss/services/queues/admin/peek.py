@@ -27,9 +27,9 @@ from dss.core.queues.records import (
     with_dead_headers,
 )
 from dss.core.queues.search import EVERYTHING, Filter, index_of, search_step
-from dss.services.queues.partitions import Partitions
 from dss.services.queues.payloads import PayloadLoader
 from dss.services.queues.peers import call_each, serve
+from dss.services.queues.replicas.partitions import Partitions
 from dss.transport.ports import Transport
 
 SEARCH: Final = "queue.search"

@@ -1,0 +1,1 @@
+"""Inspecting and cleaning up queues and their dead letters."""

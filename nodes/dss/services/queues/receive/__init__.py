@@ -1,0 +1,1 @@
+"""The receive path: leasing messages to consumers, and settling them."""

@@ -1,0 +1,1 @@
+"""The send path: the choice of a partition, limits, admission control and backpressure."""
