@@ -37,7 +37,8 @@ def imported_names(module: ast.Module) -> set[str]:
 def test_unit_folders__mirror_the_packages():
     unit = TESTS / "unit"
     for folder in {path.parent.relative_to(unit) for path in unit.rglob("test_*.py")}:
-        source = OUTSIDE_DSS.get(str(folder), ROOT / "nodes/dss" / folder)
+        top, *below = folder.parts
+        source = OUTSIDE_DSS.get(top, ROOT / "nodes/dss" / top).joinpath(*below)
         assert source.is_dir() or source.with_suffix(".py").exists(), f"no package {folder}"
 
 

@@ -33,34 +33,33 @@ from dss.deploy.kube.restore import predates_session_token
 from dss.deploy.kube.secrets import ROTATION, with_reclaim_policy
 from dss.deploy.kube.tls import bundle_name, tls_secret_names
 from dss.remediation import Record
-from dss_operator.action_events import events_for_actions, secrets_in_use
-from dss_operator.apply import Applier, Outcome
 from dss_operator.changes.context import Findings, ReconcileContext
 from dss_operator.changes.healing import Healer
 from dss_operator.changes.redis import RedisStep, current_stage, switch_over
+from dss_operator.changes.remediator import Remediator, Target, policy_of, sample_interval_s
+from dss_operator.changes.replacer import MemberReplacer
 from dss_operator.changes.restore import check_restore
+from dss_operator.changes.roller import PodRoller, max_unavailable
+from dss_operator.changes.rollout import generation_unobserved
 from dss_operator.changes.stages import next_stages, refresh_mounted_files, render_stages
 from dss_operator.changes.tls import reconcile_tls, trust_of
 from dss_operator.changes.tokens import UserTokens, supports_viewers
-from dss_operator.events import Event, EventRecorder
-from dss_operator.kube import CLUSTERS, ApiError, Kube, LeaseNotHeld
-from dss_operator.last_applied import Stage, with_current_members
-from dss_operator.lease import Leadership
-from dss_operator.machine_tracker import MachineTracker
-from dss_operator.members import pods_by_member, trimmed, volatile_members
+from dss_operator.clients.events import Event, EventRecorder
+from dss_operator.clients.kube import CLUSTERS, ApiError, Kube, LeaseNotHeld
+from dss_operator.clients.lease import Leadership
+from dss_operator.clients.node_client import MemberStatus, NodeClient
 from dss_operator.metrics import Metrics
-from dss_operator.node_client import MemberStatus, NodeClient
-from dss_operator.observe import Observer, read_resource
-from dss_operator.ownership import Ownership
-from dss_operator.plan import decoded_secret, desired_state, plan
-from dss_operator.pod_problems import PodProblems
-from dss_operator.poller import StatusPoller
-from dss_operator.pvcs import describe_expansions, plan_expansions
-from dss_operator.redis_pair import SECOND
-from dss_operator.remediator import Remediator, Target, policy_of, sample_interval_s
-from dss_operator.replacer import MemberReplacer
-from dss_operator.roller import PodRoller, max_unavailable
-from dss_operator.rollout import generation_unobserved
+from dss_operator.observe.machine_tracker import MachineTracker
+from dss_operator.observe.members import pods_by_member, trimmed, volatile_members
+from dss_operator.observe.observe import Observer, read_resource
+from dss_operator.observe.ownership import Ownership
+from dss_operator.observe.pod_problems import PodProblems
+from dss_operator.observe.poller import StatusPoller
+from dss_operator.observe.redis_pair import SECOND
+from dss_operator.plan.apply import Applier, Outcome
+from dss_operator.plan.last_applied import Stage, with_current_members
+from dss_operator.plan.plan import decoded_secret, desired_state, plan
+from dss_operator.plan.pvcs import describe_expansions, plan_expansions
 from dss_operator.settings import Settings
 from dss_operator.state import (
     RESTARTED_AT,
@@ -74,8 +73,9 @@ from dss_operator.state import (
     owner_uid,
 )
 from dss_operator.status import StatusInputs, compute, transitions
+from dss_operator.status.action_events import events_for_actions, secrets_in_use
 from dss_operator.status.gauges import set_gauges
-from dss_operator.status_writer import StatusWriter
+from dss_operator.status.writer import StatusWriter
 
 log = logging.getLogger(__name__)
 

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 import kopf
 
-from dss_operator.kube import connect
+from dss_operator.clients.kube import connect
 from dss_operator.runtime import Runtime
 from dss_operator.settings import load_settings
 from dss_operator.state import CLUSTER_LABEL, GROUP, PLURAL, VERSION

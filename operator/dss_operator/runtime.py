@@ -17,13 +17,13 @@ from typing import Final
 from prometheus_client import start_http_server
 
 from dss_operator.backup.controller import BackupController
+from dss_operator.clients.kube import Kube, Transport
+from dss_operator.clients.lease import Leadership
+from dss_operator.clients.node_client import HttpNodeClient, NodeClient
 from dss_operator.cluster import ClusterReconciler, Deps
-from dss_operator.crd_protection import protect_crd
-from dss_operator.kube import Kube, Transport
-from dss_operator.lease import Leadership
 from dss_operator.metrics import Metrics
-from dss_operator.node_client import HttpNodeClient, NodeClient
-from dss_operator.observe import Observer
+from dss_operator.observe.observe import Observer
+from dss_operator.plan.crd_protection import protect_crd
 from dss_operator.settings import Settings
 from dss_operator.state import FIELD_MANAGER
 

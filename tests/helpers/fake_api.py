@@ -21,7 +21,7 @@ from datetime import UTC, datetime
 from typing import Any
 from urllib.parse import parse_qsl, unquote
 
-from dss_operator.kube import Response
+from dss_operator.clients.kube import Response
 
 Object = dict[str, Any]
 Path = tuple[str, ...]

@@ -12,12 +12,12 @@ import msgspec
 from fake_api import FakeApi
 
 from dss.core.metadata.commands import Origin, State
+from dss_operator.clients.kube import Kube
+from dss_operator.clients.lease import Leadership
+from dss_operator.clients.node_client import NodeError, Trust
 from dss_operator.cluster import ClusterReconciler, Deps
-from dss_operator.kube import Kube
-from dss_operator.lease import Leadership
 from dss_operator.metrics import Metrics
-from dss_operator.node_client import NodeError, Trust
-from dss_operator.observe import Observer
+from dss_operator.observe.observe import Observer
 from dss_operator.settings import Settings
 
 NS = "ns"

@@ -68,6 +68,6 @@ def test_lowest_versions__run_the_operator(tmp_path: Path) -> None:
     run_tests(
         tmp_path,
         [*pins, "jsonschema", "kmock"],
-        "tests/unit/operator/test_dssbackup.py",
+        "tests/unit/operator/backup/test_dssbackup.py",
         "tests/unit/operator/test_reconcile.py",
     )

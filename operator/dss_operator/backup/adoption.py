@@ -23,7 +23,7 @@ from dss.deploy.kube.backup import (
     location,
 )
 from dss_operator.backup.report import SUCCESS, State
-from dss_operator.plan import DIGEST_CHARS
+from dss_operator.plan.plan import DIGEST_CHARS
 from dss_operator.state import Object, owner_uid
 
 LAST_SUCCESS: Final = "dss.io/last-success"

@@ -25,14 +25,14 @@ from dss.deploy.model import DSSCluster
 from dss_operator.backup import adoption, report
 from dss_operator.backup.report import State
 from dss_operator.backup.runs import STOP_DEADLINE_S, Run, run_of
+from dss_operator.clients.events import MESSAGE_CHARS_MAX
+from dss_operator.clients.kube import CLUSTERS, EVENTS, PODS, Api, ApiError, LeaseNotHeld
 from dss_operator.cluster import Deps
-from dss_operator.compare import differences
-from dss_operator.events import MESSAGE_CHARS_MAX
-from dss_operator.kube import CLUSTERS, EVENTS, PODS, Api, ApiError, LeaseNotHeld
-from dss_operator.members import pod_ready
-from dss_operator.observe import read_resource
-from dss_operator.plan import DECLARED, DIGEST_CHARS
-from dss_operator.pod_problems import STARTUP_GRACE_S, describe_event
+from dss_operator.observe.members import pod_ready
+from dss_operator.observe.observe import read_resource
+from dss_operator.observe.pod_problems import STARTUP_GRACE_S, describe_event
+from dss_operator.plan.compare import differences
+from dss_operator.plan.plan import DECLARED, DIGEST_CHARS
 from dss_operator.state import CLUSTER_LABEL, FIELD_MANAGER, Object, Resource, ever_ready, owner_uid
 from dss_operator.status import uses_https
 

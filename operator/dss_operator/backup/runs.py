@@ -13,7 +13,7 @@ from typing import Final, Literal
 import msgspec
 
 from dss.deploy.kube.backup import CONTAINER, FOLDER, MADE_FROM
-from dss_operator.pod_problems import describe_pod
+from dss_operator.observe.pod_problems import describe_pod
 from dss_operator.state import Object, owner_uid
 
 MESSAGE_CHARS_MAX: Final = 600

@@ -29,9 +29,9 @@ from dss.pki import authority, pem
 from dss.pki.pem import Bundle, Identity
 from dss.pki.validator import Purpose, validate
 from dss_operator.changes.context import ReconcileContext
-from dss_operator.events import Event
-from dss_operator.kube import SECRETS, Kube
-from dss_operator.plan import decoded_secret
+from dss_operator.clients.events import Event
+from dss_operator.clients.kube import SECRETS, Kube
+from dss_operator.plan.plan import decoded_secret
 from dss_operator.state import Object, Observed
 
 CA_KEY: Final = "ca.key"

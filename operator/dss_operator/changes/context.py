@@ -9,11 +9,11 @@ import msgspec
 
 from dss.deploy.kube import ClusterRef
 from dss.deploy.model import DSSCluster
-from dss_operator.events import Event
-from dss_operator.last_applied import Stage
-from dss_operator.members import pod_ready, pods_by_member
-from dss_operator.node_client import MemberStatus
-from dss_operator.rollout import node_problem
+from dss_operator.changes.rollout import node_problem
+from dss_operator.clients.events import Event
+from dss_operator.clients.node_client import MemberStatus
+from dss_operator.observe.members import pod_ready, pods_by_member
+from dss_operator.plan.last_applied import Stage
 from dss_operator.state import Object, Observed
 
 

@@ -20,14 +20,14 @@ from dss_operator.changes.machines import (
     machine_of_volume,
     taint_advice,
 )
+from dss_operator.changes.rollout import pods_of, tolerated_failures
 from dss_operator.changes.scaling import MEMBERSHIP_LEVEL
-from dss_operator.events import Event
-from dss_operator.kube import PODS, PVCS, Kube
-from dss_operator.last_applied import with_current_members
-from dss_operator.members import groups_of, replicas_of, unschedulable
-from dss_operator.pvcs import is_bound
-from dss_operator.redis_pair import newest_report, other_server, serving_primary
-from dss_operator.rollout import pods_of, tolerated_failures
+from dss_operator.clients.events import Event
+from dss_operator.clients.kube import PODS, PVCS, Kube
+from dss_operator.observe.members import groups_of, replicas_of, unschedulable
+from dss_operator.observe.redis_pair import newest_report, other_server, serving_primary
+from dss_operator.plan.last_applied import with_current_members
+from dss_operator.plan.pvcs import is_bound
 from dss_operator.state import Object
 
 INVESTIGATE_AFTER_S: Final = 60.0

@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 from typing import Final, Literal, NamedTuple
 
-from dss_operator.kube import NODES, PERSISTENT_VOLUMES, ApiError, Kube
+from dss_operator.clients.kube import NODES, PERSISTENT_VOLUMES, ApiError, Kube
 from dss_operator.state import Object
 
 log = logging.getLogger(__name__)

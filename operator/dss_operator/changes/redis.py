@@ -26,13 +26,11 @@ from dss.deploy.kube.redis import has_pair_settings
 from dss.pki.validator import Purpose, name_problem
 from dss_operator.changes.certificates import mounted_certificates
 from dss_operator.changes.context import ReconcileContext
-from dss_operator.events import Event
-from dss_operator.kube import PVCS, Kube
-from dss_operator.last_applied import last_applied_of
-from dss_operator.members import data_level
-from dss_operator.node_client import NodeClient, NodeError, member_of
-from dss_operator.pvcs import is_bound
-from dss_operator.redis_pair import (
+from dss_operator.clients.events import Event
+from dss_operator.clients.kube import PVCS, Kube
+from dss_operator.clients.node_client import NodeClient, NodeError, member_of
+from dss_operator.observe.members import data_level
+from dss_operator.observe.redis_pair import (
     FIRST,
     SECOND,
     newest_report,
@@ -40,6 +38,8 @@ from dss_operator.redis_pair import (
     redis_pods,
     serving_primary,
 )
+from dss_operator.plan.last_applied import last_applied_of
+from dss_operator.plan.pvcs import is_bound
 from dss_operator.state import Object, Observed, Resource, ever_ready
 
 PAIR_LEVEL: Final = 5

@@ -14,8 +14,8 @@ import msgspec
 
 from dss.base.ids import META_GROUP
 from dss_operator.changes.context import ReconcileContext
-from dss_operator.members import groups_of
-from dss_operator.node_client import NodeClient, NodeError
+from dss_operator.clients.node_client import NodeClient, NodeError
+from dss_operator.observe.members import groups_of
 
 _STATE: Final = f"/v1/raft/groups/{META_GROUP}/state"
 

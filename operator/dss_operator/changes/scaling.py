@@ -20,12 +20,12 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from dss_operator.changes.context import ReconcileContext, member_ids
-from dss_operator.events import Event
-from dss_operator.last_applied import Stage
-from dss_operator.members import groups_of
-from dss_operator.node_client import MemberStatus, NodeClient, NodeError
-from dss_operator.replacer import LOCK_NODES, QUEUE_NODES
-from dss_operator.rollout import tolerated_failures
+from dss_operator.changes.replacer import LOCK_NODES, QUEUE_NODES
+from dss_operator.changes.rollout import tolerated_failures
+from dss_operator.clients.events import Event
+from dss_operator.clients.node_client import MemberStatus, NodeClient, NodeError
+from dss_operator.observe.members import groups_of
+from dss_operator.plan.last_applied import Stage
 
 MEMBERSHIP_LEVEL: Final = 3
 """The lowest feature level at which nodes support membership changes at run time."""

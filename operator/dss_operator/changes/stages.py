@@ -18,8 +18,11 @@ from dss_operator.changes.context import ReconcileContext
 from dss_operator.changes.layout import adopt_layout
 from dss_operator.changes.scaling import scale
 from dss_operator.changes.upgrade import upgrade
-from dss_operator.kube import PODS, ApiError, Kube
-from dss_operator.last_applied import (
+from dss_operator.clients.kube import PODS, ApiError, Kube
+from dss_operator.clients.node_client import NodeClient
+from dss_operator.observe.members import pods_by_member
+from dss_operator.observe.redis_pair import redis_pods
+from dss_operator.plan.last_applied import (
     REDIS_STAGE,
     Stage,
     last_applied_of,
@@ -27,9 +30,6 @@ from dss_operator.last_applied import (
     with_counts,
     with_stage_annotations,
 )
-from dss_operator.members import pods_by_member
-from dss_operator.node_client import NodeClient
-from dss_operator.redis_pair import redis_pods
 from dss_operator.state import Object, key_of
 
 FILES_CHANGED: Final = "dss.io/files-changed"

@@ -50,12 +50,12 @@ from dss_operator.changes.tls_mode import (
     pod_modes,
     tls_reports,
 )
-from dss_operator.events import Event
-from dss_operator.kube import Kube
-from dss_operator.members import is_idle, pods_by_member
-from dss_operator.node_client import NodeClient, NodeError, Trust
-from dss_operator.observe import uses_tls
-from dss_operator.redis_pair import FIRST, redis_pods
+from dss_operator.clients.events import Event
+from dss_operator.clients.kube import Kube
+from dss_operator.clients.node_client import NodeClient, NodeError, Trust
+from dss_operator.observe.members import is_idle, pods_by_member
+from dss_operator.observe.observe import uses_tls
+from dss_operator.observe.redis_pair import FIRST, redis_pods
 from dss_operator.state import Object, Observed
 
 CA_ADDED_AT: Final = "dss.io/ca-added-at"

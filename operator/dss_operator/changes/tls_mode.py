@@ -14,9 +14,9 @@ from dss.base.limits import PLAINTEXT_CLIENT_MS
 from dss.deploy.kube.names import tls_mode_of
 from dss.deploy.model import ROLES
 from dss_operator.changes.context import ReconcileContext, member_ids
-from dss_operator.members import is_idle, pods_by_member, replicas_of
-from dss_operator.node_client import NodeError
-from dss_operator.rollout import is_rolling
+from dss_operator.changes.rollout import is_rolling
+from dss_operator.clients.node_client import NodeError
+from dss_operator.observe.members import is_idle, pods_by_member, replicas_of
 from dss_operator.state import Observed
 
 MODES: Final = ("off", "allow", "require")

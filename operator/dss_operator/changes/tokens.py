@@ -25,11 +25,11 @@ from dss.deploy.kube.secrets import TOKENS, sha256_of
 from dss.deploy.model import ROLES
 from dss.deploy.spec import TokenSecret
 from dss_operator.changes.context import ReconcileContext, member_ids
-from dss_operator.events import Event
-from dss_operator.kube import SECRETS, Kube
-from dss_operator.members import data_level
-from dss_operator.node_client import NodeClient, NodeError
-from dss_operator.plan import decoded_secret
+from dss_operator.clients.events import Event
+from dss_operator.clients.kube import SECRETS, Kube
+from dss_operator.clients.node_client import NodeClient, NodeError
+from dss_operator.observe.members import data_level
+from dss_operator.plan.plan import decoded_secret
 
 TOKEN_CHARS: Final = range(16, 1_025)
 """The allowed token lengths. Nodes store a fast hash, which protects only tokens that are too long

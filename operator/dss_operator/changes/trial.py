@@ -12,8 +12,8 @@ import msgspec
 
 from dss.deploy.kube.trial import TRIAL, TRIED, trial_pod
 from dss_operator.changes.context import ReconcileContext
-from dss_operator.kube import PODS, ApiError, Kube
-from dss_operator.pod_problems import describe_pod
+from dss_operator.clients.kube import PODS, ApiError, Kube
+from dss_operator.observe.pod_problems import describe_pod
 from dss_operator.state import Object, owner_uid
 
 

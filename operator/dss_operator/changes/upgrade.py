@@ -15,14 +15,14 @@ from msgspec.structs import replace
 
 from dss.deploy.model import ROLES
 from dss_operator.changes.context import ReconcileContext
+from dss_operator.changes.rollout import generation_unobserved, is_outdated, is_rolling
 from dss_operator.changes.tls_mode import TLS_LEVEL, pod_modes, template_modes
 from dss_operator.changes.trial import Release, end_trial, try_image
-from dss_operator.events import Event
-from dss_operator.kube import Kube
-from dss_operator.last_applied import Stage
-from dss_operator.members import data_level, image_of, pods_by_member, version_of
-from dss_operator.node_client import MemberStatus
-from dss_operator.rollout import generation_unobserved, is_outdated, is_rolling
+from dss_operator.clients.events import Event
+from dss_operator.clients.kube import Kube
+from dss_operator.clients.node_client import MemberStatus
+from dss_operator.observe.members import data_level, image_of, pods_by_member, version_of
+from dss_operator.plan.last_applied import Stage
 from dss_operator.state import Object
 
 

@@ -10,9 +10,9 @@ import msgspec
 from dss.base.ids import LOCK_GROUP
 from dss.deploy.kube.names import CLUSTER_LABEL
 from dss.deploy.model import GRAFANA_PORT, HTTP_PORT, PROMETHEUS_PORT, ROLES
-from dss_operator import store_health
-from dss_operator.events import Event
-from dss_operator.members import (
+from dss_operator.clients.events import Event
+from dss_operator.observe import store_health
+from dss_operator.observe.members import (
     RoleView,
     adoption_pending,
     data_level,
@@ -23,8 +23,8 @@ from dss_operator.members import (
     unschedulable,
     view_roles,
 )
-from dss_operator.pvcs import with_other_storage_class
-from dss_operator.redis_pair import newest_report, redis_pods
+from dss_operator.observe.redis_pair import newest_report, redis_pods
+from dss_operator.plan.pvcs import with_other_storage_class
 from dss_operator.state import Resource, ever_ready, ever_true, previous_condition
 from dss_operator.status.degraded import degraded
 from dss_operator.status.inputs import (

@@ -6,9 +6,9 @@ from collections.abc import Mapping
 
 from dss.base.node_problems import describe
 from dss.deploy.kube.names import REDIS_SERVERS
-from dss_operator import store_health
 from dss_operator.changes.machines import taint_advice
-from dss_operator.members import (
+from dss_operator.observe import store_health
+from dss_operator.observe.members import (
     RoleView,
     replicas_of,
     unschedulable,

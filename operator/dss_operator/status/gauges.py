@@ -6,11 +6,11 @@ from collections.abc import Mapping
 from typing import Any
 
 from dss_operator.changes.context import member_ids
-from dss_operator.members import (
+from dss_operator.metrics import Metrics
+from dss_operator.observe.members import (
     pod_ready,
     replicas_of,
 )
-from dss_operator.metrics import Metrics
 from dss_operator.state import ever_ready
 from dss_operator.status.inputs import StatusInputs
 from dss_operator.status.placement import COMPONENTS, shared_machines

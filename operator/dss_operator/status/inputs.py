@@ -9,10 +9,10 @@ import msgspec
 
 from dss.deploy.model import ROLES
 from dss.remediation import Diagnosis, Policy, Record
-from dss_operator.apply import Outcome
 from dss_operator.changes.context import Findings
-from dss_operator.node_client import MemberStatus
-from dss_operator.rollout import Rollout, is_rolling
+from dss_operator.changes.rollout import Rollout, is_rolling
+from dss_operator.clients.node_client import MemberStatus
+from dss_operator.plan.apply import Outcome
 from dss_operator.state import Observed, Resource, previous_condition
 
 State = Literal["True", "False", "Unknown"]

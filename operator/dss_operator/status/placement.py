@@ -6,7 +6,7 @@ from collections import Counter
 from typing import Final, NamedTuple
 
 from dss.deploy.model import ROLES
-from dss_operator.members import (
+from dss_operator.observe.members import (
     replicas_of,
 )
 from dss_operator.state import previous_condition

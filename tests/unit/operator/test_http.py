@@ -23,8 +23,8 @@ from operator_lab import FakeNodes
 from waiting import run, until
 
 from dss_operator import handlers
-from dss_operator.kube import Kube, connect
-from dss_operator.node_client import RESPONSE_BYTES_MAX, HttpNodeClient, NodeError
+from dss_operator.clients.kube import Kube, connect
+from dss_operator.clients.node_client import RESPONSE_BYTES_MAX, HttpNodeClient, NodeError
 from dss_operator.runtime import Runtime
 from dss_operator.settings import Settings
 from dss_operator.state import GROUP, PLURAL, VERSION
@@ -99,7 +99,7 @@ def test_client_over_http__verbs_bodies_and_errors(
 ) -> None:
     async def scenario() -> None:
         async with _kmock(tmp_path, monkeypatch) as api:
-            from dss_operator.kube import SECRETS, ApiError
+            from dss_operator.clients.kube import SECRETS, ApiError
 
             kube = Kube(await connect())
             secret = {
@@ -224,7 +224,7 @@ async def _node(
     site = web.TCPSite(runner, "127.0.0.1", 0)
     await site.start()
     port = runner.addresses[0][1]
-    monkeypatch.setattr("dss_operator.node_client.HTTP_PORT", port)
+    monkeypatch.setattr("dss_operator.clients.node_client.HTTP_PORT", port)
     nodes = HttpNodeClient()
     try:
         yield nodes
@@ -279,7 +279,9 @@ def test_node_unreachable__raises_node_error(monkeypatch: pytest.MonkeyPatch) ->
         nodes = HttpNodeClient()
         with socket.socket() as reserved:
             reserved.bind(("127.0.0.1", 0))  # not listening, so connections are refused
-            monkeypatch.setattr("dss_operator.node_client.HTTP_PORT", reserved.getsockname()[1])
+            monkeypatch.setattr(
+                "dss_operator.clients.node_client.HTTP_PORT", reserved.getsockname()[1]
+            )
             with pytest.raises(NodeError, match="does not answer"):
                 await nodes.get("127.0.0.1", "/v1/raft/status", "")
         await nodes.close()

@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 
 from dss_operator.backup.report import ALARMING, GOOD
-from dss_operator.remediator import REASONS
+from dss_operator.changes.remediator import REASONS
 from dss_operator.settings import VARIABLES
 from dss_operator.status import CONDITIONS
 
@@ -40,8 +40,8 @@ def test_page__has_every_reason_of_a_condition() -> None:
 
 def test_page__has_every_reason_of_an_event() -> None:
     action_events, remedy = (
-        "operator/dss_operator/action_events.py",
-        "operator/dss_operator/remediator.py",
+        "operator/dss_operator/status/action_events.py",
+        "operator/dss_operator/changes/remediator.py",
     )
     reasons = _found(r'Event\(\s*"(?:Normal|Warning)",\s*"(\w+)"', action_events, remedy)
     failed = {f"{REASONS[kind]}Failed" for kind in ("backoff", "restart")}

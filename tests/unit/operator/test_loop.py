@@ -9,8 +9,8 @@ from changes_lab import scenario
 from operator_lab import NS, Lab
 from waiting import until
 
+from dss_operator.clients.kube import LIST_PAGES_MAX, NODES, ApiError, Kube, Response
 from dss_operator.cluster import RECONCILE_INTERVAL_MIN_S
-from dss_operator.kube import LIST_PAGES_MAX, NODES, ApiError, Kube, Response
 from dss_operator.runtime import Runtime
 from dss_operator.settings import Settings
 
@@ -151,7 +151,7 @@ async def test_list_that_never_ends__fails():
 
 @scenario
 async def test_transport_ignores_its_timeout__the_call_fails(monkeypatch):
-    monkeypatch.setattr("dss_operator.kube.REQUEST_TIMEOUT_S", 0.01)
+    monkeypatch.setattr("dss_operator.clients.kube.REQUEST_TIMEOUT_S", 0.01)
     lab = Lab()
     lab.api.send = lambda *args: asyncio.Event().wait()
     with pytest.raises(ApiError, match="TimeoutError"):

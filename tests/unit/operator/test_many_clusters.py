@@ -12,10 +12,10 @@ from fake_api import FakeApi
 from operator_lab import Clock, FakeNodes, Lab
 from waiting import run, until
 
+from dss_operator.clients.events import DEDUP_WINDOW_S, Event, EventRecorder
+from dss_operator.clients.kube import Kube
 from dss_operator.cluster import RECONCILE_INTERVAL_MIN_S
-from dss_operator.events import DEDUP_WINDOW_S, Event, EventRecorder
-from dss_operator.kube import Kube
-from dss_operator.observe import BATCH_CLUSTERS_MAX, Observer, parse_resource
+from dss_operator.observe.observe import BATCH_CLUSTERS_MAX, Observer, parse_resource
 from dss_operator.runtime import Runtime
 from dss_operator.settings import Settings
 

@@ -10,7 +10,7 @@ from waiting import run
 
 from dss.deploy.kube.crd_protection import OPERATOR_POLICY
 from dss.deploy.kube.rbac import GRANTS
-from dss_operator.crd_protection import protect_crd
+from dss_operator.plan.crd_protection import protect_crd
 
 WATCHES = {("watch", "dssclusters"), ("list", "dssclusters"), ("watch", "statefulsets")}
 """The permissions that only kopf uses (see test_http.py). The operator also lists StatefulSets."""

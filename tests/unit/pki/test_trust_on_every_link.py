@@ -19,7 +19,7 @@ from dss.client import connect
 from dss.backing_store.redis.tls import load_context
 from dss.pki import pem
 from dss.pki.contexts import mutual_context, server_context
-from dss_operator.node_client import HttpNodeClient, Trust
+from dss_operator.clients.node_client import HttpNodeClient, Trust
 
 HOST, bundle = "127.0.0.1", os.path.abspath("ca.crt")
 certificate, key, trusted = (open(name).read() for name in ("tls.crt", "tls.key", bundle))

@@ -1,0 +1,1 @@
+"""Reads the state of a cluster from Kubernetes and from its nodes."""

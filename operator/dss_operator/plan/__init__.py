@@ -1,0 +1,1 @@
+"""Compares the desired objects with the live ones, and applies the difference."""

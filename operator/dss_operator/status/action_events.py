@@ -1,0 +1,71 @@
+"""Builds the Events that report which objects a reconcile created, changed or deleted. No I/O."""
+
+from __future__ import annotations
+
+from dss.deploy.kube import secret_names
+from dss.deploy.kube.tls import authority_name
+from dss_operator.clients.events import Event
+from dss_operator.plan.plan import mounted_secrets
+from dss_operator.plan.pvcs import is_bound
+from dss_operator.state import Action, Key, Observed
+
+
+def secrets_in_use(cluster: str, observed: Observed) -> set[str]:
+    """Return the generated Secrets whose values pods or clients may already have.
+
+    Volumes without any StatefulSet are left from a previous cluster, which may have used them all.
+    """
+    names = set(secret_names(cluster))
+    has_sets = any(kind == "StatefulSet" for kind, _ in observed.owned)
+    if not has_sets and any(map(is_bound, observed.pvcs.values())):
+        return names | {authority_name(cluster)}
+    return names & mounted_secrets(observed)
+
+
+def events_for_actions(
+    done: list[Action], replaced_secrets: set[Key], *, changed: bool
+) -> list[Event]:
+    """Return the Kubernetes Events that report the executed actions in `done`.
+
+    All creations share one Event, as do all deletions of objects that are no longer needed. Each
+    other change gets its own Event.
+
+    Args:
+        replaced_secrets: the Secrets that were lost, and recreated with new values.
+        changed: True if the desired state changed since the last reconcile, or if this is the first
+            one. Writes are then reported as `Updated` instead of `Repaired`.
+    """
+    events = []
+    created = [f"{a.kind} {a.name}" for a in done if a.verb == "create"]
+    if len(created) > 3:
+        events.append(Event("Normal", "Created", f"created {len(created)} objects"))
+    elif created:
+        events.append(Event("Normal", "Created", f"created {', '.join(created)}"))
+    for action in done:
+        subject = f"{action.kind} {action.name}"
+        if action.verb in ("apply", "strip") and changed:
+            events.append(Event("Normal", "Updated", f"{subject}: {action.detail}"))
+        elif action.verb in ("apply", "strip"):
+            events.append(
+                Event("Normal", "Repaired", f"{subject}: reverted drift in {action.detail}")
+            )
+        elif action.verb == "grow":
+            events.append(Event("Normal", "Growing", f"expanding {subject} {action.detail}"))
+        elif action.verb in ("recreate", "discard"):
+            events.append(
+                Event("Normal", "Recreated", f"{subject}: {action.detail} cannot be changed")
+            )
+    pruned = [f"{a.kind} {a.name}" for a in done if a.verb == "prune"]
+    if pruned:
+        text = ", ".join(pruned[:5]) + (f" and {len(pruned) - 5} more" if len(pruned) > 5 else "")
+        events.append(Event("Normal", "Pruned", f"removed {text}: no longer needed"))
+    for _, name in sorted(replaced_secrets):
+        events.append(
+            Event(
+                "Warning", "SecretReplaced",
+                f"Secret {name} was missing although the cluster has pods or volumes, and has new "
+                "values. Clients need the new tokens or CA, and running pods keep the old values "
+                "until they restart (annotation dss.io/restartedAt)",
+            )
+        )  # fmt: skip
+    return events
