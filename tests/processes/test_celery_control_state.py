@@ -8,8 +8,8 @@ from kombu.common import Broadcast
 from kombu.exceptions import OperationalError
 from waiting import wait_until
 
-from dss.client.celery import channel
-from dss.client.celery.binding_records import RECORDS_QUEUE
+from dss.celery import channel
+from dss.celery.binding_records import RECORDS_QUEUE
 
 
 @pytest.fixture

@@ -15,9 +15,9 @@ from kombu.exceptions import OperationalError
 from memory_servers import redis_server
 from waiting import wait_until
 
+from dss.celery import channel
+from dss.celery.chords import Chord
 from dss.client import Unavailable
-from dss.client.celery import channel
-from dss.client.celery.chords import Chord
 
 pytestmark = pytest.mark.slow
 

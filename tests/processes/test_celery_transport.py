@@ -16,8 +16,8 @@ from kombu import Exchange, Queue
 from kombu.exceptions import ChannelError
 from waiting import wait_until
 
+from dss.celery import bindings, inbox
 from dss.client import NotFound, TooLarge
-from dss.client.celery import bindings, inbox
 
 
 @pytest.fixture

@@ -56,8 +56,8 @@ def test_lowest_versions__run_a_cluster_the_sdk_and_the_command_line(tmp_path: P
         "tests/unit/cli/queues/test_queue_input.py",
         "tests/unit/django/test_django_cache.py",
         "tests/unit/client/test_client.py",
-        "tests/unit/client/celery/test_celery_settings.py",
-        "tests/unit/client/dramatiq/test_dramatiq.py",
+        "tests/unit/celery/test_celery_settings.py",
+        "tests/unit/dramatiq/test_dramatiq.py",
         "tests/unit/backing_store/redis/test_cache_redis.py",
     )
 

@@ -26,6 +26,7 @@ from dss.base.errors import Invalid
 from dss.client.errors import Closed
 from dss.client.forks import in_child
 
+_SDK: Final = ("dss.client", "dss.celery", "dss.dramatiq", "dss.otel")
 MANY_CLIENTS: Final = 100
 """So many open clients suggest a leak. They use most of the usual limit of 1,024 descriptors."""
 
@@ -71,7 +72,7 @@ def running_loop() -> AbstractEventLoop:
 def caller() -> str:
     """Return `file:line` of the innermost caller outside the SDK."""
     frame = sys._getframe(1)
-    while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith("dss.client"):
+    while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith(_SDK):
         frame = frame.f_back
     return f"{frame.f_code.co_filename}:{frame.f_lineno}"
 

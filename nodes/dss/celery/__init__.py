@@ -1,0 +1,42 @@
+"""Celery on DSS: a broker transport, a result backend and a beat scheduler.
+
+    import dss.celery  # registers the dss:// scheme with kombu
+    from celery import Celery
+
+    app = Celery("shop", broker="dss://", backend="dss://")
+    app.conf.beat_scheduler = "dss"
+
+This module can be imported without Celery. Accessing one of its classes then raises ImportError.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from dss.celery.backend import Backend
+    from dss.celery.beat import Scheduler
+    from dss.celery.transport import Transport
+
+__all__ = ["Backend", "Scheduler", "Transport"]
+
+_MODULES = {"Backend": "backend", "Scheduler": "beat", "Transport": "transport"}
+
+# The backend and the scheduler have entry points, but kombu has none for transports.
+with suppress(ModuleNotFoundError):
+    import_module("kombu.transport").TRANSPORT_ALIASES["dss"] = f"{__name__}:Transport"
+
+
+def __getattr__(name: str) -> Any:
+    if name not in _MODULES:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    try:
+        return getattr(import_module(f"dss.celery.{_MODULES[name]}"), name)
+    except ModuleNotFoundError as error:
+        if (error.name or "").partition(".")[0] not in ("amqp", "celery", "kombu"):
+            raise
+        raise ImportError(
+            f"dss.celery.{name} needs Celery, which is not installed here: pip install celery"
+        ) from error

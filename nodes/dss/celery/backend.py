@@ -1,0 +1,340 @@
+"""Celery's result backend on the cache. Results are as durable as the cache's backing store."""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Callable, Iterable, Iterator
+from functools import cached_property, partial
+from typing import Any, Final, TypeVar, cast
+
+from celery import states
+from celery.backends.base import KeyValueStoreBackend
+from celery.exceptions import TimeoutError as ResultTimeout
+from celery.result import AsyncResult
+from kombu.exceptions import EncodeError
+from kombu.utils.encoding import bytes_to_str, ensure_bytes
+from kombu.utils.functional import retry_over_time
+from kombu.utils.url import maybe_sanitize_url
+
+from dss.base.errors import Conflict
+from dss.base.limits import CACHE_TTL_MS_MAX, CACHE_TTL_MS_MIN, VALUE_BYTES_MAX
+from dss.celery import backports, worker
+from dss.celery.backlog import Backlog
+from dss.celery.chords import Chord
+from dss.celery.outages import in_main_loop, wait_out, waiter
+from dss.celery.settings import DRIVER, OUTAGE, app_cluster
+from dss.client import sync
+from dss.client.cache.values import fitting_key
+from dss.client.clock import clock_s
+
+ON_INTERVAL_S: Final = 1.0
+"""How often a wait for results calls `on_interval`, with which Celery checks for failed parents."""
+
+Meta = dict[str, Any]
+"""A task's state, with its result or exception."""
+T = TypeVar("T")
+
+_log = logging.getLogger("dss.client")
+
+
+class _ParentFailed(Exception):
+    """Ends the wait for a group. Its argument is the state of the failed task before the group."""
+
+
+class Backend(KeyValueStoreBackend):  # type: ignore[misc]
+    """Celery's result backend for `dss://` URLs. A bare `dss://` selects the broker's cluster.
+
+    It reads `retry_policy` and `global_keyprefix` from `result_backend_transport_options`.
+    """
+
+    driver_type = DRIVER
+    key_t = staticmethod(bytes_to_str)
+    task_keyprefix = "task/"
+    group_keyprefix = "group/"
+    chord_keyprefix = "chord/"
+    supports_autoexpire = True
+    supports_native_join = True
+    supports_result_compression = True
+    supports_failure_expires = True
+
+    def __init__(self, app: Any, url: str | None = None, **options: Any) -> None:
+        super().__init__(app, url=url, **options)
+        backports.install()
+        worker.install()
+        self._cluster = app_cluster(app, url)
+        failure_expires = app.conf.get("result_failure_expires")
+        self._failure_expires = self.prepare_expires(failure_expires)
+        policy = app.conf.get("result_backend_transport_options", {}).get("retry_policy", {})
+        self.retry_policy: dict[str, Any] = {**KeyValueStoreBackend.retry_policy, **policy}
+
+    def _add_global_keyprefix(self) -> None:
+        """Apply `global_keyprefix` in the same way on all versions, so that they share results.
+
+        Before 5.5, Celery appends an underscore even to a prefix that ends with a separator.
+        """
+        options = self.app.conf.get("result_backend_transport_options", {})
+        if prefix := options.get("global_keyprefix"):
+            prefix += "" if prefix[-1] in ":_-." else "_"
+            self.task_keyprefix = prefix + self.task_keyprefix
+            self.group_keyprefix = prefix + self.group_keyprefix
+            self.chord_keyprefix = prefix + self.chord_keyprefix
+
+    def __reduce__(self, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None) -> Any:
+        return super().__reduce__(
+            args, {**(kwargs or {}), "url": self.url, "expires": self.expires}
+        )
+
+    def as_uri(self, include_password: bool = False) -> str:
+        """Return the backend's URL, by default without its token."""
+        urls = (self.url or "dss://").split(";")
+        return ";".join(urls if include_password else map(maybe_sanitize_url, urls))
+
+    # --- the cache --------------------------------------------------------------------------
+
+    @cached_property
+    def cache(self) -> sync.Cache:
+        """The cluster's cache."""
+        return self._cluster.client().cache
+
+    def cache_key(self, key: str) -> str:
+        """Return the cache key for one of Celery's keys."""
+        return fitting_key(self._cluster.prefix + key)
+
+    @staticmethod
+    def ttl(expires: float | None) -> float | None:
+        """Return the cache TTL for one of Celery's expiry settings, in which 0 means never."""
+        if not expires or expires > CACHE_TTL_MS_MAX / 1_000:
+            return None
+        return max(expires, CACHE_TTL_MS_MIN / 1_000)
+
+    def retrying(self, request: Callable[..., T], *args: Any, **options: Any) -> T:
+        """Return the result of a cache request. Outside a worker, `retry_policy` applies."""
+        if in_main_loop.get() and (backlog := Backlog.current()):
+            return cast("T", backlog.call(partial(wait_out, request, *args, **options)))
+        if waiter.get() is not None:
+            return wait_out(request, *args, **options)
+
+        def log(error: Exception, intervals: Iterator[float], retries: int) -> float:
+            _log.warning("Celery's result backend is waiting for the cache: %s", error)
+            return next(intervals)
+
+        result: T = retry_over_time(request, OUTAGE, args, options, log, **self.retry_policy)
+        return result
+
+    def exception_safe_to_retry(self, exc: Exception) -> bool:
+        """Return True if `result_backend_always_retry` applies to the error."""
+        return isinstance(exc, OUTAGE)
+
+    def encode(self, data: Any) -> bytes:
+        """Serialize a value. If it is too large, raise the error that makes its task fail."""
+        payload: bytes = ensure_bytes(super().encode(data))
+        if len(payload) > VALUE_BYTES_MAX:
+            raise EncodeError(
+                f"the result has {len(payload):,} bytes, and DSS stores at most "
+                f"{VALUE_BYTES_MAX:,}. Set result_compression (Celery 5.7 or newer), or store the "
+                "data elsewhere and return a reference"
+            )
+        return payload
+
+    def get(self, key: str) -> Any:
+        """Return the value of a key, or None."""
+        return self.retrying(self.cache.get, self.cache_key(key))
+
+    def mget(self, keys: Iterable[str]) -> list[Any]:
+        """Return the value of each key, or None."""
+        names = [self.cache_key(key) for key in keys]
+        found = self.retrying(self.cache.get_many, names)
+        return [found.get(name) for name in names]
+
+    def set(self, key: str, value: bytes) -> None:
+        """Store a value for `result_expires`."""
+        self.retrying(self.cache.set, self.cache_key(key), value, ttl=self.ttl(self.expires))
+
+    def delete(self, key: str) -> None:
+        """Delete a key."""
+        self.retrying(self.cache.delete, self.cache_key(key))
+
+    def expire(self, key: str, value: float | None) -> None:
+        """Set a new TTL."""
+        self.retrying(self.cache.touch, self.cache_key(key), self.ttl(value))
+
+    def _store_result(
+        self,
+        task_id: str,
+        result: Any,
+        state: str,
+        traceback: str | None = None,
+        request: Any = None,
+        **_: Any,
+    ) -> Any:
+        """Store a task's state unless the task has succeeded.
+
+        The base class reads and then writes. This method needs one request for a new task, and
+        cannot overwrite a success that a duplicate of the task stores at the same moment.
+        """
+        meta = self._get_result_meta(result, state, traceback, request)
+        value = self.encode({**meta, "task_id": bytes_to_str(task_id)})
+        key = self.cache_key(self.get_key_for_task(task_id))
+        ttl = self.ttl(self._failure_expires if state == states.FAILURE else self.expires)
+        while not self.retrying(self.cache.add, key, value, ttl=ttl):
+            entry = self.retrying(self.cache.entry, key)
+            if entry is None:
+                continue
+            if self.decode(entry.value)["status"] != states.SUCCESS:
+                try:
+                    self.retrying(self.cache.set, key, value, ttl=ttl, if_version=entry.version)
+                except Conflict:
+                    continue
+            break
+        return result
+
+    # --- states that a worker's main process records ----------------------------------------
+
+    def store_result(self, task_id: str, result: Any, *args: Any, **options: Any) -> Any:
+        """Store a task's state. A signal handler may call this in a worker's main loop."""
+        store = partial(super().store_result, task_id, result, *args, **options)
+        if in_main_loop.get() and (backlog := Backlog.current()):
+            backlog.write(task_id, store)
+            return result
+        return store()
+
+    def mark_as_failure(self, task_id: str, *args: Any, **options: Any) -> None:
+        """Store a failure, pass it on to the task's chain or chord, and call its errbacks."""
+        self._record(super().mark_as_failure, task_id, *args, **options)
+
+    def mark_as_revoked(self, task_id: str, *args: Any, **options: Any) -> None:
+        """Store that a task was revoked or has expired, and pass that on to its chord."""
+        if options.get("store_result", True) or getattr(options.get("request"), "chord", None):
+            self._record(super().mark_as_revoked, task_id, *args, **options)
+
+    @staticmethod
+    def _record(mark: Callable[..., None], task_id: str, *args: Any, **options: Any) -> None:
+        """Call `mark`. In a worker's main process, but outside a task, do so in the backlog."""
+        if (in_main_loop.get() or waiter.get() is None) and (backlog := Backlog.current()):
+            backlog.write(task_id, partial(mark, task_id, *args, **options))
+        else:
+            mark(task_id, *args, **options)
+
+    # --- waiting for results ----------------------------------------------------------------
+
+    def wait_for_pending(
+        self,
+        result: Any,
+        timeout: float | None = None,
+        on_message: Callable[[Meta], object] | None = None,
+        on_interval: Callable[[], object] | None = None,
+        callback: Callable[[str, Any], object] | None = None,
+        propagate: bool = True,
+        **_: Any,
+    ) -> Any:
+        """Wait for a task, and return its result or raise its exception."""
+        self._ensure_not_eager()
+        for __, meta in self.get_many([result.id], timeout, None, True, on_message, on_interval):
+            result._maybe_set_cache(meta)
+            # As on Redis, a chord raises the exception of its header's task, not a ChordError.
+            if meta["status"] in states.PROPAGATE_STATES and on_interval is not None:
+                on_interval()
+        return result.maybe_throw(propagate=propagate, callback=callback)
+
+    def iter_native(
+        self, result: Any, on_interval: Callable[[], object] | None = None, **options: Any
+    ) -> Iterator[tuple[str, Any]]:
+        """Yield the results of a group as they become ready.
+
+        If an earlier task of the group's chain has failed, the group is never sent. Its tasks then
+        yield that failure, where Celery's own backends would wait forever.
+        """
+        parent = getattr(result, "parent", None)
+
+        def check_parents() -> None:
+            earlier = parent
+            while earlier is not None:
+                if isinstance(earlier, AsyncResult) and earlier.state in states.PROPAGATE_STATES:
+                    raise _ParentFailed(earlier._get_task_meta())
+                earlier = earlier.parent
+            if on_interval is not None:
+                on_interval()
+
+        waiting = {one.id for one in result.results}
+        check = on_interval if parent is None else check_parents
+        try:
+            for task_id, meta in super().iter_native(result, on_interval=check, **options):
+                waiting.discard(task_id)
+                yield task_id, meta
+        except _ParentFailed as failed:
+            yield from ((task_id, failed.args[0]) for task_id in waiting)
+
+    def get_many(
+        self,
+        task_ids: Iterable[str],
+        timeout: float | None = None,
+        interval: float | None = None,
+        no_ack: bool = True,
+        on_message: Callable[[Meta], object] | None = None,
+        on_interval: Callable[[], object] | None = None,
+        max_iterations: int | None = None,
+        READY_STATES: frozenset[str] = states.READY_STATES,
+    ) -> Iterator[tuple[str, Meta]]:
+        """Yield each task's id and state as soon as the task is ready, without polling.
+
+        `on_message` gets each new state that the wait observes.
+        """
+        deadline_s = math.inf if timeout is None else clock_s() + timeout
+        ids = {self.cache_key(self.get_key_for_task(one)): one for one in task_ids}
+        versions = dict.fromkeys(ids, "")
+        interval_s = math.inf if on_interval is None else ON_INTERVAL_S
+        interval_at_s = clock_s() + interval_s
+        iterations = 0
+        while versions:
+            wait_s = max(0.0, min(deadline_s, interval_at_s) - clock_s())
+            outage = None
+            try:
+                changed = self.cache.wait_for_any(versions, wait=0 if max_iterations else wait_s)
+            except OUTAGE as error:
+                changed, outage = {}, error
+            for key, entry in changed.items():
+                meta = self.decode_result(entry.value)
+                versions[key] = entry.version
+                if on_message is not None:
+                    on_message(meta)
+                if meta["status"] in READY_STATES:
+                    del versions[key]
+                    self._cache[ids[key]] = meta
+                    yield ids[key], meta
+            iterations += 1
+            if not versions or iterations == max_iterations:
+                return
+            if clock_s() >= min(deadline_s, interval_at_s):
+                interval_at_s = clock_s() + interval_s
+                if on_interval is not None:
+                    on_interval()
+                if clock_s() >= deadline_s:
+                    raise ResultTimeout("The operation timed out.") from outage
+
+    # --- chords -----------------------------------------------------------------------------
+
+    @property
+    def chord_expires(self) -> float | None:
+        """`result_chord_expires` or else `result_expires`, in seconds. Celery 5.7 added this."""
+        setting = self.app.conf.get("result_chord_expires")
+        seconds: float | None = self.expires if setting is None else self.prepare_expires(setting)
+        return seconds
+
+    def apply_chord(self, header_result_args: tuple[Any, ...], body: Any, **_: Any) -> None:
+        """Prepare a chord, before its header's tasks are sent."""
+        group_id, results = header_result_args
+        Chord(self, group_id).begin(results)
+
+    def set_chord_size(self, group_id: str, chord_size: int) -> None:
+        """Store the number of a chord's tasks, before the last one is sent."""
+        Chord(self, group_id).set_size(chord_size)
+
+    def add_to_chord(self, chord_id: str, result: Any) -> None:
+        """Have a running chord wait for one more task."""
+        Chord(self, chord_id).grow()
+
+    def on_chord_part_return(self, request: Any, state: str, result: Any, **_: Any) -> None:
+        """Record a finished task of a chord. After the last one, send the chord's body."""
+        if request.group and request.id:
+            Chord(self, request.group).on_part_return(request, state, result)

@@ -1,0 +1,377 @@
+"""A kombu channel: the AMQP operations that kombu's producers, consumers and queues call."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from functools import partial
+from itertools import count
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+from uuid import NAMESPACE_OID, uuid4, uuid5
+
+import kombu
+from amqp.protocol import queue_declare_ok_t
+from celery._state import _get_active_apps
+from celery.worker import state as worker_state
+from kombu.exceptions import ChannelError, OperationalError
+from kombu.transport import base
+
+from dss.base.errors import DssError, NotFound
+from dss.base.limits import QUEUE_EXPIRES_MS_MIN
+from dss.celery.bindings import Binding
+from dss.celery.envelope import Envelope, encode, message_ttl
+from dss.celery.inbox import Consumer, Delivery, Outcome, Window
+from dss.celery.outages import BACKOFF, in_main_loop, wait_out
+from dss.celery.outbox import Declaration, dedup_scope
+from dss.celery.revocations import decode_command, revoked_by
+from dss.celery.settings import OUTAGE
+from dss.client.clock import clock_s
+
+if TYPE_CHECKING:
+    from dss.celery.transport import Connection
+
+EXCHANGE_TYPES: Final = frozenset(("direct", "topic", "fanout"))
+SETTLE_S: Final = 2.0
+"""How long an operation waits for earlier acknowledgements, which are sent in the background."""
+START_S: Final = 5.0
+"""How long a task waits for the nodes to record its start. The worker's main loop waits too."""
+COMMAND_S: Final = 15.0
+"""How long a control command is retried. Workers restore a lost binding within this time."""
+
+T = TypeVar("T")
+
+_log = logging.getLogger("dss.client")
+
+
+def _is_broadcast(exchange: str) -> bool:
+    """Return True if this process's Celery applications bind only temporary queues to an exchange.
+
+    Celery does not declare a `Broadcast` when it sends, so the channel knows only its name.
+    """
+    queues = [
+        queue
+        for app in list(_get_active_apps())
+        if "amqp" in vars(app)  # Otherwise the application has sent nothing.
+        for queue in list(app.amqp.queues.values())
+        if queue.exchange is not None and queue.exchange.name == exchange
+    ]
+    return bool(queues) and all(queue.auto_delete for queue in queues)
+
+
+class Message(kombu.Message):  # type: ignore[misc] # kombu has no types
+    """A kombu message with the delivery that carried it."""
+
+    delivery: Delivery
+    is_guarded = False
+    """True if the worker's pool calls `start` for this task (starts.py)."""
+
+    def start(self) -> bool:
+        """Record that work on the message starts. If it must not, release it and return False."""
+        # A task that the application has acknowledged early has no lease, and is not redelivered.
+        is_started = self.record_start(final_delivery=True) or self._state == "ACK"
+        if not is_started:
+            self.channel._settle(self.delivery_tag, "release")
+        return is_started
+
+    def record_start(self, *, final_delivery: bool = False) -> bool:
+        """Do as `Subscription.start`, but return False instead of waiting for an outage to end."""
+        subscription, message = self.delivery.subscription, self.delivery.message
+        if not self.delivery.consumer.runs_tasks or subscription.try_start(message):
+            return True
+        if subscription.leases.is_certainly_leased(message, clock_s()):
+            start = partial(subscription.start, message, final_delivery=final_delivery)
+            with suppress(DssError, TimeoutError):
+                return bool(self.channel._run(lambda: asyncio.wait_for(start(), START_S)))
+        return False
+
+
+class Channel(base.StdChannel):  # type: ignore[misc]
+    """A channel of a connection. The method and argument names are those of py-amqp."""
+
+    def __init__(self, connection: Connection) -> None:
+        self.connection: Connection | None = connection
+        """None once the channel is closed, as kombu expects."""
+        self._connection = connection
+        self._inbox = connection.inbox
+        self._window = Window()
+        self._consumers: dict[str, Consumer] = {}
+        self._unacknowledged: dict[int, Delivery] = {}
+        self._has_delivered = False
+        """True if a message has arrived since the latest `basic_consume`."""
+        self._tags = count(1)
+        connection.channels.add(self)
+
+    def _run(self, work: Callable[..., Coroutine[Any, Any, T]], *args: Any, **options: Any) -> T:
+        self._connection.check_process()
+        return self._connection.dss.run(lambda _: work(*args, **options))
+
+    def _run_waiting(self, work: Callable[..., Coroutine[Any, Any, T]], *args: Any) -> T:
+        """Run `work` like `_run`, but in a task wait out an outage."""
+        self._connection.check_process()  # Waiting would not end this error.
+        return wait_out(lambda: self._run(work, *args))
+
+    def close(self) -> None:
+        """Cancel the consumers, and release the unacknowledged messages."""
+        self.connection = None
+        self._connection.channels.discard(self)
+        if self._connection.is_open:
+            with suppress(DssError):
+                for consumer_tag in list(self._consumers):
+                    self.basic_cancel(consumer_tag)
+            self.basic_recover()
+
+    # --- exchanges and queues ---------------------------------------------------------------
+
+    def exchange_declare(self, exchange: str, type: str | None = "direct", **_: Any) -> None:
+        """Record the exchange's type for `queue_bind`. An exchange consists of its bindings."""
+        if (type or "direct") not in EXCHANGE_TYPES:
+            raise ChannelError(f"DSS has direct, topic and fanout exchanges, not {type!r}")
+        self._connection.exchange_types[exchange] = type or "direct"
+
+    def exchange_delete(self, exchange: str, **_: Any) -> None:
+        """Remove all bindings of the exchange."""
+        self._run(self._connection.bindings.remove, exchange, lambda _: True)
+
+    def prepare_queue_arguments(self, arguments: dict[str, Any], **options: Any) -> Any:
+        """Merge a `kombu.Queue`'s options into its arguments."""
+        return base.to_rabbitmq_queue_arguments(arguments, **options)
+
+    def queue_declare(
+        self,
+        queue: str = "",
+        passive: bool = False,
+        exclusive: bool = False,
+        auto_delete: bool = False,
+        arguments: dict[str, Any] | None = None,
+        **_: Any,
+    ) -> Any:
+        """Create a queue, or with `passive` check that it exists. Return its name and length."""
+        queues = self._connection.queues
+        if passive:
+            try:
+                return queue_declare_ok_t(queue, self._run(queues[queue].stats)["ready"], 0)
+            except NotFound as error:
+                raise ChannelError(f"NOT_FOUND - {error}", reply_code=404) from None
+        queue = queue or f"amq.gen-{uuid4()}"
+        expires_ms, ttl_ms = map((arguments or {}).get, ("x-expires", "x-message-ttl"))
+        # Celery declares its control queues as exclusive only since 5.7. A queue that outlives its
+        # worker would pass old commands, such as `shutdown`, to the next worker of that name.
+        exclusive = exclusive or (auto_delete and queue.endswith(".pidbox"))
+        temporary = exclusive or auto_delete or expires_ms
+        declaration = Declaration(
+            max(expires_ms or 0, QUEUE_EXPIRES_MS_MIN) / 1_000 if temporary else None,
+            None if ttl_ms is None else message_ttl(ttl_ms / 1_000),
+            exclusive,
+        )
+        # Creating a queue needs the lock nodes. Without them, a worker consumes its other queues.
+        declare = partial(queues.declare, queue, declaration, may_defer=in_main_loop.get())
+        return queue_declare_ok_t(queue, self._run_waiting(declare), 0)
+
+    def queue_bind(self, queue: str, exchange: str, routing_key: str = "", **_: Any) -> None:
+        """Route the exchange's messages with a matching routing key to the queue."""
+        connection = self._connection
+        declared = connection.queues.declaration(queue)
+        binding = Binding(
+            exchange, connection.exchange_types.get(exchange, "direct"), routing_key or "", queue,
+            declared.expires_s is not None, declared.message_ttl_s,
+        )  # fmt: skip
+        # A producer declares the direct binding of each queue that it sends to, without using it.
+        may_defer = in_main_loop.get() or binding.temporary or binding.exchange_type == "direct"
+        self._run_waiting(partial(connection.bindings.add, binding, may_defer=may_defer))
+
+    def queue_unbind(self, queue: str, exchange: str, routing_key: str = "", **_: Any) -> None:
+        """Remove a binding."""
+        self._run(
+            self._connection.bindings.remove,
+            exchange,
+            lambda one: (one.queue, one.routing_key) == (queue, routing_key or ""),
+        )
+
+    def queue_purge(self, queue: str, **_: Any) -> int:
+        """Delete the waiting messages, including delayed ones, and return their number."""
+        self._run(self._inbox.settled, SETTLE_S)
+        try:
+            return self._run(self._connection.queues[queue].purge)
+        except NotFound:
+            return 0
+
+    def queue_delete(self, queue: str, if_empty: bool = False, **_: Any) -> None:
+        """Delete a queue with its messages."""
+        with suppress(NotFound):
+            stats = self._run(self._connection.queues[queue].stats) if if_empty else {}
+            if not any(stats.get(state) for state in ("ready", "leased", "delayed")):
+                self._run(self._connection.delete_queue, queue)
+
+    def after_reply_message_received(self, queue: str) -> None:
+        """Delete the queue for the replies to a control command, or else leave it to expire."""
+        failure = self._connection.bindings.failures.get(queue)
+        with suppress(DssError):
+            self.queue_delete(queue)
+        if failure and not self._has_delivered:  # Older workers reply only through the binding.
+            raise OperationalError(f"no worker replied, possibly because of the cache: {failure}")
+
+    # --- publishing -------------------------------------------------------------------------
+
+    def prepare_message(
+        self,
+        body: str | bytes,
+        priority: int | None = None,
+        content_type: str | None = None,
+        content_encoding: str | None = None,
+        headers: dict[str, Any] | None = None,
+        properties: dict[str, Any] | None = None,
+    ) -> Envelope:
+        """Return a message for `basic_publish`."""
+        properties = {} if properties is None else properties
+        properties.setdefault("priority", priority or 0)
+        data = body.encode() if isinstance(body, str) else body
+        return Envelope(content_type, content_encoding, headers or {}, properties, {}, data)
+
+    def basic_publish(
+        self, message: Envelope, exchange: str = "", routing_key: str = "", **_: Any
+    ) -> None:
+        """Publish a message. Unless it is an event, return once its queues have it on disk."""
+        connection, outbox = self._connection, self._connection.outbox
+        connection.check_process()
+        exchange, routing_key = exchange or "", routing_key or ""
+        route = {"exchange": exchange, "routing_key": routing_key}
+        if (scope := dedup_scope.get()) and message.task_id:
+            dedup_id = uuid5(NAMESPACE_OID, f"{next(scope)} {message.task_id}").hex
+            message.properties.setdefault("dedup_id", dedup_id)
+        outgoing = encode(message._replace(delivery_info=route))
+        # A reply to a caller that has gone must not create a queue that nobody deletes.
+        expendable = message.is_transient and message.task_id is None
+        if not exchange:
+            create = not expendable or routing_key in connection.queues.declared
+            send = partial(outbox.send, routing_key, outgoing, create=create)
+            wait_out(connection.dss._run_direct, lambda _: send())
+        elif expendable and connection.exchange_types.get(exchange) == "topic":
+            with suppress(RuntimeError):  # The process is exiting, and has closed its client.
+                publish = partial(outbox.publish_event, exchange, routing_key, outgoing)
+                connection.loop.call_soon_threadsafe(publish)
+        elif not exchange.endswith(".pidbox"):
+            is_task = message.task_id is not None
+            routed = partial(outbox.publish, exchange, routing_key, outgoing, is_task=is_task)
+            if not self._run_waiting(routed) and is_task and not _is_broadcast(exchange):
+                self._on_unroutable_task(exchange, routing_key)
+        elif "ticket" in message.headers:
+            self._run(outbox.publish_reply, exchange, routing_key, outgoing)
+        else:
+            command = decode_command(message)
+            if task_ids := revoked_by(command):
+                self._run_command(connection.revocations.add, task_ids)
+            workers = command.get("destination") or []
+            self._run_command(outbox.publish_command, exchange, workers, outgoing)
+
+    def _on_unroutable_task(self, exchange: str, routing_key: str) -> None:
+        """Raise if the task's queue may have lost its binding. Otherwise drop it, as AMQP does."""
+        reason = f"exchange {exchange!r} has no binding for the routing key {routing_key!r}"
+        if problem := self._run_waiting(self._connection.outbox.lost_bindings, exchange):
+            raise OperationalError(f"the task was not sent, because {reason}: {problem}")
+        _log.warning("a task was dropped, because %s", reason)
+
+    def _run_command(self, work: Callable[..., Coroutine[Any, Any, None]], *args: Any) -> None:
+        """Run a step of a control command, which kombu would retry forever during an outage."""
+        deadline_s = clock_s() + COMMAND_S
+        for retries in count():
+            try:
+                self._run_waiting(work, *args)
+                return
+            except OUTAGE as error:
+                if clock_s() >= deadline_s:
+                    raise OperationalError(f"the control command failed: {error}") from error
+            time.sleep(BACKOFF.delay_s(retries))
+
+    # --- consuming --------------------------------------------------------------------------
+
+    def basic_qos(
+        self, prefetch_size: int = 0, prefetch_count: int = 0, *_: Any, **__: Any
+    ) -> None:
+        """Limit the unacknowledged messages of this channel. 0 removes the limit."""
+        self._window.limit = prefetch_count or 0
+        self._inbox.schedule_flush()
+
+    def basic_consume(
+        self,
+        queue: str,
+        no_ack: bool,
+        callback: Callable[[Any], object],
+        consumer_tag: str,
+        **_: Any,
+    ) -> str:
+        """Have `drain_events` pass the queue's messages to `callback`."""
+
+        def deliver(delivery: Delivery) -> None:
+            message = self._message(delivery)
+            self._has_delivered = True
+            callback(message)
+            if not message.is_guarded:  # The task has its own strategy, which may bypass the pool.
+                message.record_start()
+
+        self._has_delivered = False
+        consumer_tag = consumer_tag or uuid4().hex
+        self.basic_cancel(consumer_tag)
+        # A worker's other consumers, such as an application's bootsteps, open their own channels.
+        is_default = self is self._connection.client._default_channel
+        runs_tasks = in_main_loop.get() and is_default and not no_ack
+        consumer = Consumer(queue, self._window, bool(no_ack), deliver, runs_tasks)
+        self._run(self._subscribe, consumer)
+        self._consumers[consumer_tag] = consumer
+        return consumer_tag
+
+    async def _subscribe(self, consumer: Consumer) -> None:
+        self._inbox.subscribe(consumer)
+        self._connection.bindings.start_renewing(self._inbox.is_consumed)
+
+    def basic_cancel(self, consumer_tag: str, **_: Any) -> None:
+        """Stop a consumer. The messages that it was given stay leased until they are settled."""
+        consumer = self._consumers.pop(consumer_tag, None)
+        if consumer is not None and self._connection.is_open:
+            self._run(self._inbox.unsubscribe, consumer)
+
+    def basic_get(self, queue: str, no_ack: bool = False, **_: Any) -> Any:
+        """Return the queue's next message, or None."""
+        self._run(self._inbox.settled, SETTLE_S)
+        consumer = Consumer(queue, self._window, bool(no_ack), lambda _: None)
+        delivery = self._run(self._inbox.get, consumer)
+        return None if delivery is None else self._message(delivery)
+
+    def _message(self, delivery: Delivery) -> Message:
+        """Return the `kombu.Message` for a consumer, and start tracking its delivery tag."""
+        tag, envelope = next(self._tags), delivery.envelope
+        if delivery.consumer.no_ack:
+            self._inbox.settle(delivery, "ack")
+        else:
+            self._unacknowledged[tag] = delivery
+        if delivery.revoked:  # The worker then discards the task, as after the broadcast.
+            worker_state.revoked.add(envelope.task_id)
+        received = delivery.message
+        envelope.delivery_info["redelivered"] = received.tries > 1 or bool(received.lost_leases)
+        message = Message(channel=self, delivery_tag=tag, **envelope._asdict())
+        message.delivery = delivery
+        return message
+
+    def basic_ack(self, delivery_tag: int, multiple: bool = False) -> None:
+        """Acknowledge a message, or with `multiple` all messages up to it."""
+        earlier = (
+            [tag for tag in list(self._unacknowledged) if tag < delivery_tag] if multiple else []
+        )
+        for tag in (*earlier, delivery_tag):
+            self._settle(tag, "ack")
+
+    def basic_reject(self, delivery_tag: int, requeue: bool = False) -> None:
+        """Make a message a dead letter, or `requeue` it, which uses up a delivery attempt."""
+        self._settle(delivery_tag, "nack" if requeue else "reject")
+
+    def basic_recover(self, requeue: bool = True) -> None:
+        """Requeue all unacknowledged messages, without using up a delivery attempt."""
+        for tag in list(self._unacknowledged):
+            self._settle(tag, "release")
+
+    def _settle(self, delivery_tag: int, outcome: Outcome) -> None:
+        delivery = self._unacknowledged.pop(delivery_tag, None)
+        if delivery is not None and self._connection.is_open:
+            self._inbox.settle(delivery, outcome)

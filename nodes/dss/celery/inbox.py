@@ -1,0 +1,364 @@
+"""Receives and settles the messages of one broker connection.
+
+The client's I/O thread runs a task for each consumed queue. That task receives as many messages as
+the channel's prefetch limit allows, and appends them to `Inbox.ready`, from which Celery's thread
+takes them. The I/O thread extends the leases until the messages are settled, so a task can run for
+any length of time. It also waits out failures of queue nodes, so Celery never has to reconnect.
+
+A prefetch limit covers all queues of a channel, and each of them has a receive pending. Together
+they can return more messages than the limit allows. The excess waits briefly for capacity, and is
+then released to other workers. Its queue receives first when there is capacity again, or a queue
+with a faster node would starve the others.
+
+The solo pool runs a task during its delivery, and a full gevent pool blocks there. If a delivery
+takes long, the waiting messages are released to other workers, and receiving pauses until it ends.
+
+While every consumer has a receive pending, acknowledgements wait for the next receive. They
+then travel in one request, which shares a log write with that receive.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final, Literal
+
+from dss.celery.envelope import Envelope, decode
+from dss.celery.outbox import Queues
+from dss.celery.revocations import Revocations
+from dss.client.queues.leases import Leases, retry_during_outage
+from dss.client.queues.messages import Message
+from dss.client.queues.poison import Isolation
+from dss.client.queues.subscription import Subscription
+
+READY_MAX: Final = 256
+"""The most messages that wait for Celery's thread, whatever the prefetch limit."""
+EXCESS_S: Final = 0.5
+"""How long messages wait for capacity, or for a busy Celery thread, before they are released."""
+LINGER_S: Final = 0.01
+"""The longest time for which an acknowledgement waits for the next receive."""
+
+Outcome = Literal["ack", "nack", "reject", "release"]
+
+_REASONS: Final = {
+    "nack": "the Celery worker requeued it",
+    "reject": "the Celery worker rejected it; the worker's log has the cause",
+}
+
+
+@dataclass(eq=False)
+class Window:
+    """The prefetch limit of a channel, and the messages that count against it."""
+
+    limit: int = 0
+    """0 means no limit."""
+    unsettled: set[Delivery] = field(default_factory=set)
+    passed_over: deque[Consumer] = field(default_factory=deque)
+    """The consumers that had to release messages, in the order in which they receive next."""
+
+
+@dataclass(eq=False)
+class Consumer:
+    """A kombu consumer of one queue."""
+
+    queue: str
+    window: Window
+    no_ack: bool
+    deliver: Callable[[Delivery], None]
+    """Passes a message to the consumer, in Celery's thread."""
+    runs_tasks: bool = False
+    """True for a Celery worker's task consumer. Only there is it known when a message starts, and
+    that each message is acknowledged independently of the others.
+    """
+
+
+@dataclass(eq=False)
+class Delivery:
+    """A received message that is leased until it is settled."""
+
+    consumer: Consumer
+    subscription: Subscription
+    message: Message
+    envelope: Envelope
+    revoked: bool = False
+    reason: str = ""
+    """The reason for the dead letter, if it is known."""
+
+
+class Inbox:
+    """The receiving side of a connection. Only `deliver` and `settle` are for other threads.
+
+    Args:
+        on_ready: called in the I/O thread when `deliver` has something to deliver.
+    """
+
+    def __init__(
+        self, queues: Queues, revocations: Revocations, lease_s: float, on_ready: Callable[[], None]
+    ) -> None:
+        self._queues = queues
+        self._revocations = revocations
+        self._lease_s = lease_s
+        self._on_ready = on_ready
+        self._loop = asyncio.get_running_loop()
+        self.ready: deque[Delivery | Exception] = deque()
+        self._isolation = Isolation()
+        self._subscriptions: dict[tuple[str, bool], Subscription] = {}
+        """The subscriptions, by queue and by `Consumer.runs_tasks`."""
+        self._receivers: dict[Consumer, asyncio.Task[None]] = {}
+        self._capacity_changed = asyncio.Event()
+        self._outcomes: deque[tuple[Delivery, Outcome]] = deque()
+        self._flush_scheduled = False
+        self._lingering = False
+        self._linger_timer: asyncio.TimerHandle | None = None
+        self._blocked = 0
+        """The number of consumers that are waiting for capacity."""
+        self._delivering: Delivery | None = None
+        self._slow: Delivery | None = None
+        """The last message whose delivery has taken longer than EXCESS_S."""
+        self._watchdog: asyncio.TimerHandle | None = None
+
+    # --- in any thread ----------------------------------------------------------------------
+
+    def deliver(self) -> Delivery | None:
+        """Deliver and return the next message, if any. Raise the error that ended a consumer."""
+        try:
+            item = self.ready.popleft()
+        except IndexError:
+            return None
+        if len(self.ready) == READY_MAX - 1:
+            self.schedule_flush()
+        if isinstance(item, Exception):
+            raise item
+        self._delivering = item
+        try:
+            item.consumer.deliver(item)
+        finally:
+            self._delivering = None
+            if self._slow is item:
+                self.schedule_flush()
+        return item
+
+    def settle(self, delivery: Delivery, outcome: Outcome) -> None:
+        """Settle a message in the background, and free its place in the prefetch window."""
+        self._outcomes.append((delivery, outcome))
+        if self._blocked:
+            self.schedule_flush()
+        elif not self._lingering:
+            self._lingering = True
+            self._post(self._linger)
+
+    def schedule_flush(self) -> None:
+        """Have the I/O thread send the pending outcomes, and check for capacity."""
+        if not self._flush_scheduled:
+            self._flush_scheduled = True
+            self._post(self._flush)
+
+    def _post(self, callback: Callable[[], None]) -> None:
+        with suppress(RuntimeError):  # The process is exiting, and has closed its client.
+            self._loop.call_soon_threadsafe(callback)
+
+    # --- settling ---------------------------------------------------------------------------
+
+    def _linger(self) -> None:
+        if self._linger_timer is None:
+            self._linger_timer = self._loop.call_later(LINGER_S, self._flush)
+
+    def _flush(self) -> None:
+        self._flush_scheduled = self._lingering = False
+        if self._linger_timer is not None:
+            self._linger_timer.cancel()
+            self._linger_timer = None
+        releases = defaultdict(list)
+        while self._outcomes:
+            delivery, outcome = self._outcomes.popleft()
+            delivery.consumer.window.unsettled.discard(delivery)
+            subscription, message = delivery.subscription, delivery.message
+            if outcome == "ack":
+                subscription.ack(message)
+            elif outcome == "release":
+                releases[subscription].append(message)
+            else:
+                subscription.fail(outcome, message, reason=delivery.reason or _REASONS[outcome])
+        for subscription, messages in releases.items():
+            subscription.release(*messages)
+        self._notify()
+
+    def _release(self, deliveries: Iterable[Delivery]) -> None:
+        self._outcomes.extend((delivery, "release") for delivery in deliveries)
+        self._flush()
+
+    async def settled(self, timeout_s: float) -> None:
+        """Wait until the nodes have confirmed the outcomes so far."""
+        self._flush()
+        await asyncio.gather(*[one.settled(timeout_s) for one in self._subscriptions.values()])
+
+    # --- receiving --------------------------------------------------------------------------
+
+    def is_consumed(self, queue: str) -> bool:
+        """Return True if the queue has a consumer."""
+        return any(consumer.queue == queue for consumer in self._receivers)
+
+    def subscribe(self, consumer: Consumer) -> None:
+        """Start receiving from the consumer's queue."""
+        self._receivers[consumer] = self._loop.create_task(self._receive_forever(consumer))
+
+    async def unsubscribe(self, consumer: Consumer) -> None:
+        """Stop receiving, and release the messages that the consumer has not taken."""
+        receiver = self._receivers.pop(consumer)
+        receiver.cancel()
+        await asyncio.wait([receiver])
+        with suppress(ValueError):
+            consumer.window.passed_over.remove(consumer)
+        if subscription := self._subscriptions.get((consumer.queue, consumer.runs_tasks)):
+            subscription.release_suspect()
+        self._release_ready(lambda other: other is consumer)
+
+    def _release_ready(self, is_selected: Callable[[Consumer], bool]) -> None:
+        untaken = []
+        for item in self.ready.copy():
+            if isinstance(item, Delivery) and is_selected(item.consumer):
+                with suppress(ValueError):  # Another thread has just taken it.
+                    self.ready.remove(item)
+                    untaken.append(item)
+        self._release(untaken)
+
+    async def get(self, consumer: Consumer) -> Delivery | None:
+        """Receive one message without waiting for it, regardless of the prefetch limit."""
+        batch = await self._receive(consumer, 1, 0)
+        return batch[0] if batch else None
+
+    async def _receive_forever(self, consumer: Consumer) -> None:
+        passed_over = consumer.window.passed_over
+        queue = self._queues[consumer.queue]
+        # A temporary queue expires unless it is used, so it gets a receive even without capacity.
+        expires_s = self._queues.declaration(consumer.queue).expires_s
+        keepalive_s = None if expires_s is None else expires_s / 3
+
+        def may_receive() -> bool:
+            is_next = not passed_over or passed_over[0] is consumer or consumer.no_ack
+            return is_next and self._capacity(consumer) > 0
+
+        try:
+            while True:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(keepalive_s):
+                        await self._until(may_receive)
+                # A queue that others are waiting for must not wait for messages itself.
+                wait = None if may_receive() and consumer not in passed_over else 0
+                count = max(1, self._capacity(consumer))
+                receive = partial(self._receive, consumer, count, wait)
+                admitted_all = await self._admit(await retry_during_outage(queue, receive))
+                if consumer in passed_over:
+                    if admitted_all:
+                        passed_over.remove(consumer)
+                        self._notify()
+                elif not admitted_all and not consumer.no_ack:
+                    passed_over.append(consumer)
+        except Exception as error:
+            self.ready.append(error)
+            self._on_ready()
+
+    async def _receive(self, consumer: Consumer, count: int, wait: float | None) -> list[Delivery]:
+        subscription, batch = self._subscription_of(consumer), []
+        receive = partial(subscription.receive, count, wait)
+        for message in await self._queues.creating(consumer.queue, receive):
+            try:
+                batch.append(Delivery(consumer, subscription, message, decode(message.data)))
+            except ValueError as error:
+                subscription.fail("reject", message, reason=f"not a Celery message: {error}")
+        try:
+            task_ids = [task_id for one in batch if (task_id := one.envelope.task_id)]
+            revoked = await self._revocations.among(task_ids)
+        except BaseException:
+            self._release(batch)
+            raise
+        for delivery in batch if revoked else ():
+            delivery.revoked = delivery.envelope.task_id in revoked
+        return batch
+
+    def _subscription_of(self, consumer: Consumer) -> Subscription:
+        key = name, runs_tasks = consumer.queue, consumer.runs_tasks
+        if key not in self._subscriptions:
+            leases = Leases(self._queues[name], self._lease_s, provisional=runs_tasks)
+            if runs_tasks:
+                self._subscriptions[key] = Subscription(leases, self._isolation)
+            else:
+                self._subscriptions[key] = Subscription(leases, attempts_of=lambda _: 0)
+        return self._subscriptions[key]
+
+    async def _admit(self, batch: list[Delivery]) -> bool:
+        """Pass messages to Celery's thread. Return False if some were released instead."""
+        waiting = deque(batch)
+        try:
+            while waiting:
+                consumer = waiting[0].consumer
+                if self._capacity(consumer) <= 0:
+                    async with asyncio.timeout(EXCESS_S):
+                        await self._until(lambda: self._capacity(waiting[0].consumer) > 0)
+                for _ in range(min(len(waiting), self._capacity(consumer))):
+                    if not consumer.no_ack:
+                        consumer.window.unsettled.add(waiting[0])
+                    self.ready.append(waiting.popleft())
+                self._on_ready()
+                if self._watchdog is None:
+                    self._watch_delivery(None)
+        except TimeoutError:
+            return False
+        finally:
+            if waiting:
+                self._release(waiting)
+        return True
+
+    def _watch_delivery(self, earlier: Delivery | None) -> None:
+        """Release the ready messages, if the delivery of `earlier` has still not ended."""
+        self._watchdog, current = None, self._delivering
+        if current is not None and current is earlier:
+            self._slow = current
+            self._release_ready(lambda consumer: consumer.runs_tasks)
+        elif self.ready:
+            self._watchdog = self._loop.call_later(EXCESS_S, self._watch_delivery, current)
+
+    def _capacity(self, consumer: Consumer) -> int:
+        if self._slow is not None and self._slow is self._delivering and consumer.runs_tasks:
+            return 0
+        capacity, window = READY_MAX - len(self.ready), consumer.window
+        if window.limit and not consumer.no_ack:
+            return min(capacity, window.limit - len(window.unsettled))
+        return capacity
+
+    async def _until(self, condition: Callable[[], bool]) -> None:
+        """Send the pending outcomes, and wait for a condition on the capacity."""
+        self._blocked += 1
+        try:
+            if self._outcomes:
+                self._flush()
+            while not condition():
+                await self._capacity_changed.wait()
+        finally:
+            self._blocked -= 1
+
+    def _notify(self) -> None:
+        self._capacity_changed.set()
+        self._capacity_changed.clear()
+
+    # --- ending -----------------------------------------------------------------------------
+
+    async def forget(self, queue: str) -> None:
+        """Stop extending leases in a queue that is about to be deleted, unless it is consumed."""
+        if not self.is_consumed(queue):
+            await self._end([key for key in self._subscriptions if key[0] == queue])
+
+    async def close(self) -> None:
+        """Stop receiving, and release all messages that are not settled."""
+        for consumer in list(self._receivers):
+            await self.unsubscribe(consumer)
+        self.ready.clear()  # An error that nobody takes would keep the watchdog running.
+        await self._end(list(self._subscriptions))
+
+    async def _end(self, keys: list[tuple[str, bool]]) -> None:
+        self._flush()
+        await asyncio.gather(*[self._subscriptions.pop(key).end() for key in keys])

@@ -1,0 +1,85 @@
+"""Decides how a request to the cluster behaves during an outage, which depends on its caller.
+
+* A task waits until the request succeeds. Celery would treat an error as the task's failure, and
+  acknowledge the message without its result or successors.
+* A worker's main loop must not wait for the cache, so it hands its requests to `backlog.py`.
+* Any other caller, such as a web request, gets the error after Celery's bounded retries.
+
+`worker.py` sets the context variables that identify the first two.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from typing import Any, Final, TypeVar
+
+from dss.celery.settings import OUTAGE
+from dss.celery.time_limits import WaitClock
+from dss.client.backoff import Backoff
+
+BACKOFF: Final = Backoff(0.1, 2.0, jitter=True)
+LOG_S: Final = 30.0
+"""How often a waiting request is logged, so that a long outage does not flood the log."""
+
+T = TypeVar("T")
+
+_log = logging.getLogger("dss.client")
+
+
+class Abandoned(BaseException):
+    """Ends a wait at shutdown. Celery would record an `Exception` as the task's failure."""
+
+
+@dataclass
+class Waiter:
+    """A caller that waits out outages."""
+
+    is_stopping: Callable[[], bool]
+    grace_s: float = 0.0
+    """How long a request is retried even though the worker is shutting down."""
+    clock: WaitClock = field(default_factory=WaitClock)
+
+
+waiter: Final[ContextVar[Waiter | None]] = ContextVar("dss_celery_waiter", default=None)
+in_main_loop: Final = ContextVar("dss_celery_in_main_loop", default=False)
+
+
+@contextmanager
+def bound(variable: ContextVar[T], value: T) -> Iterator[None]:
+    """Set a context variable for the duration of a block."""
+    token = variable.set(value)
+    try:
+        yield
+    finally:
+        variable.reset(token)
+
+
+def wait_out(request: Callable[..., T], /, *args: Any, **options: Any) -> T:
+    """Return the result of an idempotent request. A `waiter` retries it until the outage ends."""
+    caller = waiter.get()
+    if caller is None:
+        return request(*args, **options)
+    started_s = log_at_s = time.monotonic()
+    retries = 0
+    with caller.clock:
+        while True:
+            try:
+                return request(*args, **options)
+            except OUTAGE as error:
+                # A full queue is not an outage. If its consumers all waited to send to it, none
+                # would be left to drain it.
+                if error.code == "queue_full":
+                    raise
+                now_s = time.monotonic()
+                if caller.is_stopping() and now_s - started_s >= caller.grace_s:
+                    raise Abandoned(error) from error
+                if now_s >= log_at_s:
+                    log_at_s = now_s + LOG_S
+                    _log.warning("the Celery worker is waiting for the cluster: %s", error)
+            time.sleep(BACKOFF.delay_s(retries))
+            retries += 1

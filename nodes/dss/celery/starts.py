@@ -1,0 +1,132 @@
+"""Checks each task's lease when Celery's pool starts it, and fails the tasks that cannot start.
+
+A transport sees a task only when the worker prefetches it. Celery has no hook before a task starts
+that runs in the worker's main process, so this module wraps the pool's `on_apply`. Tasks from other
+brokers pass through unchanged.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from typing import Any
+
+from celery import signals
+from celery.app.task import Context
+from celery.concurrency.thread import TaskPool as ThreadPool
+from celery.exceptions import NotRegistered, WorkerLostError
+from celery.worker import state
+
+from dss.celery.backlog import Backlog
+from dss.celery.channel import Message
+from dss.client.queues.subscription import exhausted_reason
+
+_log = logging.getLogger("dss.client")
+
+
+def install() -> None:
+    """Guard the pool of every worker in this process that receives a task from DSS."""
+    signals.task_received.connect(_on_task_received)
+    signals.task_unknown.connect(_on_task_unknown)
+
+
+def _on_task_unknown(sender: Any, message: Any, name: str, **_: Any) -> None:
+    """Fail the chain or chord of an unregistered task. Celery fails only the task itself."""
+    if isinstance(message, Message) and message.delivery.envelope.task_id:
+        match message.payload:
+            case [_, _, dict(workflow)]:
+                request = Context({**message.properties, **message.headers, **workflow})
+                sender.app.backend.mark_as_failure(request.id, NotRegistered(name), request=request)
+
+
+def _on_task_received(sender: Any, request: Any, **_: Any) -> None:
+    if isinstance(request.message, Message):
+        request.message.is_guarded = True
+        if not isinstance(sender.pool.on_apply, _Guard):
+            sender.pool.on_apply = _Guard(sender)
+
+
+class _Guard:
+    """Replaces a pool's `on_apply`, and skips the tasks that must not start."""
+
+    def __init__(self, consumer: Any) -> None:
+        self._consumer = consumer
+        self._apply = consumer.pool.on_apply
+        self._pool_waits = consumer.pool.is_green or isinstance(consumer.pool, ThreadPool)
+        """True if tasks wait inside the pool. Other pools get a task once they have a free slot."""
+
+    def __call__(self, target: Callable[..., Any], *args: Any, **options: Any) -> Any:
+        request: Any = getattr(options.get("accept_callback"), "__self__", None)
+        if not isinstance(getattr(request, "message", None), Message):
+            return self._apply(target, *args, **options)
+        delivery = request.message.delivery
+        if delivery.subscription.is_exhausted(delivery.message):
+            _dead_letter(request)
+        elif self._pool_waits:
+            call = _GuardedCall(request, target)
+            options.update(accept_callback=call.accept, callback=call.finish)
+            return self._apply(call.run, *args, **options)
+        elif _may_start(request):
+            return self._apply(target, *args, **options)
+        if (slots := self._consumer.controller.semaphore) is not None:
+            # The release starts the next task, so a direct call would recurse for each skipped one.
+            self._consumer.call_soon(slots.release)
+        return None
+
+
+class _GuardedCall:
+    """The three steps in which a pool's thread or greenlet runs a task."""
+
+    def __init__(self, request: Any, target: Callable[..., Any]) -> None:
+        self._request = request
+        self._target = target
+        self._started = False
+
+    def accept(self, *args: Any) -> None:
+        self._started = _may_start(self._request)
+        if self._started:
+            self._request.on_accepted(*args)
+
+    def run(self, *args: Any, **kwargs: Any) -> Any:
+        return self._target(*args, **kwargs) if self._started else None
+
+    def finish(self, result: Any) -> None:
+        if self._started:
+            self._request.on_success(result)
+
+
+def _may_start(request: Any) -> bool:
+    """Return True if the task may run. Otherwise, release it."""
+    if request.message.start():
+        return True
+    _log.warning(
+        "task %s[%s] is requeued instead of started, because its lease may have expired",
+        request.name, request.id,
+    )  # fmt: skip
+    _forget(request)
+    return False
+
+
+def _dead_letter(request: Any) -> None:
+    """Fail a task that has no attempt left, with its chain and chord, and then reject it."""
+    delivery = request.message.delivery
+    delivery.reason = exhausted_reason(delivery.message)
+    error = WorkerLostError(f"the task is a dead letter: {delivery.reason}")
+    _log.error("%s[%s]: %s", request.name, request.id, error)
+    try:
+        request.task.backend.mark_as_failure(
+            request.id, error, request=request._context, store_result=request.store_errors
+        )
+    except Exception:  # Other backends and the application's errbacks can raise anything.
+        _log.exception("the failure of task %s[%s] was not reported", request.name, request.id)
+    request.send_event("task-failed", exception=repr(error), traceback=None)
+    _forget(request)
+    backlog = Backlog.current()
+    if backlog is None or not backlog.hold(request.id, request.message.reject):
+        request.message.reject()
+
+
+def _forget(request: Any) -> None:
+    state.reserved_requests.discard(request)
+    if state.requests.get(request.id) is request:  # A redelivery has the same id.
+        state.requests.pop(request.id, None)

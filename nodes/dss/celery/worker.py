@@ -1,0 +1,193 @@
+"""Attaches the outage handling of `outages.py` to each Celery worker that uses DSS.
+
+Celery's signals can neither wrap a task nor hold an acknowledgement, and the transport may be
+loaded too late to add a bootstep. This module therefore wraps the start of the worker's consumer.
+"""
+
+from __future__ import annotations
+
+import atexit
+import logging
+import mmap
+import tempfile
+from collections.abc import Callable
+from contextvars import copy_context
+from functools import cache, partial, wraps
+from typing import Any, Final
+
+import kombu
+from billiard.process import current_process
+from celery.concurrency import prefork
+from celery.worker import state
+from celery.worker.consumer import Consumer
+
+from dss.celery import time_limits
+from dss.celery.backlog import Backlog
+from dss.celery.outages import Abandoned, Waiter, bound, in_main_loop, waiter
+from dss.celery.settings import DRIVER
+from dss.celery.time_limits import WaitClock
+
+GRACE_S: Final = 10.0
+"""How long a task's request is retried during a shutdown. It covers the failover of a node."""
+ACKNOWLEDGED_GRACE_S: Final = 30.0
+"""The same for a task without `acks_late`, whose result is lost if the worker gives up."""
+CHILDREN_MAX: Final = 4_096
+"""The most prefork children whose time limits are extended. It sizes the shared memory."""
+
+_SHARED_BYTES: Final = 8 * (1 + 2 * CHILDREN_MAX)
+
+_log = logging.getLogger("dss.client")
+
+
+@cache
+def install() -> None:
+    """Have the workers of this process handle outages."""
+    start = Consumer.start
+
+    @wraps(start)
+    def start_attached(consumer: Any) -> Any:
+        parts = (consumer.conninfo.transport, consumer.app.backend)
+        if all(getattr(part, "driver_type", None) != DRIVER for part in parts):
+            return start(consumer)
+        _hold_acknowledgements()
+        worker = _Worker(consumer)
+        try:
+            with bound(in_main_loop, True):
+                return start(consumer)
+        finally:
+            worker.stop()
+
+    Consumer.start = start_attached
+
+
+@cache
+def _hold_acknowledgements() -> None:
+    acknowledge = kombu.Message.ack_log_error
+
+    @wraps(acknowledge)
+    def ack_log_error(message: Any, *args: Any, **options: Any) -> None:
+        backlog = Backlog.current()
+        task_id = message.headers.get("id") or message.properties.get("correlation_id")
+        later = partial(message.ack_log_error, *args, **options)
+        if backlog is None or not backlog.hold(str(task_id), later):
+            acknowledge(message, *args, **options)
+
+    kombu.Message.ack_log_error = ack_log_error
+
+
+class _Shared:
+    """The memory that a prefork worker shares with its children: a stop flag and their clocks.
+
+    It is a mapped file, because the children have already been started, and not always by a fork.
+    """
+
+    def __init__(self, path: str) -> None:
+        self.path = path
+        try:
+            with open(path, "r+b") as file:
+                memory = mmap.mmap(file.fileno(), _SHARED_BYTES)
+        except FileNotFoundError:
+            _log.warning("%s was deleted: restart the worker, or an outage can fail tasks", path)
+            memory = mmap.mmap(-1, _SHARED_BYTES)
+        self._cells = memoryview(memory).cast("d")
+
+    @staticmethod
+    def create() -> _Shared:
+        file = tempfile.NamedTemporaryFile(prefix="dss-celery-")  # noqa: SIM115 - closed at exit
+        atexit.register(file.close)
+        file.truncate(_SHARED_BYTES)
+        return _open_shared(file.name)
+
+    def stop(self) -> None:
+        self._cells[0] = 1.0
+
+    def is_stopping(self) -> bool:
+        return bool(self._cells[0])
+
+    def clock(self, child: int) -> WaitClock:
+        return WaitClock(self._cells[1 + 2 * child :][:2] if child < CHILDREN_MAX else None)
+
+
+_open_shared: Final = cache(_Shared)
+
+
+class _Worker:
+    """Runs the tasks of a worker's pool as waiters, and ends their waits at shutdown."""
+
+    def __init__(self, consumer: Any) -> None:
+        self._app = consumer.app
+        self._pool = pool = consumer.pool
+        self._stopped = False
+        self._backlog = Backlog(consumer, self._is_stopping)
+        self._shared: _Shared | None = None
+        self._is_gevent = type(pool).__module__ == "celery.concurrency.gevent"
+        self._on_apply, pool.on_apply = pool.on_apply, self._apply
+        if isinstance(pool, prefork.TaskPool):
+            self._shared = _Shared.create()
+            time_limits.extend_in_prefork(pool._pool, consumer.timer, self._shared.clock)
+        if pool.is_green:  # The greenlet for control commands counts as the main loop.
+            spawn = pool.spawn_n
+            pool.spawn_n = lambda *args, **options: spawn(copy_context().run, *args, **options)
+        if consumer.conninfo.transport.driver_type == DRIVER:
+            # A waiting task keeps its producer. The reply to a ping must still find a free one.
+            waiters = 1 if self._shared else 1 + pool.limit
+            for resources in (self._app.pool, self._app.producer_pool):
+                if resources.limit:
+                    resources.resize(resources.limit + waiters)
+
+    def stop(self) -> None:
+        self._stopped = True
+        if self._shared is not None:
+            self._shared.stop()
+        self._backlog.join()
+
+    def _is_stopping(self) -> bool:
+        # A solo task or a full gevent pool blocks the main loop, which then misses a signal.
+        exit_codes = (state.should_stop, state.should_terminate)
+        return self._stopped or any(code is not None and code is not False for code in exit_codes)
+
+    def _apply(self, target: Callable[..., Any], args: Any, kwargs: Any, **options: Any) -> Any:
+        if "correlation_id" not in options:  # The job is not a task.
+            return self._on_apply(target, args, kwargs, **options)
+        request = state.requests.get(options["correlation_id"])
+        grace_s = GRACE_S if request and request.task.acks_late else ACKNOWLEDGED_GRACE_S
+        options["callback"] = partial(_report, options.get("callback"))
+        if self._shared is not None:
+            if on_error := options.get("error_callback"):
+                # With `retry_on_worker_lost`, the main loop sends the retry.
+                options["error_callback"] = partial(_run, Waiter(self._is_stopping), on_error)
+            args = (self._shared.path, grace_s, target, *args)
+            return self._on_apply(_run_in_child, args, kwargs, **options)
+        caller = Waiter(self._is_stopping, grace_s)
+        run = partial(_run_task, caller, target, *args, **kwargs)
+        if self._is_gevent and (limit_s := options.get("timeout") or self._pool.timeout):
+            options["timeout"], on_timeout = 0, options["timeout_callback"]
+            run = partial(time_limits.run_in_gevent, limit_s, caller.clock, on_timeout, run)
+        return self._on_apply(run, (), {}, **options)
+
+
+def _report(callback: Callable[[Any], object] | None, outcome: Any) -> None:
+    """Pass a task's outcome to Celery. An abandoned task has none, and stays unacknowledged."""
+    if callback is not None and outcome is not None:
+        callback(outcome)
+
+
+def _run_in_child(path: str, grace_s: float, /, *args: Any, **options: Any) -> Any:
+    shared = _open_shared(path)
+    clock = shared.clock(current_process().index)
+    clock.reset()
+    return _run_task(Waiter(shared.is_stopping, grace_s, clock), *args, **options)
+
+
+def _run_task(caller: Waiter, /, *args: Any, **options: Any) -> Any:
+    with bound(in_main_loop, False):
+        return _run(caller, *args, **options)
+
+
+def _run(caller: Waiter, work: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
+    try:
+        with bound(waiter, caller):
+            return work(*args, **options)
+    except Abandoned as error:
+        _log.error("the shutdown ends a waiting task, which only acks_late runs again: %s", error)
+        return None

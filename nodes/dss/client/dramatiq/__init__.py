@@ -1,1 +1,0 @@
-"""The Dramatiq broker, which `dss.dramatiq` exports. Importing its modules needs Dramatiq."""

@@ -1,1 +1,0 @@
-"""The OpenTelemetry instrumentation. Turn it on with `dss.otel.instrument`."""

@@ -1,0 +1,325 @@
+"""The Dramatiq broker for DSS queues. Import it from `dss.dramatiq`.
+
+The queue nodes implement delays, so Dramatiq's delay queues are not needed. A received message
+stays leased until it is acknowledged, so the messages of a dead worker are redelivered within
+seconds.
+
+Dramatiq's middleware sends retries, pipeline steps and callbacks after the actor has returned. If
+such a send fails, Dramatiq only logs the error and acknowledges the original message, which would
+lose the work. The broker therefore records the failure on the original message, and the consumer
+nacks or rejects it instead.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Callable, Coroutine
+from functools import partial
+from typing import Any, Final, TypeVar
+
+from dramatiq import Message, Middleware
+from dramatiq.broker import Broker, Consumer
+from dramatiq.errors import ConnectionClosed, QueueJoinTimeout, QueueNotFound
+from dramatiq.worker import WorkerThread
+
+from dss.base.errors import DssError, Indeterminate, NotFound, TooLarge
+from dss.base.limits import DELAY_MS_MAX
+from dss.client import sync
+from dss.client.affinity import to_io_thread
+from dss.client.checks import Duration
+from dss.client.client import Client
+from dss.client.clock import clock_s
+from dss.client.errors import RETRYABLE
+from dss.client.queues.consumer import reason_of
+from dss.client.queues.deferrals import check_unknown_retries
+from dss.client.queues.leases import OUTAGE_S, Leases, is_full, lease_seconds, retry_during_outage
+from dss.client.queues.poison import Isolation
+from dss.client.queues.queue import Queue
+from dss.client.queues.subscription import Subscription
+from dss.dramatiq.consumer import DssConsumer, Received, Redelivery
+
+UNFINISHED_STATES: Final = ("ready", "leased", "delayed", "behind")
+"""The message states in a queue's statistics that count as unfinished work."""
+FULL_S: Final = 30.0
+"""How long a worker thread waits to send to a full queue. The wait is bounded because the worker
+threads may be the only ones that can drain the queue.
+
+The same duration has a second use. Dramatiq normally retries a failed message by sending a new one.
+After a full queue has refused such a send, the broker nacks failed messages instead for this long.
+"""
+TRACEBACK_CHARS: Final = 2_000
+"""How many characters of the traceback a retry message keeps if it would otherwise be too large."""
+
+T = TypeVar("T")
+
+
+class DssBroker(Broker):
+    """A Dramatiq broker on DSS queues. Pass it to `dramatiq.set_broker`.
+
+    Args:
+        client: a client from `dss.client.sync`; default: `sync.connect()`.
+        middleware: the list of middleware, as for every Dramatiq broker.
+        lease: seconds until the messages of a crashed or stalled worker are redelivered; default:
+            15.
+        unknown_retries: how many times a message for an unknown actor is requeued for other workers
+            before it becomes a dead letter. 100 retries take about half an hour.
+    """
+
+    def __init__(
+        self,
+        client: sync.Client | None = None,
+        *,
+        middleware: list[Middleware] | None = None,
+        lease: Duration | None = None,
+        unknown_retries: int = 0,
+    ) -> None:
+        self._lease = lease_seconds(lease)
+        self._unknown_retries = check_unknown_retries(unknown_retries)
+        self._isolation = Isolation()
+        self._running: defaultdict[str, set[str]] = defaultdict(set)
+        """The receipts of the messages that an actor has started, by queue."""
+        self._thread = threading.local()
+        """Thread-local state. Its `finishing` attribute is the message whose
+        `after_process_message` hooks are running in this thread.
+        """
+        super().__init__(middleware=middleware)
+        self.client = client or sync.connect(name="dramatiq")
+        self.queues: set[str] = set()
+        self._own_client = client is None
+        self._subscriptions: dict[str, Subscription] = {}
+        self._full_until_s: dict[str, float] = {}
+        """Maps queue names to the time until which the queue is assumed to be full. Until then, the
+        broker sends it no retry messages, because each refused send would block for seconds.
+        """
+
+    def emit_before(self, signal: str, *args: Any, **kwargs: Any) -> None:
+        """Run the middleware's `before_*` hooks, and record when an actor starts on a message."""
+        if args and isinstance(args[0], Received):
+            if args[0].is_lost:
+                return
+            if signal == "process_message":
+                args[0].consumer.start(args[0])
+        super().emit_before(signal, *args, **kwargs)
+
+    def emit_after(self, signal: str, *args: Any, **kwargs: Any) -> None:
+        """Run the middleware's `after_*` hooks, and record which message they are running for.
+
+        A hook may enqueue a retry or a callback. If that fails, `enqueue` must know the original
+        message, to keep it from being acknowledged.
+        """
+        outer = getattr(self._thread, "finishing", None)
+        if args and isinstance(args[0], Received):
+            if args[0].is_lost:
+                return
+            if signal in ("process_message", "skip_message"):
+                self._thread.finishing = args[0]
+        try:
+            super().emit_after(signal, *args, **kwargs)
+        finally:
+            self._thread.finishing = outer
+
+    def close(self) -> None:
+        """Requeue the messages that no actor has started.
+
+        Also close the DSS client, unless the application passed it to the constructor.
+        """
+
+        async def end(_: Client) -> None:
+            for name, subscription in self._subscriptions.items():
+                await subscription.end(running=self._running[name])
+
+        self.client.run(end)
+        self._isolation = Isolation()
+        self._subscriptions = {}
+        if self._own_client:
+            self.client.close()
+
+    def declare_queue(self, queue_name: str) -> None:
+        """Register a queue. It is created on the nodes when it is first used."""
+        if queue_name not in self.queues:
+            self.emit_before("declare_queue", queue_name)
+            self.queues.add(queue_name)
+            self.emit_after("declare_queue", queue_name)
+
+    def get_declared_queues(self) -> set[str]:
+        """Return the names of the declared queues."""
+        return set(self.queues)
+
+    def enqueue(self, message: Message[Any], *, delay: int | None = None) -> Message[Any]:
+        """Send the message. `delay` is in milliseconds, up to a year. A negative delay counts as 0.
+
+        In a Dramatiq worker thread, this keeps retrying while no node responds, instead of raising.
+
+        Raises:
+            ConnectionClosed: no node responds, or the queue is full. The message may have been
+                stored if the connection was lost.
+        """
+        self.emit_before("enqueue", message, delay)
+        delay_s = max(0, delay or 0) / 1_000
+        finishing: Received | None = getattr(self._thread, "finishing", None)
+        if finishing is None:
+            self._send(message, delay_s, FULL_S)
+        elif (message.message_id, message.queue_name) == (
+            finishing.message_id,
+            finishing.queue_name,
+        ):
+            self._retry(finishing, message, delay_s)
+        else:
+            self._follow_up(finishing, message, delay_s)
+        self.emit_after("enqueue", message, delay)
+        return message
+
+    def _retry(self, failed: Received, retry: Message[Any], delay_s: float) -> None:
+        """Enqueue `retry`, Dramatiq's new message for retrying the message `failed`.
+
+        If the queue is full, mark `failed` for redelivery instead.
+        """
+        cause = "" if failed._exception is None else f"; {reason_of(failed._exception)}"
+        # Set beforehand, because Dramatiq's time limit can interrupt this thread anywhere.
+        failed.redelivery = Redelivery(
+            min(delay_s, DELAY_MS_MAX / 1_000), f"its retry could not be sent{cause}"
+        )
+        if clock_s() < self._full_until_s.get(retry.queue_name, 0.0):
+            return
+        try:
+            try:
+                self._send(retry, delay_s, 0.0)
+            except TooLarge:
+                traceback = str(retry.options.get("traceback", ""))[:TRACEBACK_CHARS]
+                self._send(retry.copy(options={"traceback": traceback}), delay_s, 0.0)
+        except Exception as error:
+            if not is_full(error.__cause__):
+                self._not_sent(failed, "its retry", error)
+                raise
+            self.logger.warning("Retrying by redelivery for %g s: %s", FULL_S, error)
+            self._full_until_s[retry.queue_name] = clock_s() + FULL_S
+        else:
+            failed.redelivery, failed.retried = None, True
+
+    def _follow_up(self, finishing: Received, message: Message[Any], delay_s: float) -> None:
+        """Send a pipeline step or callback that follows `finishing`, the message just processed.
+
+        If the send fails, `finishing` is redelivered or dead-lettered instead of acknowledged.
+        """
+        try:
+            self._send(message, delay_s, FULL_S)
+        except BaseException as error:
+            if not finishing.retried and finishing.redelivery is None:
+                self._not_sent(finishing, f"its message to {message.actor_name}", error)
+            raise
+
+    def _not_sent(self, finishing: Received, subject: str, error: BaseException) -> None:
+        """Keep the message `finishing` from being acked, because sending its follow-up failed.
+
+        A follow-up is a retry, the next pipeline step or a callback. If the error is temporary,
+        `finishing` will be redelivered. Otherwise it will become a dead letter.
+        """
+        reason = f"{subject} could not be sent ({reason_of(error):.400})"
+        if isinstance(error, ConnectionClosed) or not isinstance(error, Exception):
+            finishing.redelivery = Redelivery(FULL_S, reason)
+        else:
+            finishing.rejection = reason
+            finishing.fail()
+
+    def _send(self, message: Message[Any], delay_s: float, full_s: float) -> None:
+        """Send a message to its queue.
+
+        In a Dramatiq worker thread, keep retrying while the nodes are unavailable, and for up to
+        `full_s` seconds while the queue is full.
+        """
+        body, headers = message.encode(), {"actor": message.actor_name}
+        dedup_id = os.urandom(16).hex()  # makes it safe to retry after a lost response
+        in_worker = isinstance(threading.current_thread(), WorkerThread)
+        deadline_s = clock_s() + full_s
+
+        async def send(queue: Queue) -> str:
+            attempt = partial(queue.send, body, delay=delay_s, headers=headers, dedup_id=dedup_id)
+            while in_worker:
+                try:
+                    return await retry_during_outage(queue, attempt)
+                except DssError as error:
+                    if not is_full(error) or clock_s() >= deadline_s:
+                        raise
+                await to_io_thread()
+                await asyncio.sleep(OUTAGE_S)
+            return await attempt()
+
+        self.ask(message.queue_name, send, direct=True)
+
+    def consume(self, queue_name: str, prefetch: int = 1, timeout: int = 5_000) -> Consumer:
+        """Return a consumer of the queue. It yields None after `timeout` ms without a message."""
+        if queue_name not in self.queues:
+            raise QueueNotFound(queue_name)
+
+        async def subscribe(queue: Queue) -> Subscription:
+            await queue.settings()  # If this raises NotFound, `ask` creates the queue.
+            return Subscription(Leases(queue, self._lease), self._isolation)
+
+        if queue_name not in self._subscriptions:
+            self._subscriptions[queue_name] = self.ask(queue_name, subscribe)
+        return DssConsumer(
+            self, partial(self.ask, queue_name), self._subscriptions[queue_name],
+            self._running[queue_name], prefetch=prefetch, timeout_s=timeout / 1_000,
+            unknown_retries=self._unknown_retries,
+        )  # fmt: skip
+
+    def flush(self, queue_name: str) -> None:
+        """Delete the queue's waiting messages and dead letters. Leased messages remain."""
+
+        async def empty(queue: Queue) -> None:
+            await queue.purge()
+            await queue.drop_dead()
+
+        self.ask(queue_name, empty)
+
+    def flush_all(self) -> None:
+        """Delete the waiting messages and dead letters of every declared queue."""
+        for queue_name in self.queues:
+            self.flush(queue_name)
+
+    def join(self, queue_name: str, *, interval: int = 100, timeout: int | None = None) -> None:
+        """Wait until all messages of the queue are processed, including delayed ones.
+
+        Raises:
+            QueueJoinTimeout: messages remain after `timeout` ms.
+        """
+        end_s = float("inf") if timeout is None else time.monotonic() + timeout / 1_000
+        empty = 0
+        while empty < 2:  # one sample can miss a message that moves between partitions
+            stats = self.ask(queue_name, Queue.stats)
+            empty = 0 if any(stats[state] for state in UNFINISHED_STATES) else empty + 1
+            if not empty:
+                if time.monotonic() >= end_s:
+                    raise QueueJoinTimeout(queue_name)
+                time.sleep(interval / 1_000)
+
+    def ask(
+        self,
+        queue_name: str,
+        work: Callable[[Queue], Coroutine[Any, Any, T]],
+        *,
+        direct: bool = False,
+    ) -> T:
+        """Run `work(queue)` in the client's I/O thread, and create the queue if it is missing.
+
+        Args:
+            direct: start `work` as a direct call, in the calling thread (see affinity.py).
+        """
+
+        async def made(client: Client) -> T:
+            queue = client.queue(queue_name)
+            try:
+                return await work(queue)
+            except NotFound:
+                await to_io_thread()
+                await queue.create()
+                return await work(queue)
+
+        try:
+            return self.client._run_direct(made) if direct else self.client.run(made)
+        except (Indeterminate, *RETRYABLE) as error:
+            raise ConnectionClosed(str(error)) from error

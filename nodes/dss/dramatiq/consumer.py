@@ -1,0 +1,321 @@
+"""The consumer of `DssBroker`: passes messages to Dramatiq's worker, then acks or nacks them."""
+
+from __future__ import annotations
+
+import math
+import threading
+from collections import deque
+from collections.abc import Callable, Coroutine, Iterable
+from contextlib import suppress
+from functools import partial
+from typing import Any, NamedTuple
+
+from dramatiq import Message
+from dramatiq.broker import Broker, Consumer, MessageProxy
+from dramatiq.common import current_millis
+from dramatiq.errors import ConnectionClosed, DecodeError
+from dramatiq.middleware import SkipMessage
+from dramatiq.results import Results
+
+from dss.base.errors import DssError
+from dss.base.limits import DELAY_MS_MAX
+from dss.client.queues import messages as dss_messages
+from dss.client.queues.consumer import reason_of
+from dss.client.queues.deferrals import defer
+from dss.client.queues.subscription import Subscription, exhausted_reason
+from dss.dramatiq.acks import BACKLOG_LINGER_S, LINGER_S, SHARED_WAIT_S, AckBatch
+
+Run = Callable[[Callable[[Any], Coroutine[Any, Any, Any]]], Any]
+"""Calls a coroutine function on the client's event loop, and returns its result."""
+
+
+class Redelivery(NamedTuple):
+    """Marks a message to be nacked with this delay and reason, instead of acknowledged."""
+
+    delay_s: float
+    reason: str
+
+
+class Received(MessageProxy):
+    """A Dramatiq message with the DSS message that carried it."""
+
+    def __init__(
+        self, consumer: DssConsumer, queue_name: str, received: dss_messages.Message
+    ) -> None:
+        # After a redrive to another queue, the body still names the old one. Dramatiq uses that
+        # name to find the consumer that acknowledges, and as the destination of retries.
+        message = Message.decode(received.data)
+        if message.queue_name != queue_name or not isinstance(message.options, dict):
+            message = message.copy(queue_name=queue_name)  # raises TypeError for invalid options
+        super().__init__(message)
+        self.received = received
+        self.consumer = consumer
+        self.is_lost = False
+        """True if the lease ended before an actor started. The middleware must not see it."""
+        self.retried = False
+        """True if a retry was sent as a new message, so this failed message may be acknowledged."""
+        self.redelivery: Redelivery | None = None
+        self.rejection = ""
+        """The reason to record when this message is dead-lettered, if the cause is not the actor's
+        exception.
+        """
+
+
+class DssConsumer(Consumer):
+    """A Dramatiq consumer. One thread fetches its messages, and other threads ack or nack them.
+
+    Args:
+        running: the receipts of the messages that an actor has started. Like `subscription`, the
+            set outlives a consumer that Dramatiq restarts.
+    """
+
+    def __init__(
+        self,
+        broker: Broker,
+        run: Run,
+        subscription: Subscription,
+        running: set[str],
+        *,
+        prefetch: int,
+        timeout_s: float,
+        unknown_retries: int,
+    ) -> None:
+        self._broker = broker
+        self._run = run
+        self._subscription = subscription
+        self._leases = subscription.leases
+        self._queue = self._leases.queue
+        self._running = running
+        self._changed = threading.Condition()
+        self._prefetch = prefetch
+        self._timeout_s = timeout_s
+        self._unknown_retries = unknown_retries
+        self._waiting: deque[Received] = deque()
+        self._unsettled: set[str] = set()
+        """The receipts of the messages that occupy a prefetch slot."""
+        self._acks: AckBatch | None = None
+        """The batch that takes further acks. `_changed` guards it."""
+        self._has_backlog = False
+        """True if the last receive returned as many messages as it requested."""
+        self._is_fetching = False
+
+    def __next__(self) -> MessageProxy | None:
+        if not self._waiting:
+            with self._changed:
+                if not self._changed.wait_for(self._has_capacity, self._timeout_s):
+                    return None
+                self._changed.wait_for(self._is_half_free, LINGER_S)
+                count = self._prefetch - len(self._unsettled)
+                acks, self._acks = self._acks, None
+                self._changed.notify_all()
+            self._fetch(count, acks)
+            if not self._waiting:
+                return None
+        with self._changed:
+            self._unsettled.add(self._waiting[0].received.receipt)
+        return self._waiting.popleft()
+
+    def _has_capacity(self) -> bool:
+        return len(self._unsettled) < self._prefetch
+
+    def _is_half_free(self) -> bool:
+        return 2 * len(self._unsettled) <= self._prefetch
+
+    def _fetch(self, count: int, acks: AckBatch | None) -> None:
+        self._is_fetching = True
+        try:
+            batch, crashed = self._run(lambda _: self._receive(count, acks))
+        finally:
+            self._is_fetching = False
+        self._has_backlog = len(batch) == count
+        for received in batch:
+            message = self._decode(received)
+            if message is None or self._delay_until_eta(message) or self._defer_unknown(message):
+                continue
+            if received.tries > 1 and not (crashed or received.interruptions):
+                # The earlier attempts were retries by nack, which cannot update the body.
+                retries = message.options.get("retries", 0)
+                if isinstance(retries, int):
+                    message.options["retries"] = retries + received.tries - 1
+            self._waiting.append(message)
+
+    async def _receive(
+        self, count: int, acks: AckBatch | None
+    ) -> tuple[list[dss_messages.Message], bool]:
+        """Send `acks`, receive up to `count` messages, and return `(messages, crashed)`.
+
+        `crashed` is True if older nodes have redelivered messages, and a worker may have crashed
+        recently.
+        """
+        if acks is not None:
+            acks.start()
+        batch = await self._subscription.receive(count, self._timeout_s)
+        is_unclear = any(one.tries > 1 and one.lost_leases is None for one in batch)
+        return batch, is_unclear and await self._subscription.detector.crashed_recently()
+
+    def _decode(self, received: dss_messages.Message) -> Received | None:
+        """Decode a received message. If it is not a Dramatiq message, reject it and return None."""
+        try:
+            message = Received(self, self._queue.name, received)
+            hash(message.actor_name)
+        except (DecodeError, TypeError) as error:
+            cause = error.error if isinstance(error, DecodeError) else error
+            reason = f"not a Dramatiq message: {reason_of(cause)}"
+            self._run(lambda _: self._leases.settle(self._queue.reject, received, reason=reason))
+            return None
+        return message
+
+    def _delay_until_eta(self, message: Received) -> bool:
+        """If the message's `eta` option is in the future, requeue it with a delay and return True.
+
+        Other Dramatiq brokers set `eta` on delayed messages. Dramatiq's worker would keep such a
+        message in memory until its `eta`, using up a prefetch slot. The worker would then enqueue
+        the message again. If that failed, the message would never be acknowledged.
+        """
+        eta = message.options.get("eta")
+        delay_ms = eta - current_millis() if isinstance(eta, int | float) else 0
+        if not delay_ms > 0:
+            message.options.pop("eta", None)
+            return False
+        delay_ms = math.ceil(min(delay_ms, DELAY_MS_MAX))
+        try:
+            self._broker.enqueue(message.copy(), delay=delay_ms)
+        except Exception as error:
+            reason = f"it could not be delayed until its eta ({reason_of(error):.400})"
+            message.redelivery = Redelivery(delay_ms / 1_000, reason)
+        self.ack(message)
+        return True
+
+    def _defer_unknown(self, message: Received) -> bool:
+        """Requeue a message whose actor is unknown here, for other workers, and return True.
+
+        Returns False and does nothing if the actor is known, or if the message has already been
+        requeued `unknown_retries` times.
+        """
+        if message.actor_name in self._broker.actors:
+            return False
+        reason = f"ActorNotFound: {message.actor_name}"
+        if self._run(
+            lambda _: defer(self._leases, message.received, reason, self._unknown_retries)
+        ):
+            return True
+        if not self._unknown_retries:
+            self._broker.logger.warning(
+                "Actor %r is unknown to this worker. If newer workers have it, as in a rolling "
+                "deploy, use DssBroker(unknown_retries=100) to leave its messages for them.",
+                message.actor_name,
+            )
+        return False
+
+    def start(self, message: Received) -> None:
+        """Record that an actor starts on the message, or raise SkipMessage if it must not."""
+        subscription, received = self._subscription, message.received
+        self._running.add(received.receipt)
+        if subscription.is_exhausted(received):
+            message.fail()
+            raise SkipMessage(exhausted_reason(received))
+        if not subscription.try_start(received):
+            has_results = any(isinstance(one, Results) for one in self._broker.middleware)
+            message.is_lost = True
+            with suppress(DssError, ConnectionClosed):
+                message.is_lost = not self._run(
+                    lambda _: subscription.start(received, final_delivery=has_results)
+                )
+            if message.is_lost:
+                raise SkipMessage("its lease has expired")
+
+    def ack(self, message: MessageProxy) -> None:
+        """Acknowledge the message. If its `redelivery` attribute is set, nack it instead.
+
+        The attribute is set when, for example, the message's retry could not be enqueued.
+
+        A message that was not received from a DSS queue is ignored.
+        """
+        if not hasattr(message, "received"):
+            return
+        if message.is_lost:
+            self.requeue([message])
+        elif message.redelivery is None:
+            self._acknowledge(message)
+        else:
+            delay_s, reason = message.redelivery
+            self._settle(message, partial(self._queue.nack, delay=delay_s, reason=reason))
+
+    def _acknowledge(self, message: MessageProxy) -> None:
+        """Add the message to the open batch of acks, and wait until that batch is sent."""
+        with self._changed:
+            acks = self._acks = self._acks or AckBatch(self._subscription)
+            acks.messages.append(message.received)
+            is_first = len(acks.messages) == 1
+            self._unsettled.discard(message.received.receipt)
+            if is_first or self._is_half_free():
+                self._changed.notify_all()
+        try:
+            if is_first:
+                self._send_acks(acks)
+            acks.ended.wait(SHARED_WAIT_S)
+            if not acks.is_sent:
+                self._run(lambda _: self._leases.settle(self._queue.ack, message.received))
+        finally:
+            self._forget([message])
+
+    def _send_acks(self, acks: AckBatch) -> None:
+        """Wait briefly for more acks or for the next receive, and then send the batch."""
+        changed = self._changed
+        try:
+            with changed:
+                try:
+                    if self._is_fetching and self._has_backlog:
+                        changed.wait_for(lambda: self._acks is not acks, BACKLOG_LINGER_S)
+                    else:
+                        changed.wait_for(
+                            lambda: self._acks is not acks or not self._unsettled, LINGER_S
+                        )
+                finally:
+                    with_receive = self._acks is not acks
+                    if not with_receive:
+                        self._acks = None
+            self._run(lambda _: acks.send(with_receive=with_receive))
+        finally:
+            acks.ended.set()
+
+    def nack(self, message: MessageProxy) -> None:
+        """Make the message a dead letter. Ignore one that was not received from a DSS queue."""
+        if not hasattr(message, "received"):
+            return
+        error = message._exception
+        reasons = [message.rejection, "" if error is None else reason_of(error)]
+        reason = "; ".join(filter(None, reasons)) or "it was rejected"
+        self._settle(message, partial(self._queue.reject, reason=reason))
+
+    def _settle(self, message: MessageProxy, settle: Callable[..., Any]) -> None:
+        try:
+            self._run(lambda _: self._leases.settle(settle, message.received))
+        finally:
+            self._forget([message])
+
+    def requeue(self, messages: Iterable[Any]) -> None:
+        """Requeue messages that no actor has started, without counting a delivery attempt."""
+        leased = [message for message in messages if hasattr(message, "received")]
+        try:
+            self._run(lambda _: self._leases.release(*[one.received for one in leased]))
+        finally:
+            self._forget(leased)
+
+    def _forget(self, messages: Iterable[MessageProxy]) -> None:
+        receipts = {message.received.receipt for message in messages}
+        with self._changed:
+            if not self._unsettled.isdisjoint(receipts):
+                self._unsettled -= receipts
+                self._changed.notify_all()
+            self._running -= receipts
+
+    def close(self) -> None:
+        """Requeue the messages that Dramatiq's worker has not got, and wait for pending acks."""
+        waiting, self._waiting = self._waiting, deque()
+        self.requeue(waiting)
+        self._run(lambda _: self._stop_receiving())
+
+    async def _stop_receiving(self) -> None:
+        self._subscription.release_suspect()
+        await self._subscription.settled(SHARED_WAIT_S)

@@ -1,0 +1,132 @@
+"""Spans for sending a worker's tasks, and for each attempt to run one."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextvars import ContextVar
+from typing import Any, Final
+
+from opentelemetry.trace import INVALID_SPAN, Span
+
+from dss.client.client import Client
+from dss.client.queues.messages import Message
+from dss.client.worker import sending
+from dss.client.worker.base import WorkerBase
+from dss.client.worker.runner import AnyTask, Run
+from dss.client.worker.shared_leases import LeaseKeeper
+from dss.otel import spans
+from dss.otel.messaging import MESSAGE_ID, OUTCOME, TASK_NAME, start_processing
+from dss.otel.queues import start_send
+from dss.otel.spans import Function, Patch, Scope, is_enabled, untraced
+
+FLUSH_MS: Final = 2_000
+"""How long a worker's child process tries to export its last spans. It is below the time after
+which the parent kills the child (KILL_S in worker/processes.py).
+"""
+_OUTCOMES: Final = {"ack": "completed", "nack": "retry", "reject": "dead_letter"}
+
+_attempt_span: Final[ContextVar[Span]] = ContextVar("dss-task-span", default=INVALID_SPAN)
+"""The span of the message that the current asyncio task processes."""
+
+
+def patches() -> Iterator[Patch]:
+    """Yield the wrappers for both workers, which share one main loop."""
+    yield sending, "send_task", _send_task
+    yield Run, "_process_message", _process_message
+    yield Run, "_fail", _fail
+    yield Run, "_fail_after_threads", _fail_after_threads
+    yield Run, "_dead_letter", _dead_letter
+    yield Run, "_settle", _settle
+    yield Run, "_prepare", untraced
+    yield LeaseKeeper, "_keep", untraced
+    yield LeaseKeeper, "settle_killed", untraced
+    yield LeaseKeeper, "end", untraced
+    yield WorkerBase, "_work_as_child", _work_as_child
+
+
+def _send_task(send: Function) -> Function:
+    async def call(
+        queue: str, body: dict[str, Any], options: Mapping[str, Any], client: Client
+    ) -> Any:
+        if not is_enabled():
+            return await send(queue, body, options, client)
+        span, scope = start_send(options.get("queue", queue), {TASK_NAME: body["task"]})
+        with scope:
+            message_id = await send(queue, body, options, client)
+            span.set_attribute(MESSAGE_ID, message_id)
+            return message_id
+
+    return call
+
+
+def _process_message(process: Function) -> Function:
+    async def call(self: Run, message: Message, *args: Any) -> None:
+        if not is_enabled():
+            await process(self, message, *args)
+            return
+        # Only a registered name is recorded, because a message can contain any text.
+        task = self._task_of(message)
+        name = "" if task is None else task.name
+        span, current = start_processing(self._queue.name, message, name)
+        span.set_attribute(OUTCOME, "requeued")  # unless the worker settles the message
+        _attempt_span.set(span)
+        with Scope(current, span):
+            await process(self, message, *args)
+
+    return call
+
+
+def _open_span() -> Span:
+    """Return the attempt's span, unless it ended while a cancelled task's thread kept running."""
+    span = _attempt_span.get()
+    return span if span.is_recording() else INVALID_SPAN
+
+
+def _fail(fail: Function) -> Function:
+    async def call(self: Run, message: Message, task: AnyTask, error: BaseException) -> None:
+        spans.record_exception(_open_span(), error)
+        await fail(self, message, task, error)
+
+    return call
+
+
+def _fail_after_threads(fail: Function) -> Function:
+    def call(*args: Any) -> None:
+        span = _open_span()
+        span.set_attribute(OUTCOME, "interrupted")
+        spans.set_error(span, "CancelledError")
+        fail(*args)
+
+    return call
+
+
+def _dead_letter(reject: Function) -> Function:
+    async def call(
+        self: Run, message: Message, reason: str, error: BaseException | None = None
+    ) -> None:
+        if error is None:  # the task did not run; the reason may quote its arguments
+            spans.set_error(_open_span(), "not_runnable")
+        await reject(self, message, reason, error)
+
+    return call
+
+
+def _settle(settle: Function) -> Function:
+    async def call(self: Run, outcome: str, message: Message, **more: Any) -> None:
+        span = _open_span()
+        span.set_attribute(OUTCOME, _OUTCOMES[outcome])
+        if "delay" in more:
+            span.set_attribute("dss.task.retry_delay_s", more["delay"])
+        await settle(self, outcome, message, **more)
+
+    return call
+
+
+def _work_as_child(work: Function) -> Function:
+    def call(*args: Any) -> None:
+        try:
+            work(*args)
+        finally:
+            spans.flush(FLUSH_MS)  # a forked child runs no `atexit`, which would export them
+
+    return call
