@@ -130,7 +130,7 @@ def test_django_cache__works_within_its_key_prefix(guarded):
     pytest.importorskip("django")
     from django.conf import settings
 
-    from dss import django as backend
+    from dss.django import cache as backend
 
     if not settings.configured:
         settings.configure(SECRET_KEY="first")

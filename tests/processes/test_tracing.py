@@ -239,7 +239,7 @@ def test_cached__traces_the_load_even_if_decorated_before_instrument(cluster, tr
 
 def test_django_cache__is_traced_through_the_blocking_client(cluster, traces, name):
     settings = pytest.importorskip("django.conf").settings
-    from dss import django as dss_django
+    from dss.django import cache as dss_django
 
     if not settings.configured:
         settings.configure(SECRET_KEY="first")

@@ -26,12 +26,12 @@ from django.core.exceptions import ImproperlyConfigured
 from django.test import override_settings
 from django.utils.crypto import salted_hmac
 
-from dss import django as dss_django
 from dss.base.errors import DssError, Indeterminate, Invalid, Unavailable
 from dss.client import sync
 from dss.client.cache import cache as caches
 from dss.client.cache import requests
-from dss.django import DssCache, SessionStore
+from dss.django import DssCache, SessionStore, sessions, signing
+from dss.django import cache as dss_django
 
 if not settings.configured:
     settings.configure(SECRET_KEY="first")
@@ -173,9 +173,7 @@ def test_unsigned_value__is_a_miss_unless_it_is_an_integer(tmp_path: Path) -> No
 
 def test_signature__is_the_one_that_earlier_releases_stored() -> None:
     signed = salted_hmac("dss.django.DssCache", b"\0\0\0\1kdata", "secret", algorithm="sha256")
-    assert [dss_django._signature("secret", "k", b"data") for _ in range(2)] == [
-        signed.digest()
-    ] * 2
+    assert [signing._signature("secret", "k", b"data") for _ in range(2)] == [signed.digest()] * 2
 
 
 def test_timeout__may_be_a_timedelta() -> None:
@@ -379,7 +377,7 @@ def test_outage__the_session_engine_raises_and_keeps_the_session(
 ) -> None:
     with override_settings(CACHES={"default": outage}):
         if instrumented:  # as a tracing library does
-            cache = dss_django.caches["default"]
+            cache = sessions.caches["default"]
             cache.get = partial(cache.get)
         session = SessionStore("a" * 32)
         for load in (session.load, lambda: asyncio.run(session.aload())):
@@ -408,7 +406,7 @@ def test_session_update__is_repeated_if_its_outcome_is_unknown(
         store(*args)
 
     def scenario(cache: DssCache, _: sync.Cache) -> None:
-        monkeypatch.setattr(dss_django, "caches", {"default": cache})
+        monkeypatch.setattr(sessions, "caches", {"default": cache})
         monkeypatch.setattr(DssCache, "set", failing_once)
         with override_settings(CACHES={"default": {"BACKEND": "dss.django.DssCache"}}):
             session = SessionStore()

@@ -1,0 +1,333 @@
+"""`DssCache`, the cache backend."""
+
+from __future__ import annotations
+
+import copy
+import logging
+import time
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from datetime import timedelta
+from typing import Any, Final
+from urllib.parse import quote
+
+from asgiref.sync import sync_to_async
+from django.conf import settings
+from django.contrib.sessions.backends import cache as cache_sessions
+from django.core.cache.backends.base import DEFAULT_TIMEOUT, MEMCACHE_MAX_KEY_LENGTH, BaseCache
+from django.core.exceptions import ImproperlyConfigured
+
+from dss.base.errors import Conflict, Invalid, TooLarge
+from dss.base.limits import CACHE_TTL_MS_MAX, CACHE_TTL_MS_MIN
+from dss.client.cache.requests import OUTAGE_ERRORS
+from dss.client.cache.values import fitting_key
+from dss.client.checks import Duration
+from dss.client.sync import Cache, Client, connect
+from dss.client.transport.older_nodes import OlderNode
+from dss.django.signing import MISSING, decode, encode, is_counter
+
+_OPTIONS: Final = {
+    "token": "token", "name": "name", "headers": "headers", "ca_file": "ca_file",
+    "wait": "cache_wait", "on_error": "cache_on_error", "near": "near_cache",
+}  # fmt: skip
+"""Maps the OPTIONS of a CACHES entry to the arguments of `connect`."""
+_DJANGO_OPTIONS: Final = ("MAX_ENTRIES", "CULL_FREQUENCY")
+_FAIL_FAST_OPTIONS: Final = ("cache_wait", "cache_on_error")
+"""The arguments of `connect` that make a cache call give up, instead of waiting, while a failed
+cache node's keys move to another node.
+"""
+_TTL_S_MIN: Final = CACHE_TTL_MS_MIN / 1_000
+PREFIX_BYTES_MAX: Final = 128
+"""The longest key prefix, in bytes. A key that is too long has its end replaced by a hash, and this
+limit keeps the prefix intact, so that `clear` still finds the key.
+"""
+_log = logging.getLogger("dss.django")
+_clients: Final[dict[str, Client]] = {}
+"""The shared DSS clients, one for each set of connection options. They are global because Django
+creates a cache backend per thread. A client reconnects by itself after a fork.
+"""
+
+
+class DssCache(BaseCache):  # type: ignore[misc] # Django has no types
+    """A Django cache backend that stores values in DSS. The manual describes its settings."""
+
+    def __init__(self, location: str | Iterable[str], params: dict[str, Any]) -> None:
+        super().__init__(params)
+        given = {
+            name: value
+            for name, value in params.get("OPTIONS", {}).items()
+            if name not in _DJANGO_OPTIONS
+        }
+        unknown = sorted(given.keys() - _OPTIONS.keys())
+        if unknown:
+            raise ImproperlyConfigured(
+                f"CACHES: DssCache has no option {unknown[0]!r}; it has: {', '.join(_OPTIONS)}"
+            )
+        # Django's own backends accept both ";" and "," between servers.
+        endpoints = location.replace(";", ",") if isinstance(location, str) else list(location)
+        self._connect: dict[str, Any] = {"endpoints": endpoints or None}
+        self._connect |= {_OPTIONS[name]: value for name, value in given.items()}
+        self._client_key = repr(sorted(self._connect.items()))
+        self._errors_are_misses = given.get("on_error") == "miss"
+        self._prefix = f"django:{quote(str(self.key_prefix), safe='')}:"
+        """The prefix of all keys of this Django cache. It is added outside KEY_FUNCTION, so caches
+        with different KEY_PREFIX settings never share a key.
+        """
+        if len(self._prefix) > PREFIX_BYTES_MAX:
+            raise ImproperlyConfigured(
+                f"CACHES: KEY_PREFIX is too long for DssCache: percent-encoded, it may have "
+                f"{PREFIX_BYTES_MAX - len('django::')} characters"
+            )
+
+    @property
+    def _cache(self) -> Cache:
+        return self._client.cache
+
+    @property
+    def _client(self) -> Client:
+        key = self._client_key
+        client = _clients.get(key)
+        if client is None:
+            made = connect(**self._connect)
+            client = _clients.setdefault(key, made)
+            if client is not made:  # another thread was faster
+                made.close()
+            elif "cache_wait" in self._connect:
+                _warn_of_logouts()
+        return client
+
+    def _strict(self) -> DssCache:
+        """Return a copy of this backend that never reports an outage as a cache miss.
+
+        The copy ignores the `wait` and `on_error` options. If a cache node fails, the copy waits
+        for another node to take over, and raises an error if none does in time.
+        """
+        strict = copy.copy(self)
+        # Sentry and the debug toolbar replace an instance's methods with wrappers that call the
+        # original instance, which would bring its options back.
+        for name in vars(self):
+            if callable(getattr(type(self), name, None)):
+                delattr(strict, name)
+        strict._connect = {k: v for k, v in self._connect.items() if k not in _FAIL_FAST_OPTIONS}
+        strict._client_key = repr(sorted(strict._connect.items()))
+        strict._errors_are_misses = False
+        return strict
+
+    def _key(self, key: Any, version: int | None) -> str:
+        return fitting_key(self._prefix + self.make_and_validate_key(key, version=version))
+
+    def validate_key(self, key: Any) -> None:
+        """Warn of a key that memcached would refuse. Ordinary keys skip Django's slow check."""
+        if len(key) > MEMCACHE_MAX_KEY_LENGTH or " " in key or not key.isprintable():
+            super().validate_key(key)
+
+    @staticmethod
+    def _seconds(timeout: Duration | None) -> float | None:
+        """Convert a Django timeout to a TTL within the range that DSS allows.
+
+        Return 0 (delete the key) for a timeout of 0 or less, and None (never expire) for None.
+        """
+        if timeout is None:
+            return None
+        if isinstance(timeout, timedelta):
+            timeout = timeout.total_seconds()
+        return min(max(timeout, _TTL_S_MIN), CACHE_TTL_MS_MAX / 1_000) if timeout > 0 else 0
+
+    def _ttl(self, timeout: Any) -> float | None:
+        return self._seconds(self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout)
+
+    # --- Django's calls -------------------------------------------------------------------
+
+    def get(self, key: Any, default: Any = None, version: int | None = None) -> Any:
+        key = self._key(key, version)
+        value = decode(key, self._cache.get(key, MISSING))
+        return default if value is MISSING else value
+
+    def get_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
+        requested = {self._key(key, version): key for key in keys}
+        secret = settings.SECRET_KEY
+        return {
+            requested[key]: value
+            for key, raw in self._cache.get_many(requested).items()
+            if (value := decode(key, raw, secret)) is not MISSING
+        }
+
+    def get_or_set(
+        self, key: Any, default: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> Any:
+        """Return the cached value, or on a miss store and return `default`.
+
+        If `default` is callable and several processes miss at once, only one of them calls it.
+        """
+        key = self._key(key, version)
+
+        def load() -> int | bytes:
+            return encode(key, default() if callable(default) else default)
+
+        ttl = self._ttl(timeout)
+        value = decode(key, self._cache.get_or_load(key, load, ttl=ttl))
+        if value is MISSING:
+            with suppress(*(OUTAGE_ERRORS if self._errors_are_misses else ())):
+                self._delete_unreadable(key)
+            value = decode(key, self._cache.get_or_load(key, load, ttl=ttl))
+        if value is MISSING:  # a process with another secret was faster
+            return default() if callable(default) else default
+        return value
+
+    def _delete_unreadable(self, key: str) -> bool:
+        """Delete the key if its value cannot be decoded, for example because of a wrong signature.
+
+        Return True if the key was deleted or did not exist. Return False if its value is readable,
+        or if another client overwrote it in the meantime.
+        """
+        entry = self._cache.entry(key)
+        if entry is None:
+            return True
+        return decode(key, entry.value) is MISSING and self._replace(key, entry.version, b"", 0)
+
+    def _replace(self, key: str, version: str, raw: int | bytes, ttl: float | None) -> bool:
+        """Store `raw` only if the key's value still has `version`. Return True if stored.
+
+        A `ttl` of 0 deletes the key instead.
+        """
+        try:
+            self._cache.set(key, raw, ttl=ttl, if_version=version)
+        except Conflict as error:
+            if error.code != "precondition_failed":
+                raise
+            return False
+        return True
+
+    def set(
+        self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> None:
+        key = self._key(key, version)
+        self._put({key: encode(key, value)}, self._ttl(timeout))
+
+    def set_many(
+        self, data: Mapping[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> list[Any]:
+        own = {self._key(key, version): key for key in data}
+        values = {key: encode(key, data[original]) for key, original in own.items()}
+        return [own[key] for key in self._put(values, self._ttl(timeout))]
+
+    def _put(self, values: dict[str, int | bytes], ttl: float | None) -> list[str]:
+        """Store the values, and return the keys that could not be stored."""
+        try:
+            if len(values) == 1:  # `set` takes less CPU time
+                [(key, value)] = values.items()
+                self._cache.set(key, value, ttl=ttl)
+            else:
+                self._cache.set_many(values, ttl=ttl)
+        except TooLarge as error:
+            failed: list[str] = error.extra.get("failed", list(values))
+            self._cache.delete_many(failed)  # readers must not keep getting the old values
+            # The error names the key, which may contain a session id, so it is not logged.
+            _log.warning("%d values are not cached, because they are too large", len(failed))
+            return failed
+        except OUTAGE_ERRORS as error:
+            failed = error.extra.setdefault("failed", list(values))
+            if not self._errors_are_misses:
+                raise
+            _log.warning("not cached, because the cache is unavailable (%s)", error.code)
+            return list(failed)
+        return []
+
+    def add(
+        self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> bool:
+        key = self._key(key, version)
+        raw, ttl = encode(key, value), self._ttl(timeout)
+        if self._cache.add(key, raw, ttl=ttl):
+            return True
+        return self._delete_unreadable(key) and self._cache.add(key, raw, ttl=ttl)
+
+    def touch(self, key: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
+        return self._cache.touch(self._key(key, version), self._ttl(timeout))
+
+    def incr(self, key: Any, delta: int = 1, version: int | None = None) -> Any:
+        """Add to a value atomically and keep its expiry.
+
+        ValueError means that the key is missing. An outage raises a different error.
+        """
+        total = self._incr(self._key(key, version), delta)
+        if total is None:
+            raise ValueError(f"Key {key!r} not found")
+        return total
+
+    def _incr(self, key: str, delta: Any) -> Any:
+        """Add `delta` to the key's value. Return the new value, or None if the key is missing."""
+        if is_counter(delta):
+            # Invalid: the value or the sum is no 64-bit integer, or the node is an older one.
+            with suppress(Invalid, OlderNode):
+                return self._client._run_direct(lambda one: one.cache._incr_existing(key, delta))
+        while True:
+            began_s = time.monotonic()
+            entry = self._cache.entry(key)
+            if entry is None or (value := decode(key, entry.value)) is MISSING:
+                return None
+            total = value + delta
+            ttl = None if entry.ttl is None else entry.ttl - (time.monotonic() - began_s)
+            if ttl is not None and ttl < _TTL_S_MIN:
+                # Rounding up to the shortest TTL would keep a busy counter alive for ever.
+                if self._replace(key, entry.version, b"", 0):
+                    return None
+            elif all(map(is_counter, (value, delta, total))):  # on an older node
+                return self._cache.incr(key, delta, ttl=ttl, ttl_from="created")
+            elif self._replace(key, entry.version, encode(key, total), ttl):
+                return total
+
+    def incr_version(self, key: Any, delta: int = 1, version: int | None = None) -> Any:
+        return BaseCache.incr_version(self._strict(), key, delta, version)
+
+    def delete(self, key: Any, version: int | None = None) -> bool:
+        return self._cache.delete(self._key(key, version))
+
+    def delete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
+        self._cache.delete_many([self._key(key, version) for key in keys])
+
+    def clear(self) -> None:
+        """Delete all keys of this KEY_PREFIX. Other keys in the cluster remain."""
+        self._cache.delete_prefix(self._prefix)
+
+    # Django builds these from several simpler calls, which loses their guarantees. Its other async
+    # methods run the blocking ones. All run in a thread, because pickling may query the database.
+
+    async def aget_or_set(
+        self,
+        key: Any,
+        default: Any,
+        timeout: Any = DEFAULT_TIMEOUT,  # noqa: ASYNC109 (Django's name)
+        version: int | None = None,
+    ) -> Any:
+        return await sync_to_async(self.get_or_set)(key, default, timeout, version)
+
+    async def aincr_version(self, key: Any, delta: int = 1, version: int | None = None) -> Any:
+        return await sync_to_async(self.incr_version)(key, delta, version)
+
+    async def aget_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
+        return await sync_to_async(self.get_many)(keys, version)
+
+    async def aset_many(
+        self,
+        data: Mapping[Any, Any],
+        timeout: Any = DEFAULT_TIMEOUT,  # noqa: ASYNC109 (Django's name)
+        version: int | None = None,
+    ) -> list[Any]:
+        return await sync_to_async(self.set_many)(data, timeout, version)
+
+    async def aincr(self, key: Any, delta: int = 1, version: int | None = None) -> Any:
+        return await sync_to_async(self.incr)(key, delta, version)
+
+    async def adelete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
+        await sync_to_async(self.delete_many)(keys, version)
+
+
+def _warn_of_logouts() -> None:
+    """Log a warning if Django is configured so that a cache node failure would log visitors out."""
+    cache = settings.CACHES.get(settings.SESSION_CACHE_ALIAS, {})
+    if cache_sessions.__name__ == settings.SESSION_ENGINE and "wait" in cache.get("OPTIONS", {}):
+        _log.warning(
+            'the cache of sessions has the option "wait", so visitors are logged out when a cache '
+            'node fails: set SESSION_ENGINE = "dss.django"'
+        )

@@ -1,0 +1,81 @@
+"""The stored form of the values in a `DssCache`.
+
+Integers are stored as plain numbers, so that the nodes can increment them. Other values are
+pickled, as in Django's own backends. Unpickling can run code, so each pickle is signed with
+Django's SECRET_KEY and verified first: write access to the cache is not enough to forge one. This
+is the only place where DSS unpickles data from the network.
+"""
+
+from __future__ import annotations
+
+import hmac
+import logging
+import pickle
+import re
+from functools import lru_cache
+from typing import Any, Final
+
+from django.conf import settings
+from django.utils.crypto import salted_hmac
+
+_SALT: Final = "dss.django.DssCache"
+_SIGNATURE_BYTES: Final = 32
+_SECRETS_MAX: Final = 8
+"""How many of SECRET_KEY and its fallbacks keep their derived signing key in memory."""
+_COUNTER: Final = re.compile(r"-?[0-9]{1,19}")
+"""Matches the text form in which a node returns a counter."""
+MISSING: Final = object()
+_log = logging.getLogger("dss.django")
+
+
+def is_counter(value: Any) -> bool:
+    """Return True for a 64-bit integer, which is stored as a number so that `incr` works."""
+    return type(value) is int and abs(value) < 2**63
+
+
+def encode(key: str, value: Any) -> int | bytes:
+    if is_counter(value):
+        return value  # type: ignore[no-any-return]
+    data = pickle.dumps(value, pickle.HIGHEST_PROTOCOL)
+    return _signature(settings.SECRET_KEY, key, data) + data
+
+
+def decode(key: str, raw: Any, secret: str | bytes = "") -> Any:
+    """Decode a cached value, or return MISSING if it must be treated as a miss.
+
+    That is the case if its signature is wrong, or if the pickled class cannot be imported. A caller
+    with many values passes SECRET_KEY as `secret`, because reading a setting is slow.
+    """
+    if not isinstance(raw, bytes):
+        if isinstance(raw, str) and _COUNTER.fullmatch(raw):
+            raw = int(raw)
+        if raw is MISSING or is_counter(raw):
+            return raw
+        raw = b""
+    signature, data = raw[:_SIGNATURE_BYTES], raw[_SIGNATURE_BYTES:]
+    expected = _signature(secret or settings.SECRET_KEY, key, data)
+    if not hmac.compare_digest(signature, expected) and not any(
+        hmac.compare_digest(signature, _signature(each, key, data))
+        for each in settings.SECRET_KEY_FALLBACKS
+    ):
+        _log.warning("a value that was not signed with this SECRET_KEY counts as missing")
+        return MISSING
+    try:
+        return pickle.loads(data)  # noqa: S301 (signed by this project)
+    except (AttributeError, ImportError) as error:
+        _log.warning("a value of a class that cannot be imported counts as missing: %s", error)
+        return MISSING
+
+
+def _signature(secret: str | bytes, key: str, data: bytes) -> bytes:
+    """Sign the data together with its key, so that a value cannot be copied to another key."""
+    name = key.encode()
+    signer = _signer(secret).copy()
+    signer.update(len(name).to_bytes(4) + name + data)
+    return signer.digest()
+
+
+@lru_cache(_SECRETS_MAX)
+def _signer(secret: str | bytes) -> hmac.HMAC:
+    """Return an HMAC without data, to be copied. Deriving its key costs more than signing."""
+    return salted_hmac(_SALT, b"", secret, algorithm="sha256")  # type: ignore[no-any-return]
