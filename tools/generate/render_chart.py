@@ -12,8 +12,6 @@ from typing import Any, Final
 import yaml
 
 from dss import __version__
-from dss.deploy.backup_crd import render_backup_crd
-from dss.deploy.crd import render_crd
 from dss.deploy.kube import rbac
 from dss.deploy.kube.monitoring import (
     OPERATOR_METRICS,
@@ -34,6 +32,8 @@ from tools.generate.chart_values import (
     render_schema,
     render_values,
 )
+from tools.generate.crd.backup import render_backup_crd
+from tools.generate.crd.cluster import render_crd
 from tools.generate.render_manifests import manifest_files
 
 CHART: Final = "charts/dss-operator"

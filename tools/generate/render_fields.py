@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterator
 from typing import Any, Final
 
-from dss.deploy.crd import render_crd
+from tools.generate.crd.cluster import render_crd
 
 Schema = dict[str, Any]
 

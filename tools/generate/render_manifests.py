@@ -9,12 +9,14 @@ import yaml
 
 from dss import __version__
 from dss.deploy import backup_crd
-from dss.deploy.crd import API_VERSION, KIND, default_spec, render_crd
+from dss.deploy.crd import API_VERSION, KIND, default_spec
 from dss.deploy.kube import pods, rbac
 from dss.deploy.kube.crd_protection import MANIFEST_POLICY, protection_objects
 from dss.deploy.kube.monitoring import OPERATOR_METRICS, OPERATOR_METRICS_PORT
 from dss.deploy.kube.policies import OPERATOR_LABELS
 from dss.deploy.monitoring.render_prometheus import HEADER
+from tools.generate.crd.backup import render_backup_crd
+from tools.generate.crd.cluster import render_crd
 
 NAMESPACE: Final = "dss-system"
 NAME: Final = "dss-operator"
@@ -37,7 +39,7 @@ def manifest_files() -> dict[str, str]:
     ]
     return {
         "manifests/crd.yaml": _file("", render_crd()),
-        "manifests/backup-crd.yaml": _file("", backup_crd.render_backup_crd()),
+        "manifests/backup-crd.yaml": _file("", render_backup_crd()),
         "manifests/namespace.yaml": _file("", _namespace()),
         "manifests/rbac.yaml": _file(_RBAC_NOTE, *_rbac()),
         "manifests/operator.yaml": _file(_OPERATOR_NOTE, _deployment(_EVERYWHERE), _service()),

@@ -1,4 +1,4 @@
-"""The DSSBackup CustomResourceDefinition, and the parser for a DSSBackup's `spec`."""
+"""The names of the DSSBackup resource, and the parser for its `spec`."""
 
 from __future__ import annotations
 
@@ -8,28 +8,10 @@ import msgspec
 
 from dss.base.errors import ConfigProblem
 from dss.deploy.backup_spec import BackupSpec
-from dss.deploy.crd import definition, with_defaults
-from dss.deploy.crd_rules import BACKUP_ROOT_RULES, BACKUP_RULES
-from dss.deploy.crd_schema import Schema, schema_of
-from dss.deploy.crd_status import status_schema
+from dss.deploy.crd import with_defaults
 
 KIND: Final = "DSSBackup"
 PLURAL: Final = "dssbackups"
-
-
-def render_backup_crd() -> dict[str, Any]:
-    """Return the CustomResourceDefinition of DSSBackup."""
-    spec = schema_of(BackupSpec(), BACKUP_RULES, {}, exclude=frozenset())
-    spec["required"] = ["cluster", "to"]
-    for name in spec["required"]:
-        del spec["properties"][name]["default"]
-    spec["properties"]["cluster"]["minLength"] = 1
-    head = {
-        "description": "A one-off or scheduled backup of a DSSCluster.",
-        "required": ["spec"],
-        "x-kubernetes-validations": BACKUP_ROOT_RULES,
-    }
-    return definition(KIND, head, spec, _status(), _columns())
 
 
 def backup_of_resource(obj: dict[str, Any]) -> BackupSpec:
@@ -46,64 +28,3 @@ def backup_of_resource(obj: dict[str, Any]) -> BackupSpec:
         )
     except msgspec.ValidationError as error:
         raise ConfigProblem(f"spec: {str(error).replace('$.', 'spec.')}.") from None
-
-
-def _status() -> Schema:
-    def text(description: str) -> Schema:
-        return {"type": "string", "description": description}
-
-    def count(description: str) -> Schema:
-        return {"type": "integer", "format": "int64", "description": description}
-
-    conditions = status_schema()["properties"]["conditions"]
-    observed_generation = count("The spec generation that the operator last observed.")
-    conditions["items"]["properties"] |= {
-        "type": text("The condition type: Ready."),
-        "observedGeneration": observed_generation,
-    }
-    ended = {
-        "at": text("When the backup ended.") | {"format": "date-time"},
-        "job": text("The Job that ran the backup."),
-    }
-    success = ended | {
-        "path": text("The backup's folder, for use as spec.restoreFrom.path of a DSSCluster."),
-        "bytes": count("The backup's size in bytes."),
-        "cacheError": text("Why the backup lacks cache values. Absent if it has them all."),
-        "retentionError": text("Why older backups were not deleted. Absent if retention worked."),
-    }
-    previous = {
-        "path": success["path"],
-        "messages": count("The number of queue messages in the backup."),
-    }
-    return {
-        "type": "object",
-        "description": "The observed state. Only the operator writes it.",
-        "properties": {
-            "observedGeneration": observed_generation,
-            "conditions": conditions,
-            "lastSuccessfulBackup": {"type": "object", "properties": success},
-            "lastFailure": {
-                "type": "object",
-                "properties": ended | {"message": text("The cause of the failure.")},
-            },
-            "previousClusters": {
-                "type": "array",
-                "description": "The last backup of each previous cluster with this name, newest "
-                "first. Retention never deletes the backups of these clusters.",
-                "x-kubernetes-list-type": "atomic",
-                "items": {"type": "object", "properties": previous},
-            },
-        },
-    }
-
-
-def _columns() -> list[Schema]:
-    ready, last = '.status.conditions[?(@.type=="Ready")]', ".status.lastSuccessfulBackup"
-    return [
-        {"name": "Cluster", "type": "string", "jsonPath": ".spec.cluster"},
-        {"name": "Schedule", "type": "string", "jsonPath": ".spec.schedule"},
-        {"name": "State", "type": "string", "jsonPath": f"{ready}.reason"},
-        {"name": "Last success", "type": "date", "jsonPath": f"{last}.at"},
-        {"name": "Message", "type": "string", "jsonPath": f"{ready}.message", "priority": 1},
-        {"name": "Age", "type": "date", "jsonPath": ".metadata.creationTimestamp"},
-    ]

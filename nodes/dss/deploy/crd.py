@@ -1,4 +1,4 @@
-"""The DSSCluster CustomResourceDefinition, and the parser for a DSSCluster's `spec`."""
+"""The names of the DSSCluster resource, and the parser for its `spec`."""
 
 from __future__ import annotations
 
@@ -8,10 +8,6 @@ from typing import Any, Final
 import msgspec
 
 from dss.base.errors import ConfigProblem
-from dss.deploy.crd_affinity import affinity_schema
-from dss.deploy.crd_rules import ROOT_RULES, RULES
-from dss.deploy.crd_schema import Schema, schema_of, without_nulls
-from dss.deploy.crd_status import printer_columns, status_schema
 from dss.deploy.model import KUBE_DEFAULTS, DSSCluster, ensure_valid
 
 GROUP: Final = "dss.io"
@@ -26,62 +22,6 @@ def default_spec() -> dict[str, Any]:
     spec: dict[str, Any] = without_nulls(msgspec.to_builtins(KUBE_DEFAULTS))
     del spec["name"]
     return spec
-
-
-def render_crd() -> dict[str, Any]:
-    """Return the CustomResourceDefinition of DSSCluster."""
-    overrides = {"pod.affinity": affinity_schema()}
-    spec = schema_of(KUBE_DEFAULTS, RULES, overrides, exclude=frozenset({"name"}))
-    spec["description"] = "The desired state of the cluster. Every field has a default."
-    spec["default"] = default_spec()
-    head = {
-        "description": "A cluster of lock, queue and cache nodes.",
-        "x-kubernetes-validations": ROOT_RULES,
-    }
-    crd = definition(KIND, head, spec, status_schema(), printer_columns())
-    crd["spec"]["names"]["shortNames"] = ["dss"]
-    crd["spec"]["versions"][0]["subresources"]["scale"] = {
-        "specReplicasPath": ".spec.queue.replicas",
-        "statusReplicasPath": ".status.queue.replicas",
-        "labelSelectorPath": ".status.queue.selector",
-    }
-    return crd
-
-
-def definition(
-    kind: str, head: Schema, spec: Schema, status: Schema, columns: list[Schema]
-) -> dict[str, Any]:
-    """Build a CustomResourceDefinition in the `dss.io` group.
-
-    Args:
-        head: schema keywords for the object as a whole, such as its description and rules.
-    """
-    properties = {
-        "apiVersion": {"type": "string"},
-        "kind": {"type": "string"},
-        "metadata": {"type": "object"},
-        "spec": spec,
-        "status": status,
-    }
-    version = {
-        "name": VERSION,
-        "served": True,
-        "storage": True,
-        "schema": {"openAPIV3Schema": {"type": "object", **head, "properties": properties}},
-        "subresources": {"status": {}},
-        "additionalPrinterColumns": columns,
-    }
-    plural = f"{kind.lower()}s"
-    names = {"kind": kind, "listKind": f"{kind}List", "plural": plural, "singular": kind.lower()}
-    return {
-        "apiVersion": "apiextensions.k8s.io/v1",
-        "kind": "CustomResourceDefinition",
-        "metadata": {
-            "name": f"{plural}.{GROUP}",
-            "labels": {"app.kubernetes.io/name": "dss-operator"},
-        },
-        "spec": {"group": GROUP, "scope": "Namespaced", "names": names, "versions": [version]},
-    }
 
 
 def cluster_of_resource(obj: dict[str, Any]) -> DSSCluster:
@@ -127,3 +67,10 @@ def _is_empty(value: Any) -> bool:
     if isinstance(value, dict):
         return all(_is_empty(each) for each in value.values())
     return value is None or value in ("", [])
+
+
+def without_nulls(value: Any) -> Any:
+    """Return a default without its unset fields, because the API server rejects a null there."""
+    if not isinstance(value, dict):
+        return value
+    return {key: without_nulls(each) for key, each in value.items() if each is not None}

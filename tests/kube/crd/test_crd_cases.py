@@ -10,7 +10,7 @@ from typing import Any
 
 from crd_cases import IMMUTABLE, INVALID
 
-from dss.deploy.crd import render_crd
+from tools.generate.crd.cluster import render_crd
 
 
 def rules(schema: dict[str, Any]) -> Iterator[dict[str, str]]:

@@ -11,11 +11,12 @@ import pytest
 
 from dss.base.errors import ConfigProblem
 from dss.config.memory_url import RedisLocation, parse_memory_url
-from dss.deploy.crd import cluster_of_resource, default_spec, render_crd
-from dss.deploy.crd_schema import schema_of
-from dss.deploy.crd_status import CONDITIONS
+from dss.deploy.crd import cluster_of_resource, default_spec
 from dss.deploy.model import KUBE_DEFAULTS, DSSCluster, validate
 from dss.deploy.spec import LockSpec
+from tools.generate.crd.cluster import render_crd
+from tools.generate.crd.schema import schema_of
+from tools.generate.crd.status import CONDITIONS
 
 Schema = dict[str, Any]
 (VERSION,) = render_crd()["spec"]["versions"]

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from dss.deploy.crd_schema import Rules, Schema
+from tools.generate.crd.schema import Rules, Schema
 
 VOLUME_BYTES_MIN: Final = "128Mi"
 """The smallest volume. A node preallocates 16 MiB log segments and also keeps two snapshots."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from dss.deploy.crd_schema import Schema
+from tools.generate.crd.schema import Schema
 
 CONDITIONS: Final = ("Ready", "Progressing", "Degraded", "ElectionStuck", "MonitoringReady")
 

@@ -27,6 +27,8 @@ from msgspec.inspect import (
     type_info,
 )
 
+from dss.deploy.crd import without_nulls
+
 Schema = dict[str, Any]
 Rules = dict[str, list[Schema]]
 """CEL rules by field path below `spec`, such as `lock.storage`. The path "" is `spec` itself."""
@@ -49,13 +51,6 @@ def schema_of(
     if builder.rules:
         raise KeyError(f"no field for the rules of {', '.join(builder.rules)}")
     return schema
-
-
-def without_nulls(value: Any) -> Any:
-    """Return a default without its unset fields, because the API server rejects a null there."""
-    if not isinstance(value, dict):
-        return value
-    return {key: without_nulls(each) for key, each in value.items() if each is not None}
 
 
 class _SchemaBuilder:

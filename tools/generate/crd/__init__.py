@@ -1,0 +1,1 @@
+"""Renders the CustomResourceDefinitions. The operator parses their objects in `dss.deploy`."""

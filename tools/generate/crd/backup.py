@@ -1,0 +1,88 @@
+"""The CustomResourceDefinition of DSSBackup."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from dss.deploy.backup_crd import KIND
+from dss.deploy.backup_spec import BackupSpec
+from tools.generate.crd.cluster import definition
+from tools.generate.crd.rules import BACKUP_ROOT_RULES, BACKUP_RULES
+from tools.generate.crd.schema import Schema, schema_of
+from tools.generate.crd.status import status_schema
+
+
+def render_backup_crd() -> dict[str, Any]:
+    """Return the CustomResourceDefinition of DSSBackup."""
+    spec = schema_of(BackupSpec(), BACKUP_RULES, {}, exclude=frozenset())
+    spec["required"] = ["cluster", "to"]
+    for name in spec["required"]:
+        del spec["properties"][name]["default"]
+    spec["properties"]["cluster"]["minLength"] = 1
+    head = {
+        "description": "A one-off or scheduled backup of a DSSCluster.",
+        "required": ["spec"],
+        "x-kubernetes-validations": BACKUP_ROOT_RULES,
+    }
+    return definition(KIND, head, spec, _status(), _columns())
+
+
+def _status() -> Schema:
+    def text(description: str) -> Schema:
+        return {"type": "string", "description": description}
+
+    def count(description: str) -> Schema:
+        return {"type": "integer", "format": "int64", "description": description}
+
+    conditions = status_schema()["properties"]["conditions"]
+    observed_generation = count("The spec generation that the operator last observed.")
+    conditions["items"]["properties"] |= {
+        "type": text("The condition type: Ready."),
+        "observedGeneration": observed_generation,
+    }
+    ended = {
+        "at": text("When the backup ended.") | {"format": "date-time"},
+        "job": text("The Job that ran the backup."),
+    }
+    success = ended | {
+        "path": text("The backup's folder, for use as spec.restoreFrom.path of a DSSCluster."),
+        "bytes": count("The backup's size in bytes."),
+        "cacheError": text("Why the backup lacks cache values. Absent if it has them all."),
+        "retentionError": text("Why older backups were not deleted. Absent if retention worked."),
+    }
+    previous = {
+        "path": success["path"],
+        "messages": count("The number of queue messages in the backup."),
+    }
+    return {
+        "type": "object",
+        "description": "The observed state. Only the operator writes it.",
+        "properties": {
+            "observedGeneration": observed_generation,
+            "conditions": conditions,
+            "lastSuccessfulBackup": {"type": "object", "properties": success},
+            "lastFailure": {
+                "type": "object",
+                "properties": ended | {"message": text("The cause of the failure.")},
+            },
+            "previousClusters": {
+                "type": "array",
+                "description": "The last backup of each previous cluster with this name, newest "
+                "first. Retention never deletes the backups of these clusters.",
+                "x-kubernetes-list-type": "atomic",
+                "items": {"type": "object", "properties": previous},
+            },
+        },
+    }
+
+
+def _columns() -> list[Schema]:
+    ready, last = '.status.conditions[?(@.type=="Ready")]', ".status.lastSuccessfulBackup"
+    return [
+        {"name": "Cluster", "type": "string", "jsonPath": ".spec.cluster"},
+        {"name": "Schedule", "type": "string", "jsonPath": ".spec.schedule"},
+        {"name": "State", "type": "string", "jsonPath": f"{ready}.reason"},
+        {"name": "Last success", "type": "date", "jsonPath": f"{last}.at"},
+        {"name": "Message", "type": "string", "jsonPath": f"{ready}.message", "priority": 1},
+        {"name": "Age", "type": "date", "jsonPath": ".metadata.creationTimestamp"},
+    ]
