@@ -144,23 +144,23 @@ zoo: $(VENV)/.installed-dev
 	$(BIN)/python -m simulation.zoo $(ARGS)
 
 bench: $(VENV)/.installed-bench
-	$(BIN)/python -m bench $(ARGS)
+	$(BIN)/python -m benchmarks $(ARGS)
 
 # ARGS='--only django,lock' selects applications.
 bench-apps: $(VENV)/.installed-bench
-	$(BIN)/python -m bench.apps $(ARGS)
+	$(BIN)/python -m benchmarks.apps $(ARGS)
 
 # Takes about six minutes, or one with ARGS=--quick.
 bench-locks: $(VENV)/.installed-bench
-	$(BIN)/python -m bench.locks $(ARGS)
+	$(BIN)/python -m benchmarks.locks $(ARGS)
 
 # Takes about five minutes, or two with ARGS='--rounds 1'.
 bench-queues: $(VENV)/.installed-bench
-	$(BIN)/python -m bench.queues $(ARGS)
+	$(BIN)/python -m benchmarks.queues $(ARGS)
 
 # Takes about two minutes.
 bench-cache: $(VENV)/.installed-bench
-	$(BIN)/python -m bench.caches $(ARGS)
+	$(BIN)/python -m benchmarks.caches $(ARGS)
 
 # Uses the chromium on the PATH, or else the one from `playwright install chromium`.
 e2e-ui: $(VENV)/.installed-ui
@@ -181,7 +181,7 @@ clean:
 	if [ -n "$$pid" ] && kill -0 "$$pid" 2>/dev/null; then \
 	  echo "a dss up (pid $$pid) runs on .dss: stop it first" >&2; exit 1; fi
 	rm -rf .dss build dist .mypy_cache .ruff_cache .pytest_cache .import_linter_cache
-	find nodes operator simulation tests bench loadtest tools -name __pycache__ -type d -prune -exec rm -rf {} +
+	find nodes operator simulation tests benchmarks loadtest tools -name __pycache__ -type d -prune -exec rm -rf {} +
 
 # --- installation -------------------------------------------------------------------------------
 

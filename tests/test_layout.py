@@ -11,7 +11,7 @@ TESTS = Path(__file__).parent
 ROOT = TESTS.parent
 HELPERS = TESTS / "helpers"
 OUTSIDE_DSS = {
-    "benchmarks": ROOT / "bench",
+    "benchmarks": ROOT / "benchmarks",
     "operator": ROOT / "operator/dss_operator",
     "docs": ROOT / "docs",
     "launcher": ROOT / "tools/cluster",

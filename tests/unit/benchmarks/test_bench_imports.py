@@ -1,4 +1,4 @@
-"""mypy does not check bench/, so these tests catch renames that break its imports."""
+"""mypy does not check benchmarks/, so these tests catch renames that break its imports."""
 
 import importlib
 import pkgutil
@@ -6,20 +6,22 @@ import sys
 
 import pytest
 
-import bench
+import benchmarks
 
 OPTIONAL_PACKAGES = {
-    "bench.console": "playwright",
-    "bench.etcd": "grpc",
-    "bench.queue_nats": "nats",
-    "bench.queue_rabbitmq": "aio_pika",
+    "benchmarks.console": "playwright",
+    "benchmarks.etcd": "grpc",
+    "benchmarks.queue_nats": "nats",
+    "benchmarks.queue_rabbitmq": "aio_pika",
 }
 """The modules that need a package of an extra. All others must import without the extras."""
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the benchmarks need Linux")
 
 
-@pytest.mark.parametrize("name", [m.name for m in pkgutil.iter_modules(bench.__path__, "bench.")])
+@pytest.mark.parametrize(
+    "name", [m.name for m in pkgutil.iter_modules(benchmarks.__path__, "benchmarks.")]
+)
 def test_bench_module__imports(name: str) -> None:
     if name in OPTIONAL_PACKAGES:
         pytest.importorskip(OPTIONAL_PACKAGES[name])

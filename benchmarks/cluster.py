@@ -1,7 +1,7 @@
 """A temporary `dss up` cluster, and the load generators that run against DSS nodes.
 
 Each generator has a `cycle` method, which runs one iteration of its workload (see
-`bench.measure.Cycle`).
+`benchmarks.measure.Cycle`).
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import aiohttp
 import msgspec
 from yarl import URL
 
-from bench.processes import ChildProcess, children, node_id, wait_ready
+from benchmarks.processes import ChildProcess, children, node_id, wait_ready
 from dss.base.errors import DssError
 from dss.base.limits import WAIT_MS_MAX
 from dss.client import Client

@@ -13,8 +13,8 @@ from typing import Any
 
 import redis.asyncio as redis
 
-from bench.processes import START_TIMEOUT_S, ChildProcess
-from bench.queue_clients import Body, Credit, Load, OnAck, encode_body
+from benchmarks.processes import START_TIMEOUT_S, ChildProcess
+from benchmarks.queue_clients import Body, Credit, Load, OnAck, encode_body
 from tools.cluster.ports import free_port
 
 GROUP = "bench"

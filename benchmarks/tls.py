@@ -17,10 +17,10 @@ from pathlib import Path
 import uvloop
 from rich.console import Console
 
-from bench import report
-from bench.cluster import CACHE_KEYS, CACHE_VALUE, QUEUE, Cluster, StreamLocks
-from bench.measure import Workload, measure
-from bench.streams import IN_FLIGHT, StreamCache, StreamQueues
+from benchmarks import report
+from benchmarks.cluster import CACHE_KEYS, CACHE_VALUE, QUEUE, Cluster, StreamLocks
+from benchmarks.measure import Workload, measure
+from benchmarks.streams import IN_FLIGHT, StreamCache, StreamQueues
 from dss.client import connect
 from dss.local.certificates import CertificateDirectory
 
@@ -69,7 +69,7 @@ async def run(seconds: float, rounds: int) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="python -m bench.tls", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.tls", description=__doc__)
     parser.add_argument("--seconds", type=float, default=2.0, help="duration of each measurement")
     parser.add_argument("--rounds", type=int, default=9, help="measurements per workload")
     arguments = parser.parse_args()

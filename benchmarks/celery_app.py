@@ -1,4 +1,4 @@
-"""The Celery application of `bench.apps`. Its workers find the broker in CELERY_BROKER_URL."""
+"""The Celery application of `benchmarks.apps`. Its workers find the broker in CELERY_BROKER_URL."""
 
 from __future__ import annotations
 

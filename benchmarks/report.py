@@ -16,7 +16,7 @@ from typing import Any
 from rich.console import Console
 from rich.table import Table
 
-from bench.measure import Workload
+from benchmarks.measure import Workload
 
 BUSY_PER_CPU = 0.5
 """The load average per CPU above which other processes distort the results."""

@@ -22,10 +22,10 @@ from typing import Any
 import uvloop
 from rich.console import Console
 
-from bench import commits, goals, queue_goals, report
-from bench.measure import Round, Workload
-from bench.processes import children, cpu_s
-from bench.queue_clients import Load
+from benchmarks import commits, goals, queue_goals, report
+from benchmarks.measure import Round, Workload
+from benchmarks.processes import children, cpu_s
+from benchmarks.queue_clients import Load
 
 PEERS = {
     "nats": (
@@ -62,7 +62,7 @@ def loads(backlog: int) -> dict[str, tuple[Load, int]]:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m bench.queues", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.queues", description=__doc__)
     known = list(loads(0))
     parser.add_argument(
         "--only", default=",".join(known), help=f"workloads to run, from {','.join(known)}"
@@ -152,7 +152,7 @@ def _supports(system: str, load: Load) -> bool:
 
 @dataclass(slots=True)
 class ClientProcess:
-    """A handle on a producer or consumer process, which `bench.queue_clients` implements."""
+    """A handle on a producer or consumer process, which `benchmarks.queue_clients` implements."""
 
     process: asyncio.subprocess.Process
 
@@ -234,7 +234,7 @@ async def start_servers(
         report.skipped(console, f"{program} is not installed", install_command)
         return None
     try:
-        module = __import__(f"bench.queue_{peer}", fromlist=["Servers"])
+        module = __import__(f"benchmarks.queue_{peer}", fromlist=["Servers"])
     except ImportError as error:
         report.skipped(console, str(error), ".venv/bin/pip install -e '.[bench]'")
         return None
@@ -269,7 +269,7 @@ async def _start_client(
     stack: contextlib.AsyncExitStack, name: str, peer: str, address: str, pipe: int
 ) -> ClientProcess:
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "bench.queue_clients", name, peer, address, str(pipe),
+        sys.executable, "-m", "benchmarks.queue_clients", name, peer, address, str(pipe),
         pass_fds=[pipe], stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE,
         cwd=Path(__file__).parent.parent,
     )  # fmt: skip

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from bench.goals import Goal
-from bench.measure import Workload
-from bench.report import ratio
+from benchmarks.goals import Goal
+from benchmarks.measure import Workload
+from benchmarks.report import ratio
 
 RATIOS = (
     ("1 in flight, DSS / NATS", "dss-1", "nats-1", 2.0),

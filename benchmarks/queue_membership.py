@@ -35,7 +35,9 @@ console = Console()
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m bench.queue_membership", description=__doc__)
+    parser = argparse.ArgumentParser(
+        prog="python -m benchmarks.queue_membership", description=__doc__
+    )
     parser.add_argument("--messages", type=int, default=40_000, help="messages in the backlog")
     parser.add_argument("--bytes", type=int, default=1_000, help="size of each backlog message")
     parser.add_argument("--every-ms", type=float, default=5.0, help="interval between sends")

@@ -9,8 +9,8 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from bench.cluster import Cluster
-from bench.queue_clients import Body, Load, OnAck
+from benchmarks.cluster import Cluster
+from benchmarks.queue_clients import Body, Load, OnAck
 from dss.client import Indeterminate, Queue, connect
 
 WAIT_S = 10.0

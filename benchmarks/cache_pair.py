@@ -17,11 +17,11 @@ from pathlib import Path
 import uvloop
 from rich.console import Console
 
-from bench import report
-from bench.caches import IN_FLIGHT, KEYS, VALUE
-from bench.cluster import Http
-from bench.measure import Workload, measure
-from bench.processes import ChildProcess
+from benchmarks import report
+from benchmarks.caches import IN_FLIGHT, KEYS, VALUE
+from benchmarks.cluster import Http
+from benchmarks.measure import Workload, measure
+from benchmarks.processes import ChildProcess
 from dss.client import connect
 from tools.cluster.nodes import NodeProcesses
 from tools.cluster.ports import free_port
@@ -93,7 +93,7 @@ async def run(seconds: float, rounds: int) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="python -m bench.cache_pair", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.cache_pair", description=__doc__)
     parser.add_argument("--seconds", type=float, default=2.0, help="duration of each measurement")
     parser.add_argument("--rounds", type=int, default=9, help="measurements per workload")
     arguments = parser.parse_args()

@@ -1,6 +1,6 @@
 """A TCP echo server and its client: the baseline for a round trip between two event loops.
 
-Run the server with `python bench/echo.py PORT`.
+Run the server with `python benchmarks/echo.py PORT`.
 """
 
 from __future__ import annotations

@@ -21,7 +21,7 @@ import aiohttp
 from rich.console import Console
 from rich.table import Table
 
-from bench.processes import rss_mib
+from benchmarks.processes import rss_mib
 from tools.cluster.nodes import NodeProcesses
 
 SIZES = (10, 1_000, 100_000)
@@ -35,7 +35,7 @@ console = Console()
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m bench.cache_memory", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.cache_memory", description=__doc__)
     parser.add_argument("--mib", type=int, default=64, help="each node's CACHE_CAPACITY_MIB")
     parser.add_argument("--sizes", type=int, nargs="+", default=SIZES, help="value sizes in bytes")
     arguments = parser.parse_args()

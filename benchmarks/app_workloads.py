@@ -1,4 +1,4 @@
-"""The blocking applications of `bench.apps`. Each runs the same code on DSS and on Redis."""
+"""The blocking applications of `benchmarks.apps`. Each runs the same code on DSS and on Redis."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from typing import Any, NamedTuple
 
 import redis
 
-from bench.measure import Round, Workload, measured_elsewhere, summary
-from bench.processes import ChildProcess, children
+from benchmarks.measure import Round, Workload, measured_elsewhere, summary
+from benchmarks.processes import ChildProcess, children
 from dss.client import sync
 from tools.cluster.local import clean_environment
 
@@ -233,14 +233,14 @@ class _CeleryTasks(AppWorkload):
     def __init__(self, system: str, url: str, folder: Path, stack: ExitStack) -> None:
         from celery import Celery
 
-        from bench.celery_app import LOG_VARIABLE, TASK
+        from benchmarks.celery_app import LOG_VARIABLE, TASK
 
         super().__init__(system, "celery", "Celery tasks", PROCESSES)
         self._app = stack.enter_context(Celery(broker=url, set_as_current=False))
         self._send = partial(self._app.send_task, TASK)
         self._log = folder / f"celery-{system}.tasks"
         self._count = 0
-        command = [sys.executable, "-m", "celery", "-A", "bench.celery_app", "worker"]
+        command = [sys.executable, "-m", "celery", "-A", "benchmarks.celery_app", "worker"]
         env = {**clean_environment(), "CELERY_BROKER_URL": url, LOG_VARIABLE: str(self._log)}
         self._worker = ChildProcess(
             [*command, f"--concurrency={PROCESSES}", f"--hostname={system}"],

@@ -18,8 +18,8 @@ import msgspec
 import uvloop
 from rich.console import Console
 
-from bench import report
-from bench.cluster import (
+from benchmarks import report
+from benchmarks.cluster import (
     CACHE_KEYS,
     CACHE_VALUE,
     QUEUE,
@@ -29,7 +29,7 @@ from bench.cluster import (
     HttpQueues,
     check_status,
 )
-from bench.measure import Workload, measure
+from benchmarks.measure import Workload, measure
 from dss.base.errors import DssError
 from dss.client.transport.stream import Stream
 
@@ -130,7 +130,7 @@ async def run(seconds: float, rounds: int) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="python -m bench.streams", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.streams", description=__doc__)
     parser.add_argument("--seconds", type=float, default=2.0, help="duration of each measurement")
     parser.add_argument("--rounds", type=int, default=3, help="measurements per workload")
     arguments = parser.parse_args()

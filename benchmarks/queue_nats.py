@@ -15,8 +15,8 @@ import nats
 from nats.aio.msg import Msg
 from nats.js.api import AckPolicy, ConsumerConfig, RetentionPolicy, StreamConfig
 
-from bench.processes import ChildProcess, wait_ready
-from bench.queue_clients import Body, Load, OnAck, encode_body
+from benchmarks.processes import ChildProcess, wait_ready
+from benchmarks.queue_clients import Body, Load, OnAck, encode_body
 from tools.cluster.ports import free_port
 
 WAIT_S = 10.0

@@ -22,10 +22,10 @@ import uvloop
 from rich.progress import Progress
 from rich.table import Table
 
-from bench import report
-from bench.processes import START_TIMEOUT_S, children, peak_rss_mib, rss_mib
-from bench.queue_clients import FILL_BATCH, FILL_CONCURRENCY, Client, Load, new_client
-from bench.queues import console, start_servers
+from benchmarks import report
+from benchmarks.processes import START_TIMEOUT_S, children, peak_rss_mib, rss_mib
+from benchmarks.queue_clients import FILL_BATCH, FILL_CONCURRENCY, Client, Load, new_client
+from benchmarks.queues import console, start_servers
 
 SYSTEMS = ("dss", "nats", "rabbitmq")
 BODY_BYTES = 1_024
@@ -44,7 +44,7 @@ Advance = Callable[[int], None]
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="python -m bench.queue_backlog", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.queue_backlog", description=__doc__)
     parser.add_argument("--messages", type=int, default=1_000_000, help="the backlog's length")
     parser.add_argument("--only", default=",".join(SYSTEMS), help="the systems to measure")
     arguments = parser.parse_args()

@@ -18,10 +18,18 @@ from typing import Any
 import uvloop
 from rich.console import Console
 
-from bench import report
-from bench.cluster import Cluster, Http, HttpCache, HttpLocks, HttpQueues, SdkLocks, StreamLocks
-from bench.measure import Workload, measure
-from bench.processes import ChildProcess, cpu_s, rss_mib, wait_ready
+from benchmarks import report
+from benchmarks.cluster import (
+    Cluster,
+    Http,
+    HttpCache,
+    HttpLocks,
+    HttpQueues,
+    SdkLocks,
+    StreamLocks,
+)
+from benchmarks.measure import Workload, measure
+from benchmarks.processes import ChildProcess, cpu_s, rss_mib, wait_ready
 from dss.client import connect
 from tools.cluster.ports import free_port
 
@@ -36,7 +44,7 @@ console = Console()
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m bench", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m benchmarks", description=__doc__)
     parser.add_argument(
         "--only", default=",".join(PARTS), help=f"benchmarks to run, from {','.join(PARTS)}"
     )
@@ -80,7 +88,7 @@ async def run(only: list[str], seconds: float, rounds: int, output: Path) -> Non
 async def _hello(stack: contextlib.AsyncExitStack, folder: Path, http: Http) -> list[Workload]:
     port = free_port()
     server = ChildProcess(
-        [sys.executable, "-m", "bench.http_baseline", str(port)],
+        [sys.executable, "-m", "benchmarks.http_baseline", str(port)],
         folder / "hello.log",
         cwd=Path(__file__).parent.parent,
     )
@@ -111,7 +119,7 @@ async def _etcd(
         report.skipped(console, "etcd is not installed", "apt-get install etcd-server")
         return []
     try:
-        from bench.etcd import Etcd, EtcdLocks
+        from benchmarks.etcd import Etcd, EtcdLocks
     except ImportError:
         report.skipped(console, "grpcio is not installed", ".venv/bin/pip install grpcio")
         return []

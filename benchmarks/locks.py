@@ -20,9 +20,9 @@ from typing import Any
 import uvloop
 from rich.console import Console
 
-from bench import capacity, commits, failover, goals, report
-from bench.cluster import Http, HttpLocks, SdkLocks, StreamLocks
-from bench.measure import Cycle, Workload, measure, measured_elsewhere
+from benchmarks import capacity, commits, failover, goals, report
+from benchmarks.cluster import Http, HttpLocks, SdkLocks, StreamLocks
+from benchmarks.measure import Cycle, Workload, measure, measured_elsewhere
 from dss.client import connect
 from tools.cluster.host_faults import sync_delay_env
 from tools.cluster.http import metric
@@ -58,7 +58,7 @@ QUICK = Sizes(0.5, 1, 2, 1, 10_000, 1_000, 4.0, 50_000)
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m bench.locks", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.locks", description=__doc__)
     parser.add_argument(
         "--only", default=",".join(PARTS), help=f"benchmarks to run, from {','.join(PARTS)}"
     )
@@ -148,7 +148,7 @@ class Run:
             report.skipped(console, "etcd is not installed", "apt-get install etcd-server")
             return None
         try:
-            from bench.etcd import Etcd
+            from benchmarks.etcd import Etcd
         except ImportError:
             report.skipped(console, "grpcio is not installed", ".venv/bin/pip install grpcio")
             return None
@@ -172,7 +172,7 @@ class Run:
             dss_fsyncs = FsyncCounter(url, "dss_raft_wal_syncs_total")
             etcd_fsyncs: FsyncCounter | None = None
             if etcd is not None:
-                from bench.etcd import EtcdLocks
+                from benchmarks.etcd import EtcdLocks
 
                 address = await etcd.leader()
                 locks = EtcdLocks(address)
@@ -229,7 +229,7 @@ class Run:
         """
         if not workloads:
             return
-        from bench.pysync import PySync
+        from benchmarks.pysync import PySync
 
         async with PySync() as cluster:
             for workload in workloads:

@@ -4,7 +4,7 @@ PySyncObj writes nothing to disk here. It has no wait queue (clients must poll a
 contended locks are not measured. The load is generated inside the leader's process, which is its
 fastest configuration.
 
-`python -m bench.pysync PORT PEER_PORT PEER_PORT` runs one node. The node reads one JSON command per
+`python -m benchmarks.pysync PORT PEER_PORT PEER_PORT` runs one node. The node reads one JSON command per
 line from stdin, and writes one JSON response per line.
 """
 
@@ -18,7 +18,7 @@ import threading
 import time
 from typing import Any
 
-from bench.measure import Round, summary
+from benchmarks.measure import Round, summary
 from tools.cluster.ports import free_port
 
 PERIOD_S = 0.01
@@ -106,7 +106,7 @@ class PySync:
             others = [other for other in ports if other != port]
             self._nodes.append(
                 await asyncio.create_subprocess_exec(
-                    sys.executable, "-m", "bench.pysync", port, *others,
+                    sys.executable, "-m", "benchmarks.pysync", port, *others,
                     stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE,
                     stderr=asyncio.subprocess.DEVNULL, limit=1 << 26,
                 )

@@ -16,7 +16,7 @@ os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
 
 import grpc.aio  # type: ignore[import-untyped]
 
-from bench.processes import ChildProcess, wait_ready
+from benchmarks.processes import ChildProcess, wait_ready
 from tools.cluster.ports import free_port
 
 LEASE_TTL_S = 600

@@ -1,6 +1,6 @@
 """The producer and consumer processes of the queue benchmark.
 
-`python -m bench.queue_clients ROLE SYSTEM ADDRESS PIPE` reads one JSON command per line from stdin,
+`python -m benchmarks.queue_clients ROLE SYSTEM ADDRESS PIPE` reads one JSON command per line from stdin,
 and writes one JSON response per line.
 
 The load is a closed loop. Each time the consumer acknowledges a message, it writes the message's
@@ -31,7 +31,7 @@ from typing import Any, Final, Protocol
 import msgspec
 import uvloop
 
-from bench.measure import Round, summary
+from benchmarks.measure import Round, summary
 
 _TIMESTAMP = struct.Struct("<Q")
 _ORDER: Final = {
@@ -74,7 +74,7 @@ class Load:
 
 
 class Client(Protocol):
-    """The interface to a queue system. Each adapter, such as `bench.queue_nats`, implements it."""
+    """The interface to a queue system. Each adapter, such as `benchmarks.queue_nats`, implements it."""
 
     async def open(self) -> None: ...
 
@@ -114,7 +114,7 @@ class Credit:
 
 
 def new_client(system: str, address: str) -> Client:
-    client: Client = importlib.import_module(f"bench.queue_{system}").Client(address)
+    client: Client = importlib.import_module(f"benchmarks.queue_{system}").Client(address)
     return client
 
 

@@ -21,10 +21,10 @@ import redis.asyncio as redis
 import uvloop
 from rich.console import Console
 
-from bench import echo, goals, queue_redis, report
-from bench.goals import Goal
-from bench.measure import Workload, measure
-from bench.processes import ChildProcess
+from benchmarks import echo, goals, queue_redis, report
+from benchmarks.goals import Goal
+from benchmarks.measure import Workload, measure
+from benchmarks.processes import ChildProcess
 from dss.client import Client, connect
 from tools.cluster.nodes import NodeProcesses
 from tools.cluster.ports import free_port
@@ -51,7 +51,7 @@ console = Console()
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m bench.caches", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.caches", description=__doc__)
     parser.add_argument("--seconds", type=float, default=2.0, help="duration of each measurement")
     parser.add_argument("--rounds", type=int, default=5, help="measurements per workload")
     parser.add_argument("--output", type=Path, default=RESULTS, help="the JSON result file")

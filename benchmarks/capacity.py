@@ -7,8 +7,8 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
-from bench.cluster import StreamLocks
-from bench.processes import cpu_s, rss_mib
+from benchmarks.cluster import StreamLocks
+from benchmarks.processes import cpu_s, rss_mib
 from dss.base.ids import LOCK_GROUP
 from dss.base.limits import (
     SESSION_HOLDS_MAX,

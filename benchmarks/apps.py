@@ -22,11 +22,11 @@ from statistics import median
 from rich.console import Console
 from rich.table import Table
 
-from bench import goals, queue_redis, report
-from bench.app_workloads import APPLICATIONS, AppWorkload, Servers
-from bench.goals import Goal
-from bench.measure import WARM_UP_S, Workload
-from bench.processes import cpu_s
+from benchmarks import goals, queue_redis, report
+from benchmarks.app_workloads import APPLICATIONS, AppWorkload, Servers
+from benchmarks.goals import Goal
+from benchmarks.measure import WARM_UP_S, Workload
+from benchmarks.processes import cpu_s
 from tools.cluster.nodes import NodeProcesses
 
 RESULTS = Path(__file__).parent / "results" / "apps.json"
@@ -50,7 +50,7 @@ console = Console()
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m bench.apps", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.apps", description=__doc__)
     known = ",".join(APPLICATIONS)
     parser.add_argument("--only", default=known, help=f"applications to run, from {known}")
     parser.add_argument("--seconds", type=float, default=0.75, help="duration of each measurement")

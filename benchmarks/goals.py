@@ -11,9 +11,9 @@ from typing import Any
 from rich.console import Console
 from rich.table import Table
 
-from bench.failover import SLOW_S
-from bench.measure import Workload
-from bench.report import ratio, throughput_table, write_json
+from benchmarks.failover import SLOW_S
+from benchmarks.measure import Workload
+from benchmarks.report import ratio, throughput_table, write_json
 
 
 @dataclass(slots=True, frozen=True)

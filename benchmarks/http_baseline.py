@@ -1,4 +1,4 @@
-"""A minimal aiohttp server, as the baseline for HTTP: `python -m bench.http_baseline PORT`."""
+"""A minimal aiohttp server, as the baseline for HTTP: `python -m benchmarks.http_baseline PORT`."""
 
 from __future__ import annotations
 

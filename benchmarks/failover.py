@@ -15,11 +15,11 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from bench.cluster import StreamLocks
+from benchmarks.cluster import StreamLocks
 from tools.cluster.nodes import NodeProcesses
 
 if TYPE_CHECKING:
-    from bench.etcd import Etcd
+    from benchmarks.etcd import Etcd
 
 ATTEMPT_INTERVAL_S = 0.005
 TIMEOUT_S = 20.0
@@ -129,7 +129,7 @@ async def dss(nodes: NodeProcesses, trials: int) -> Failovers:
 
 async def etcd(cluster: Etcd, trials: int) -> Failovers:
     """Measure `trials` failovers of etcd. All nodes must be running."""
-    from bench.etcd import EtcdLocks  # needs grpcio, which is optional
+    from benchmarks.etcd import EtcdLocks  # needs grpcio, which is optional
 
     trials_s = []
     for trial in range(trials):

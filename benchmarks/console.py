@@ -20,8 +20,8 @@ from playwright.async_api import Browser, async_playwright
 from rich.console import Console
 from rich.table import Column, Table
 
-from bench.cluster import Cluster
-from bench.processes import cpu_s
+from benchmarks.cluster import Cluster
+from benchmarks.processes import cpu_s
 from dss.client import Client, connect
 
 PAGES = {
@@ -43,7 +43,7 @@ console = Console()
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m bench.console", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.console", description=__doc__)
     parser.add_argument("--locks", type=int, default=10_000, help="held locks, and cached keys")
     parser.add_argument("--queues", type=int, default=1_000, help="queues, with one message each")
     parser.add_argument("--seconds", type=int, default=30, help="how long each page stays open")

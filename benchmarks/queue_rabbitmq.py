@@ -15,8 +15,8 @@ from typing import Any
 import aio_pika
 from aio_pika.abc import AbstractIncomingMessage
 
-from bench.processes import START_TIMEOUT_S, ChildProcess
-from bench.queue_clients import Body, Load, OnAck, encode_body
+from benchmarks.processes import START_TIMEOUT_S, ChildProcess
+from benchmarks.queue_clients import Body, Load, OnAck, encode_body
 from tools.cluster.ports import free_port
 
 SCRIPTS = "/usr/lib/rabbitmq/bin"

@@ -1,6 +1,6 @@
 """Benchmarks of DSS beside comparable systems (docs/reference/performance.md).
 
-Run with `python -m bench` or `python -m bench.<module>`:
+Run with `python -m benchmarks` or `python -m benchmarks.<module>`:
 
 * `__main__`: an overview of locks, queues, the cache and idle resource use (`make bench`)
 * `locks`: locks beside etcd and PySyncObj (`make bench-locks`)
