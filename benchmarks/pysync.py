@@ -4,8 +4,8 @@ PySyncObj writes nothing to disk here. It has no wait queue (clients must poll a
 contended locks are not measured. The load is generated inside the leader's process, which is its
 fastest configuration.
 
-`python -m benchmarks.pysync PORT PEER_PORT PEER_PORT` runs one node. The node reads one JSON command per
-line from stdin, and writes one JSON response per line.
+`python -m benchmarks.pysync PORT PEER_PORT PEER_PORT` runs one node. The node reads one JSON
+command per line from stdin, and writes one JSON response per line.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The producer and consumer processes of the queue benchmark.
 
-`python -m benchmarks.queue_clients ROLE SYSTEM ADDRESS PIPE` reads one JSON command per line from stdin,
-and writes one JSON response per line.
+`python -m benchmarks.queue_clients ROLE SYSTEM ADDRESS PIPE` reads one JSON command per line from
+stdin, and writes one JSON response per line.
 
 The load is a closed loop. Each time the consumer acknowledges a message, it writes the message's
 latency in microseconds to PIPE, which the producer reads. The producer sends another message only
@@ -74,7 +74,7 @@ class Load:
 
 
 class Client(Protocol):
-    """The interface to a queue system. Each adapter, such as `benchmarks.queue_nats`, implements it."""
+    """The interface to a queue system. Each adapter, such as `queue_nats`, implements it."""
 
     async def open(self) -> None: ...
 

@@ -1,4 +1,4 @@
-"""The cache model checker's backing store, which runs the production SQL (dss.backing_store.sqlite.tables).
+"""The cache model checker's backing store, which runs the production SQL.
 
 The store's contents are an immutable tuple of rows, so that they can be part of each state that the
 checker explores. Each operation takes such a tuple and returns a new one.

@@ -1,4 +1,4 @@
-"""An exhaustive model of the Redis pair, which takes its decisions from backing_store/redis/pair/decide.py.
+"""An exhaustive model of the Redis pair, which takes its decisions from the production code.
 
 Two keepers and one client's write interleave in every order, from the pair's first start. Servers
 restart with or without their disks. A keeper may see any subset of the servers, misjudge their

@@ -1,18 +1,6 @@
 """The cache's backing store, in Redis or SQLite. `open_memory` creates one from MEMORY_URL.
 
-* `ports.py`: the interface that the cache service uses, and its errors
-* `ledger.py`: how data loss in the store is detected, so that no stale value is read
-* `batching.py`: the operation queue that both implementations share
-* `listing.py`: filters scanned keys down to those that have a live value
-* `redis.py`: the Redis implementation
-* `redis_server.py`: connecting to Redis: DNS and TLS
-* `redis_sentinel.py`: finding the primary through Sentinels
-* `pair/`: two Redis servers with automatic failover
-* `redis_scripts.py`: the Lua scripts
-* `redis_settings.py`: warnings about Redis settings that can lose data
-* `embedded.py`: the SQLite implementation
-* `tables.py`: the SQLite schema and the SQL of each operation
-* `sqlite_library.py`: version checks on Python's SQLite library
+Start reading at `ports.py`.
 """
 
 from __future__ import annotations

@@ -395,7 +395,8 @@ def _add_doctor(commands: Commands) -> None:
 def _add_members(commands: Commands) -> None:
     members = add_group(commands, "members", "list, add, remove and replace lock and queue nodes")
     add_command(
-        members, "list", "dss.cli.cluster.members:list_", "list the members of the lock nodes' Raft groups",
+        members, "list", "dss.cli.cluster.members:list_",
+        "list the members of the lock nodes' Raft groups",
         "On a terminal and with --json, the queue nodes are listed too.",
     )  # fmt: skip
     for name, summary, details in (
@@ -432,7 +433,8 @@ def _add_store(commands: Commands) -> None:
         "Exits with 1 if no cache node reaches the store, or if a pair has no primary.",
     )  # fmt: skip
     promote = add_command(
-        store, "promote", "dss.cli.cluster.store:promote", "make one server of a Redis pair the primary",
+        store, "promote", "dss.cli.cluster.store:promote",
+        "make one server of a Redis pair the primary",
         "Without --force, this is a planned switchover that loses no write. It needs a quorum of "
         "the lock nodes, and an admin token if authentication is enabled. The action is audited.",
     )  # fmt: skip

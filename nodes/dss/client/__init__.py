@@ -2,8 +2,6 @@
 
 The SDK imports only `dss.base`, aiohttp, msgspec and cronsim. Its packages, from the top down:
 
-* `otel`: the OpenTelemetry instrumentation, which wraps methods of the packages below.
-* `dramatiq`: the Dramatiq broker.
 * `sync`: the blocking client, which runs the asyncio client in a thread.
 * `worker`: the task worker.
 * `client.py`: `connect` and `Client`, which put the packages below together.

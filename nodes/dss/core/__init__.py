@@ -4,12 +4,6 @@ Every replica must compute the same state, so this package may not use asyncio, 
 socket, logging, `hash()` or iteration over sets. tests/unit/core/test_core_purity.py enforces the
 rule.
 
-* `machine.py`: the interface of a replicated state machine, and the command codec
-* `raft/`: consensus for one group
-* `locks/`: the state machine of the lock group
-* `queues/`: the state machine of a queue partition
-* `metadata/`: the state machine of the cluster metadata
-* `restoring.py`: converts the states in a backup into the initial states of a new cluster
-* `ring/`: consistent hashing and partition placement
-* `mesi/`: the cache coherence protocol
+`machine.py` defines the interface that `locks/`, `queues/` and `metadata/` implement, and `raft/`
+replicates them. `mesi/` is the cache coherence protocol, and `ring/` is consistent hashing.
 """

@@ -8,12 +8,6 @@ lock nodes (the Raft members) and execute the actions:
     action = decide(diagnoses, policy, record.history, busy, now)
     record = record.begin(action, now)                       # store it, then act, then:
     record = record.finish("done")
-
-* `model.py`: the data types: samples, diagnoses, policy and actions
-* `samples.py`: parses status responses, and keeps a sliding window of them
-* `diagnose.py`: classifies the state of each Raft group
-* `decide.py`: chooses the next action
-* `record.py`: the action history, as stored in `status.remediation`
 """
 
 from dss.remediation.decide import DISRUPTIVE, cooldown_until, decide

@@ -1,10 +1,5 @@
 """Tools for testing applications against a real cluster. docs/guides/testing.md describes them.
 
-* `cluster.py`: starts, empties and stops a minimal cluster
-* `nodes.py`: the process that runs that cluster's nodes
-* `plugin.py`: the pytest fixtures
-* `workers.py`: runs a worker until its queues are empty
-
 pytest imports this package in every project that has DSS installed, so its names load on first use.
 """
 

@@ -1,7 +1,7 @@
 """Sizes of messages, and estimates of a partition's memory for admission control.
 
 The estimates are not replicated state. No command's result depends on them, so the formulas may
-change between releases. tests/unit/core/queueing/test_queue_memory.py compares the estimates with
+change between releases. tests/unit/core/queues/test_queue_memory.py compares the estimates with
 what CPython allocates.
 """
 

@@ -1,4 +1,4 @@
-"""Tests of api/common/stream.py and api/common/websocket_handshake.py, using an echo service on a real server."""
+"""The stream protocol and the WebSocket handshake, using an echo service on a real server."""
 
 from __future__ import annotations
 

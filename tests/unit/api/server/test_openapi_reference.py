@@ -146,8 +146,9 @@ def test_document__without_source_files_lacks_only_descriptions(
 def test_imports__a_node_loads_the_reference_and_other_roles_only_on_demand() -> None:
     script = """
 import sys, dss.node
-assert not [name for name in sys.modules if name.startswith(("dss.api.server.openapi", "dss.api.ref"))]
+lazy = ("dss.api.server.openapi", "dss.api.server.reference")
+assert not [name for name in sys.modules if name.startswith(lazy)]
 import dss.api.server.openapi
-assert not {"dss.api.locks.routes", "dss.api.queues.routes", "dss.api.cache.routes"} & sys.modules.keys()
+assert not {f"dss.api.{role}.routes" for role in ("locks", "queues", "cache")} & sys.modules.keys()
 """
     subprocess.run([sys.executable, "-c", script], check=True, timeout=60)
