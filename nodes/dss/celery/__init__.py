@@ -11,6 +11,7 @@ This module can be imported without Celery. Accessing one of its classes then ra
 
 from __future__ import annotations
 
+import sys
 from contextlib import suppress
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
@@ -23,6 +24,9 @@ if TYPE_CHECKING:
 __all__ = ["Backend", "Scheduler", "Transport"]
 
 _MODULES = {"Backend": "backend", "Scheduler": "beat", "Transport": "transport"}
+
+# A pickled AsyncResult names the class of its backend, and DSS 0.1 wrote this module name.
+sys.modules["dss.client.celery.backend"] = sys.modules[__name__]
 
 # The backend and the scheduler have entry points, but kombu has none for transports.
 with suppress(ModuleNotFoundError):

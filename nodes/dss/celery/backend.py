@@ -48,6 +48,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
     It reads `retry_policy` and `global_keyprefix` from `result_backend_transport_options`.
     """
 
+    __module__ = "dss.celery"  # pickles name the public path, which every release has
     driver_type = DRIVER
     key_t = staticmethod(bytes_to_str)
     task_keyprefix = "task/"

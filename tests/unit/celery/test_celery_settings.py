@@ -1,5 +1,6 @@
 """Celery's URLs and options select the cluster, and cannot reveal the token."""
 
+import pickle
 import subprocess
 import sys
 from datetime import timedelta
@@ -97,6 +98,18 @@ def test_chord_expiry__defaults_to_that_of_results(setting, seconds):
     app = Celery(broker="dss://", backend="dss://", set_as_current=False)
     app.conf.update(result_expires=60, result_chord_expires=setting)
     assert app.backend.chord_expires == seconds
+
+
+@pytest.mark.parametrize("module", [b"dss.celery", b"dss.client.celery.backend"])
+def test_pickled_result__loads_with_the_module_name_of_any_release(module):
+    app = Celery(broker="dss://a:1", backend="dss://b:2")
+    data = pickle.dumps(app.AsyncResult("7"), protocol=0)
+    assert b"cdss.celery\nBackend\n" in data
+    program = (
+        "import pickle, sys, dss.celery; print(pickle.loads(sys.stdin.buffer.read()).backend.url)"
+    )
+    data = data.replace(b"cdss.celery\n", b"c" + module + b"\n")
+    assert subprocess.check_output([sys.executable, "-c", program], input=data) == b"dss://b:2\n"
 
 
 def test_without_celery__the_module_imports_and_names_the_missing_package():
