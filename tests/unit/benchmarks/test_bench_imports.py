@@ -2,6 +2,7 @@
 
 import importlib
 import pkgutil
+import subprocess
 import sys
 
 import pytest
@@ -19,10 +20,19 @@ OPTIONAL_PACKAGES = {
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the benchmarks need Linux")
 
 
-@pytest.mark.parametrize(
-    "name", [m.name for m in pkgutil.iter_modules(benchmarks.__path__, "benchmarks.")]
-)
+MODULES = {module.name for module in pkgutil.iter_modules(benchmarks.__path__, "benchmarks.")}
+
+
+# Importing Locust would make gevent patch this process.
+@pytest.mark.parametrize("name", sorted(MODULES - {"benchmarks.load_test_scenarios"}))
 def test_bench_module__imports(name: str) -> None:
     if name in OPTIONAL_PACKAGES:
         pytest.importorskip(OPTIONAL_PACKAGES[name])
     importlib.import_module(name)
+
+
+def test_locustfile__offers_the_scenarios_of_loadtest(tmp_path):
+    path = f"{benchmarks.__path__[0]}/load_test_scenarios.py"
+    command = [sys.executable, "-m", "locust", "-f", path, "--list"]
+    listed = subprocess.check_output(command, cwd=tmp_path, text=True).split()
+    assert {"LockUser", "QueueUser", "CacheUser"} <= set(listed)
