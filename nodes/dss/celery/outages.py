@@ -18,9 +18,9 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any, Final, TypeVar
 
+from dss.base.backoff import Backoff
 from dss.celery.settings import OUTAGE
 from dss.celery.time_limits import WaitClock
-from dss.client.backoff import Backoff
 
 BACKOFF: Final = Backoff(0.1, 2.0, jitter=True)
 LOG_S: Final = 30.0

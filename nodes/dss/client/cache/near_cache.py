@@ -18,8 +18,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
+from dss.base.backoff import Backoff
 from dss.base.errors import DssError, Invalid
-from dss.client.backoff import Backoff
 from dss.client.cache.near_copies import NearCopies, Renewal
 from dss.client.clock import now_s
 from dss.client.forks import in_child

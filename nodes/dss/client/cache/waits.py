@@ -15,9 +15,9 @@ from contextlib import suppress
 from itertools import islice
 from typing import Any, Final
 
+from dss.base.backoff import Backoff
 from dss.base.errors import DssError, TooLarge
 from dss.base.limits import BATCH_ITEMS_MAX
-from dss.client.backoff import Backoff
 from dss.client.cache.multi_key import SINGLE_READS_MAX, checked, one_by_one
 from dss.client.cache.requests import OUTAGE_ERRORS, CacheRequests
 from dss.client.cache.values import Entry, TypeMismatch, entry_of

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from dss.client.backoff import Backoff
+from dss.base.backoff import Backoff
 from dss.client.transport.channel import Channel
 
 BACKOFF: Final = Backoff(0.1, 0.1)

@@ -15,8 +15,8 @@ from urllib.parse import quote
 import aiohttp
 import msgspec
 
+from dss.base.backoff import Backoff
 from dss.base.limits import EVENTS_COMMENT_S
-from dss.client.backoff import Backoff
 from dss.client.transport.discovery import Nodes
 
 CONNECT_S: Final = 3.0

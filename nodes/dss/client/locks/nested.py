@@ -18,9 +18,9 @@ import re
 from collections import Counter
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from dss.base.backoff import Backoff
 from dss.base.errors import DssError
 from dss.base.session_ids import short_id
-from dss.client.backoff import Backoff
 from dss.client.errors import DeadlockError, LockTimeout
 
 if TYPE_CHECKING:

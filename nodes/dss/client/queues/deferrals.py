@@ -10,9 +10,9 @@ from __future__ import annotations
 import logging
 from typing import Final
 
+from dss.base.backoff import Backoff
 from dss.base.errors import Invalid
 from dss.base.limits import QUEUE_DELIVERIES_MAX
-from dss.client.backoff import Backoff
 from dss.client.queues.leases import Leases
 from dss.client.queues.messages import Message
 

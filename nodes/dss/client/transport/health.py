@@ -18,8 +18,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final
 
+from dss.base.backoff import Backoff
 from dss.base.limits import KIB
-from dss.client.backoff import Backoff
 from dss.client.clock import clock_s
 from dss.client.transport.operations import OPERATIONS
 

@@ -11,8 +11,8 @@ import math
 from collections.abc import Callable
 from typing import Any, Final
 
+from dss.base.backoff import Backoff
 from dss.base.errors import DssError, Indeterminate, NotFound
-from dss.client.backoff import Backoff
 from dss.client.clock import clock_s
 from dss.client.transport.base import Response
 from dss.client.transport.operations import Operation

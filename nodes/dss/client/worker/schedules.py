@@ -21,9 +21,9 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from dss.base.backoff import Backoff
 from dss.base.control_keys import SCHEDULES_PREFIX
 from dss.base.errors import Conflict, DssError, Indeterminate, Unavailable
-from dss.client.backoff import Backoff
 from dss.client.cache.values import Entry, fitting_key
 from dss.client.client import Client
 from dss.client.errors import RETRYABLE

@@ -7,8 +7,8 @@ from collections.abc import Callable, Mapping
 from itertools import count
 from typing import Any, Final, Protocol
 
+from dss.base.backoff import Backoff
 from dss.base.errors import Invalid, NotFound
-from dss.client.backoff import Backoff
 from dss.client.checks import Duration, check_wait, seconds_of
 from dss.client.client import Client
 from dss.client.worker.errors import TaskFailed

@@ -8,9 +8,9 @@ from typing import Any, Final, Generic, NamedTuple, ParamSpec, TypeVar
 
 import msgspec
 
+from dss.base.backoff import Backoff
 from dss.base.errors import Invalid
 from dss.base.limits import CACHE_TTL_MS_MAX, CACHE_TTL_MS_MIN, QUEUE_DELIVERIES_MAX
-from dss.client.backoff import Backoff
 from dss.client.checks import Duration, check_seconds, seconds_of
 from dss.client.json_text import json_text
 from dss.client.signatures import signature_of

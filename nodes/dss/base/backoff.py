@@ -1,4 +1,4 @@
-"""Exponential backoff, for every retry loop of the SDK."""
+"""Exponential backoff, for the retry loops of the nodes, the SDK and the operator."""
 
 from __future__ import annotations
 
