@@ -65,6 +65,7 @@ nav:
       - operations/systemd.md
       - operations/kubernetes.md
       - operations/maintenance.md
+      - operations/upgrading.md
       - operations/backup.md
       - operations/monitoring.md
       - operations/failure-modes.md

@@ -30,7 +30,7 @@ a delay.
 """
 
 LEVELS: Final[dict[int, str]] = {
-    1: "everything before there were levels",
+    1: "the basic behaviour of locks, queues and the cache",
     2: "snapshots record their feature level; locks: saved wait queue positions expire, "
     "retries of a waiting request share its result, cluster-wide limits on waiters and holders",
     3: "queues: ordering by key, priorities, message TTLs, deduplication, reading and redriving "

@@ -343,7 +343,7 @@ VARIABLES: Final[tuple[Variable, ...]] = (
         name="FEATURE_LEVEL_MAX", field="feature_level_max", scope="cluster",
         default="newest", parse=_feature_level, expected=_LEVEL, example="1",
         description="Caps the feature level of this node's Raft groups, so that you can roll back "
-        "to the previous release (docs/operations/maintenance.md). Remove it to finalize the "
+        "to the previous release (docs/operations/upgrading.md). Remove it to finalize the "
         "upgrade.",
     ),
     Variable(
