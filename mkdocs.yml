@@ -38,6 +38,9 @@ markdown_extensions:
           class: mermaid
           format: !!python/name:pymdownx.superfences.fence_code_format
 
+# The alerts of 0.1.0 link to this page.
+not_in_nav: operations/runbook.md
+
 nav:
   - Overview: README.md
   - Getting started:
@@ -69,7 +72,6 @@ nav:
       - operations/backup.md
       - operations/monitoring.md
       - operations/failure-modes.md
-      - operations/runbook.md
       - operations/troubleshooting.md
   - Reference:
       - Python API: reference/python.md
@@ -79,6 +81,12 @@ nav:
       - Configuration: configuration.md
       - Limits: reference/limits.md
       - Metrics and alerts: reference/metrics.md
+      - reference/runbook.md
+      - reference/access-control.md
+      - reference/certificates.md
+      - reference/queue-memory.md
+      - reference/failure-matrix.md
+      - reference/operator.md
       - DSSCluster: reference/dsscluster.md
       - reference/conditions.md
       - reference/compatibility.md

@@ -76,7 +76,7 @@ monitoring:
   # Create ServiceMonitors for the operator and the nodes of all its clusters. Requires the
   # Prometheus Operator.
   serviceMonitor: false
-  # Create a PrometheusRule with the alerts in docs/operations/runbook.md. Requires the Prometheus
+  # Create a PrometheusRule with the alerts in docs/reference/runbook.md. Requires the Prometheus
   # Operator.
   prometheusRule: false
   # Create a dashboard ConfigMap with the label `grafana_dashboard`, for Grafana's sidecar.

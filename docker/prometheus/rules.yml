@@ -10,7 +10,7 @@ groups:
     annotations:
       summary: '{{ $labels.node }} is down'
       description: 'Prometheus cannot scrape the node: it is stopped, unreachable or overloaded, or its pod is missing or Pending. A node that is joining or leaving does not count.'
-      runbook: docs/operations/runbook.md#dssnodedown
+      runbook: docs/reference/runbook.md#dssnodedown
   - alert: DssCertificateExpiring
     expr: dss_tls_expiry_timestamp_seconds - time() < 14 * 86400
     for: 10m
@@ -19,7 +19,7 @@ groups:
     annotations:
       summary: the {{ $labels.certificate }} certificate of {{ $labels.node }} expires soon
       description: The node's certificate or its CA expires within 14 days. After that, clients and other nodes cannot connect to the node, and it cannot restart.
-      runbook: docs/operations/runbook.md#dsscertificateexpiring
+      runbook: docs/reference/runbook.md#dsscertificateexpiring
   - alert: DssCertificateNotLoaded
     expr: dss_tls_reload_failed == 1
     for: 5m
@@ -28,7 +28,7 @@ groups:
     annotations:
       summary: '{{ $labels.node }} cannot load its certificate files'
       description: The certificate, key or CA bundle on disk is invalid. The node still uses the previous ones, but would fail to restart.
-      runbook: docs/operations/runbook.md#dsscertificatenotloaded
+      runbook: docs/reference/runbook.md#dsscertificatenotloaded
   - alert: DssLockQuorumLost
     expr: (sum(up{job="dss-lock"}) or vector(0)) < 2 unless on () dss_raft_has_leader{job="dss-lock",group="1"} == 1
     for: 30s
@@ -37,7 +37,7 @@ groups:
     annotations:
       summary: fewer than 2 lock nodes are up
       description: Without a quorum, no locks are granted and metadata cannot change. Writes get 503.
-      runbook: docs/operations/runbook.md#dsslockquorumlost
+      runbook: docs/reference/runbook.md#dsslockquorumlost
   - alert: DssNoLeader
     expr: count by (job) (sum by (job, group) (dss_raft_is_leader) == 0 unless on (job, group) dss_raft_has_leader == 1)
     for: 15s
@@ -46,7 +46,7 @@ groups:
     annotations:
       summary: a Raft group of the {{ $labels.job }} nodes has no leader
       description: Requests to a Raft group without a leader get 503. The lock nodes have one group for the metadata and one for the locks, and the queue nodes have one per partition.
-      runbook: docs/operations/runbook.md#dssnoleader
+      runbook: docs/reference/runbook.md#dssnoleader
   - alert: DssElectionsOften
     expr: max by (job) (sum by (job, group) (increase(dss_raft_unplanned_elections_total[5m]))) > 5 or max by (job) (changes(dss_raft_term[5m])) > 5 unless on (job) dss_raft_unplanned_elections_total unless on (job) process_start_time_seconds > time() - 600
     for: 1m
@@ -55,7 +55,7 @@ groups:
     annotations:
       summary: the {{ $labels.job }} nodes have frequent elections
       description: 'A Raft group has had more than 5 elections in 5 minutes: nodes are crashing, the network is slow, or fsync or event loop delays exceed the election timeout. Leadership transfers, as in a graceful shutdown, do not count.'
-      runbook: docs/operations/runbook.md#dsselectionsoften
+      runbook: docs/reference/runbook.md#dsselectionsoften
   - alert: DssFsyncSlow
     expr: histogram_quantile(0.99, sum by (node, le) (rate(dss_raft_fsync_seconds_bucket[2m]))) > 0.1
     for: 5m
@@ -64,7 +64,7 @@ groups:
     annotations:
       summary: fsync on {{ $labels.node }} takes over 100 ms
       description: Every write waits for an fsync on a quorum. The disk is too slow, or another workload is saturating it.
-      runbook: docs/operations/runbook.md#dssfsyncslow
+      runbook: docs/reference/runbook.md#dssfsyncslow
   - alert: DssDiskStalled
     expr: max_over_time(dss_node_problem{cause="disk_stalled"}[5m]) == 1
     for: 1m
@@ -73,7 +73,7 @@ groups:
     annotations:
       summary: the disk of {{ $labels.node }} has stalled
       description: Within the last five minutes, a sync did not finish in time. If the other nodes can take over, the node refuses requests, and exits when the stall has lasted 30 seconds.
-      runbook: docs/operations/runbook.md#dssdiskstalled
+      runbook: docs/reference/runbook.md#dssdiskstalled
   - alert: DssNodeImpaired
     expr: dss_node_problem{cause!~"disk_stalled|memory_full|no_tokens|store_.*"} == 1
     for: 2m
@@ -82,7 +82,7 @@ groups:
     annotations:
       summary: '{{ $labels.node }} reports {{ $labels.cause }}'
       description: The node is running, but has found a problem with itself.
-      runbook: docs/operations/runbook.md#dssnodeimpaired
+      runbook: docs/reference/runbook.md#dssnodeimpaired
   - alert: DssLoopLag
     expr: histogram_quantile(0.99, sum by (node, le) (rate(dss_event_loop_lag_seconds_bucket[2m]))) > 0.25
     for: 5m
@@ -91,7 +91,7 @@ groups:
     annotations:
       summary: the event loop of {{ $labels.node }} lags by over 250 ms
       description: The process is short of CPU, or something blocks its event loop. Late heartbeats can cause elections.
-      runbook: docs/operations/runbook.md#dsslooplag
+      runbook: docs/reference/runbook.md#dsslooplag
   - alert: DssServerErrors
     expr: sum by (node) (rate(dss_http_request_duration_seconds_count{status=~"50[04]",route=~".*"}[5m]) or rate(dss_stream_errors_total{status=~"50[04]"}[5m])) > 0.1 or sum by (node) (rate(dss_http_request_duration_seconds_count{status=~"503",route=~"/v1/.*"}[1m]) or rate(dss_stream_errors_total{status=~"503"}[1m])) > 0.1
     for: 3m
@@ -100,7 +100,7 @@ groups:
     annotations:
       summary: '{{ $labels.node }} responds with 500, 503 or 504'
       description: Requests over HTTP or the SDK's streams keep failing. Status 500 indicates a bug or corrupt data. 503 means that a quorum, another node or the backing store is unavailable, and 504 that the outcome of a write is unknown. Client errors, backpressure (429) and readiness probes do not count.
-      runbook: docs/operations/runbook.md#dssservererrors
+      runbook: docs/reference/runbook.md#dssservererrors
   - alert: DssQueueBacklogGrowing
     expr: quantile_over_time(0.5, sum by (queue) (dss_queue_messages{state=~"ready|behind"})[5m:1m]) > 100 and quantile_over_time(0.5, sum by (queue) (dss_queue_messages{state=~"ready|behind"})[5m:1m]) - quantile_over_time(0.5, sum by (queue) (dss_queue_messages{state=~"ready|behind"})[5m:1m] offset 5m) > 10 and sum by (queue) (max_over_time(dss_queue_messages{state=~"ready|leased"}[1m])) > 0 unless max by (queue) (max_over_time(dss_queue_paused[5m])) == 1
     for: 15m
@@ -109,7 +109,7 @@ groups:
     annotations:
       summary: the backlog of queue {{ $labels.queue }} keeps growing
       description: More than 100 messages are waiting, and their number grows by more than 10 every 5 minutes, so the consumers do not keep up. Delayed messages and paused queues do not count.
-      runbook: docs/operations/runbook.md#dssqueuebackloggrowing
+      runbook: docs/reference/runbook.md#dssqueuebackloggrowing
   - alert: DssQueueNoConsumers
     expr: sum by (queue) (max_over_time(dss_queue_messages{state=~"ready"}[1m])) > 0 and sum by (queue) (max_over_time(dss_queue_consumers[1m])) == 0 unless sum by (queue) (increase(dss_queue_received_total[5m])) > 0 unless sum by (queue) (max_over_time(dss_queue_messages{state=~"leased"}[1m])) > 0 unless max by (queue) (max_over_time(dss_queue_paused[5m])) == 1
     for: 5m
@@ -118,7 +118,7 @@ groups:
     annotations:
       summary: queue {{ $labels.queue }} has messages but no consumers
       description: Messages are ready, but no consumer is connected, holds a message, or has received one recently. Delayed messages and paused queues do not count.
-      runbook: docs/operations/runbook.md#dssqueuenoconsumers
+      runbook: docs/reference/runbook.md#dssqueuenoconsumers
   - alert: DssQueueMessagesOld
     expr: max by (queue) (max_over_time(dss_queue_oldest_ready_age_seconds[1m])) > 900 unless max by (queue) (max_over_time(dss_queue_paused[5m])) == 1
     for: 5m
@@ -127,7 +127,7 @@ groups:
     annotations:
       summary: messages in queue {{ $labels.queue }} have waited for over 15 minutes
       description: The oldest ready message has waited for a consumer for over 15 minutes. Delayed messages and paused queues do not count.
-      runbook: docs/operations/runbook.md#dssqueuemessagesold
+      runbook: docs/reference/runbook.md#dssqueuemessagesold
   - alert: DssDeadLetters
     expr: sum by (queue) (max_over_time(dss_queue_messages{state=~"dead"}[1m])) > 0
     for: 1m
@@ -136,7 +136,7 @@ groups:
     annotations:
       summary: queue {{ $labels.queue }} has dead letters
       description: A consumer rejected messages, or they reached the queue's delivery limit without being acknowledged.
-      runbook: docs/operations/runbook.md#dssdeadletters
+      runbook: docs/reference/runbook.md#dssdeadletters
   - alert: DssQueueNodeFilling
     expr: dss_queue_used_bytes >= 0.6 * dss_queue_capacity_bytes
     for: 1m
@@ -145,7 +145,7 @@ groups:
     annotations:
       summary: '{{ $labels.node }} has used 60% of its {{ $labels.resource }} for messages'
       description: A backlog is growing, or the node's disk is filling up. At about 90% the node refuses sends to the largest queue with 429 `queue_full`.
-      runbook: docs/operations/runbook.md#dssqueuenodefilling
+      runbook: docs/reference/runbook.md#dssqueuenodefilling
   - alert: DssQueueSendsRefused
     expr: sum by (resource) (increase(dss_queue_refused_total[5m])) > 0
     for: 0s
@@ -154,7 +154,7 @@ groups:
     annotations:
       summary: sends are refused because a queue node lacks {{ $labels.resource }}
       description: Producers get 429 `queue_full`. No message is lost, and consumers still work.
-      runbook: docs/operations/runbook.md#dssqueuesendsrefused
+      runbook: docs/reference/runbook.md#dssqueuesendsrefused
   - alert: DssPayloadsDamaged
     expr: increase(dss_raft_payload_damaged_total[1h]) > 0
     for: 0s
@@ -163,7 +163,7 @@ groups:
     annotations:
       summary: '{{ $labels.node }} found a damaged or missing payload file'
       description: The node's disk has corrupted or lost stored messages. The node repairs the file from another replica, and never delivers a damaged message.
-      runbook: docs/operations/runbook.md#dsspayloadsdamaged
+      runbook: docs/reference/runbook.md#dsspayloadsdamaged
   - alert: DssPayloadsUnrepaired
     expr: dss_raft_payload_damaged_total > dss_raft_payload_repaired_total
     for: 15m
@@ -172,7 +172,7 @@ groups:
     annotations:
       summary: '{{ $labels.node }} cannot repair a payload file'
       description: No reachable replica has an intact copy of some messages, or the node cannot write the repaired file.
-      runbook: docs/operations/runbook.md#dsspayloadsunrepaired
+      runbook: docs/reference/runbook.md#dsspayloadsunrepaired
   - alert: DssPayloadsUnreadable
     expr: increase(dss_queue_unreadable_total[5m]) > 0
     for: 0s
@@ -181,7 +181,7 @@ groups:
     annotations:
       summary: '{{ $labels.node }} cannot read messages that it should deliver'
       description: No reachable replica supplied an intact payload. Each failed delivery uses up one of the message's attempts, so the message eventually becomes a dead letter.
-      runbook: docs/operations/runbook.md#dsspayloadsunreadable
+      runbook: docs/reference/runbook.md#dsspayloadsunreadable
   - alert: DssPartitionsShort
     expr: sum(dss_queue_partitions_short) > 0
     for: 15m
@@ -190,7 +190,7 @@ groups:
     annotations:
       summary: queue partitions are under-replicated
       description: A queue node is down, lost its disk, or is still receiving data. The partitions stay available while a majority of their replicas is up, but tolerate fewer failures.
-      runbook: docs/operations/runbook.md#dsspartitionsshort
+      runbook: docs/reference/runbook.md#dsspartitionsshort
   - alert: DssCacheDown
     expr: (sum(up{job="dss-cache"}) or vector(0)) == 0
     for: 2m
@@ -199,7 +199,7 @@ groups:
     annotations:
       summary: no cache node is up
       description: All cache requests fail, and no node reports on the backing store.
-      runbook: docs/operations/runbook.md#dsscachedown
+      runbook: docs/reference/runbook.md#dsscachedown
   - alert: DssStoreUnreachable
     expr: min by (job) (dss_cache_store_reachable) == 0
     for: 1m
@@ -208,7 +208,7 @@ groups:
     annotations:
       summary: a cache node cannot use the backing store
       description: The store is down, cut off or rejects the node's credentials, or a Redis pair has no primary. Cache writes fail, and so do reads of values that no cache node holds.
-      runbook: docs/operations/runbook.md#dssstoreunreachable
+      runbook: docs/reference/runbook.md#dssstoreunreachable
   - alert: DssStoreServerDown
     expr: group by (node) ((label_replace(label_replace(max by (server) (dss_cache_store_server_up), "node", "$1", "server", "(.*)"), "node", "$1", "server", "[^.]+-(redis-[12])[.][^.]+[.]svc") == 0 unless on () dss_cache_store_pair_state{state="single"} == 1) unless on (node) label_replace(label_replace(max by (server) (dss_cache_store_server_up), "node", "$1", "server", "(.*)"), "node", "$1", "server", "[^.]+-(redis-[12])[.][^.]+[.]svc") == 1)
     for: 2m
@@ -217,7 +217,7 @@ groups:
     annotations:
       summary: the Redis server {{ $labels.node }} is down
       description: The server is stopped or unreachable, or its pod is missing or Pending. A pair keeps serving with its other server.
-      runbook: docs/operations/runbook.md#dssstoreserverdown
+      runbook: docs/reference/runbook.md#dssstoreserverdown
   - alert: DssStoreAlone
     expr: max by (job) (dss_node_problem{cause="store_alone"}) == 1
     for: 10m
@@ -226,7 +226,7 @@ groups:
     annotations:
       summary: the primary of the Redis pair runs without a standby
       description: The cache works, but new writes are on one server only. If that server fails, the store waits for it to return.
-      runbook: docs/operations/runbook.md#dssstorealone
+      runbook: docs/reference/runbook.md#dssstorealone
   - alert: DssStoreFilling
     expr: max by (job) (dss_node_problem{cause="store_full"}) == 1
     for: 5m
@@ -235,7 +235,7 @@ groups:
     annotations:
       summary: the backing store is full or nearly full
       description: The store has reached 90% of its limit and cannot evict values, or it keeps refusing writes. A store that makes room by evicting does not count as full.
-      runbook: docs/operations/runbook.md#dssstorefilling
+      runbook: docs/reference/runbook.md#dssstorefilling
   - alert: DssStoreWritesRefused
     expr: sum by (job) (increase(dss_cache_store_writes_refused_total[5m])) > 0
     for: 0s
@@ -244,7 +244,7 @@ groups:
     annotations:
       summary: the backing store is full and refuses writes
       description: Cache writes get 503 `memory_full`, so sessions and task results cannot be stored. Reads and deletes still work.
-      runbook: docs/operations/runbook.md#dssstorewritesrefused
+      runbook: docs/reference/runbook.md#dssstorewritesrefused
   - alert: DssStoreDataLost
     expr: sum by (job) (increase(dss_cache_memory_regressed_total[1h])) > 0
     for: 0s
@@ -253,7 +253,7 @@ groups:
     annotations:
       summary: the backing store has lost data
       description: Within the last hour, a cache node found that acknowledged writes are missing. Users may be logged out, task results and chords may be lost, and revoked tasks may run.
-      runbook: docs/operations/runbook.md#dssstoredatalost
+      runbook: docs/reference/runbook.md#dssstoredatalost
   - alert: DssDiskReplaced
     expr: sum by (job) (increase(dss_raft_replaced_disk_responses_total[5m]) or increase(dss_raft_mismatched_incarnations_total[5m])) > 0
     for: 0s
@@ -262,7 +262,7 @@ groups:
     annotations:
       summary: the {{ $labels.job }} nodes reject a member whose disk was replaced
       description: A member of a Raft group restarted under its usual node id, but its DATA_DIR is empty or is not the one that it used before. That member must not vote, so the Raft group has one voter fewer.
-      runbook: docs/operations/runbook.md#dssdiskreplaced
+      runbook: docs/reference/runbook.md#dssdiskreplaced
   - alert: DssNoValidTokens
     expr: dss_auth_tokens == 0
     for: 0s
@@ -271,7 +271,7 @@ groups:
     annotations:
       summary: '{{ $labels.node }} has no valid token and refuses all requests'
       description: The node's token file was emptied or deleted, or all its tokens have expired. The node has closed its clients' connections, and keeps replicating.
-      runbook: docs/operations/runbook.md#dssnovalidtokens
+      runbook: docs/reference/runbook.md#dssnovalidtokens
   - alert: DssTokensNotReloaded
     expr: dss_auth_tokens_reload_failed == 1
     for: 1m
@@ -280,4 +280,4 @@ groups:
     annotations:
       summary: '{{ $labels.node }} cannot reload its token file'
       description: The token file is invalid or unreadable. The node still accepts its previous tokens, including any that the last edit was meant to revoke.
-      runbook: docs/operations/runbook.md#dsstokensnotreloaded
+      runbook: docs/reference/runbook.md#dsstokensnotreloaded

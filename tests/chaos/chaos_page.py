@@ -1,4 +1,4 @@
-"""Write the last run of the failure matrix to the "Failure modes" page (`make chaos-page`)."""
+"""Write the last run of the failure matrix to its page in the manual (`make chaos-page`)."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Any
 
 ROOT = Path(__file__).parents[2]
 RESULTS = ROOT / "build/chaos/results.json"
-PAGE = ROOT / "docs/operations/failure-modes.md"
+PAGE = ROOT / "docs/reference/failure-matrix.md"
 
 
 def table_of(cell: str) -> str:

@@ -37,7 +37,7 @@ GRANTED_BY = {
     "cache.read": ["cache.read", "cache.write"],
     "cache.write": ["cache.write"],
 }
-"""The actions that allow each action, as docs/operations/tokens.md describes them."""
+"""The actions that allow each action, as docs/reference/access-control.md lists them."""
 TOKENS = {
     entry["name"]: entry
     for entry in (

@@ -160,7 +160,7 @@ def chart_values(container: Schema, pod: Schema, settings: dict[str, str]) -> tu
         Value(
             path="monitoring.prometheusRule", default=False, schema=_BOOLEAN,
             description="Create a PrometheusRule with the alerts in "
-            "docs/operations/runbook.md. Requires the "
+            "docs/reference/runbook.md. Requires the "
             "Prometheus Operator.",
         ),
         Value(

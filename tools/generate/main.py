@@ -36,7 +36,7 @@ from tools.generate.render_limits import render_limits_page
 from tools.generate.render_manifests import manifest_files
 from tools.generate.render_metrics import render_metrics_page
 from tools.generate.render_python import render_python_page
-from tools.generate.render_runbook import render_runbook
+from tools.generate.render_runbook import render_runbook, render_runbook_links
 
 
 def generated_files(cluster: DSSCluster) -> dict[str, str]:
@@ -54,7 +54,8 @@ def generated_files(cluster: DSSCluster) -> dict[str, str]:
             "docker/prometheus/rules.yml": render_rules(cluster),
             "docker/grafana/provisioning/datasources/prometheus.yml": render_datasource(),
             "docker/grafana/provisioning/dashboards/dss.yml": render_dashboard_provider(),
-            "docs/operations/runbook.md": render_runbook(cluster),
+            "docs/operations/runbook.md": render_runbook_links(cluster),
+            "docs/reference/runbook.md": render_runbook(cluster),
             "docs/reference/cli.md": render_cli_page(),
             # The release compatibility check reads the variables from this path.
             "docs/configuration.md": render_configuration_page(),

@@ -24,8 +24,9 @@ The package installs two programs: `dss`, and the kubectl plugin `kubectl dss`. 
 before an argument that starts with a dash. See also the [exit codes](compatibility.md#exit-codes).
 """
 _DSS: Final = """
-The `dss` command reads three environment variables: `DSS_ENDPOINTS` is the default for
-`--endpoints`, `DSS_TOKEN` is the bearer token, and `DSS_HOST_HEADER` overrides the Host header.
+The `dss` command reads these environment variables: `DSS_ENDPOINTS` is the default for
+`--endpoints`, `DSS_TOKEN` is the bearer token, `DSS_CA_FILE` names the CA bundle for `https://`
+endpoints, and `DSS_HOST_HEADER` overrides the Host header.
 """
 _OBVIOUS: Final = ("lock name", "queue name", "cache key", "cache keys")
 """Argument help texts that the CLI reference omits, because they add nothing to the usage line."""

@@ -50,7 +50,7 @@ _NOTES: Final = {
 _ALERTS: Final = """
 ## Alerts
 
-The [runbook](../operations/runbook.md) describes each alert.
+The [runbook](runbook.md) describes each alert.
 [Monitoring](../operations/monitoring.md) explains how to install the alerts and dashboards.
 """
 

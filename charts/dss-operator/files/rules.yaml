@@ -10,7 +10,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: {{ $labels.node }} is down'
       description: 'Prometheus cannot scrape the node: it is stopped, unreachable or overloaded, or its pod is missing or Pending. A node that is joining or leaving does not count.'
-      runbook: docs/operations/runbook.md#dssnodedown
+      runbook: docs/reference/runbook.md#dssnodedown
   - alert: DssNodeNotReady
     expr: max by (namespace, cluster, node) (dss_operator_member_ready) == 0 and on (namespace, cluster, node) up{job=~"dss-.*"} == 1
     for: 15m
@@ -19,7 +19,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: {{ $labels.node }} runs, but is not ready'
       description: The node gets no client requests. It may have lost its disk, be cut off from the other nodes, or still be receiving data.
-      runbook: docs/operations/runbook.md#dssnodenotready
+      runbook: docs/reference/runbook.md#dssnodenotready
   - alert: DssCertificateExpiring
     expr: dss_tls_expiry_timestamp_seconds - time() < 14 * 86400
     for: 10m
@@ -28,7 +28,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: the {{ $labels.certificate }} certificate of {{ $labels.node }} expires soon'
       description: The node's certificate or its CA expires within 14 days. After that, clients and other nodes cannot connect to the node, and it cannot restart.
-      runbook: docs/operations/runbook.md#dsscertificateexpiring
+      runbook: docs/reference/runbook.md#dsscertificateexpiring
   - alert: DssCertificateNotLoaded
     expr: dss_tls_reload_failed == 1
     for: 5m
@@ -37,7 +37,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: {{ $labels.node }} cannot load its certificate files'
       description: The certificate, key or CA bundle on disk is invalid. The node still uses the previous ones, but would fail to restart.
-      runbook: docs/operations/runbook.md#dsscertificatenotloaded
+      runbook: docs/reference/runbook.md#dsscertificatenotloaded
   - alert: DssLockQuorumLost
     expr: (sum by (namespace, cluster) (up{job="dss-lock"}) or max by (namespace, cluster) (dss_operator_lock_nodes) * 0) <= (max by (namespace, cluster) (dss_operator_lock_nodes) or count by (namespace, cluster) (up{job="dss-lock"})) / 2 unless on (namespace, cluster) dss_raft_has_leader{job="dss-lock",group="1"} == 1
     for: 30s
@@ -46,7 +46,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: fewer than a quorum of the lock nodes are up'
       description: Without a quorum, no locks are granted and metadata cannot change. Writes get 503.
-      runbook: docs/operations/runbook.md#dsslockquorumlost
+      runbook: docs/reference/runbook.md#dsslockquorumlost
   - alert: DssNoLeader
     expr: count by (namespace, cluster, job) (sum by (namespace, cluster, job, group) (dss_raft_is_leader) == 0 unless on (namespace, cluster, job, group) dss_raft_has_leader == 1)
     for: 15s
@@ -55,7 +55,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: a Raft group of the {{ $labels.job }} nodes has no leader'
       description: Requests to a Raft group without a leader get 503. The lock nodes have one group for the metadata and one for the locks, and the queue nodes have one per partition.
-      runbook: docs/operations/runbook.md#dssnoleader
+      runbook: docs/reference/runbook.md#dssnoleader
   - alert: DssElectionsOften
     expr: max by (namespace, cluster, job) (sum by (namespace, cluster, job, group) (increase(dss_raft_unplanned_elections_total[5m]))) > 5 or max by (namespace, cluster, job) (changes(dss_raft_term[5m])) > 5 unless on (namespace, cluster, job) dss_raft_unplanned_elections_total unless on (namespace, cluster, job) process_start_time_seconds > time() - 600
     for: 1m
@@ -64,7 +64,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: the {{ $labels.job }} nodes have frequent elections'
       description: 'A Raft group has had more than 5 elections in 5 minutes: nodes are crashing, the network is slow, or fsync or event loop delays exceed the election timeout. Leadership transfers, as in a graceful shutdown, do not count.'
-      runbook: docs/operations/runbook.md#dsselectionsoften
+      runbook: docs/reference/runbook.md#dsselectionsoften
   - alert: DssFsyncSlow
     expr: histogram_quantile(0.99, sum by (namespace, cluster, node, le) (rate(dss_raft_fsync_seconds_bucket[2m]))) > 0.1
     for: 5m
@@ -73,7 +73,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: fsync on {{ $labels.node }} takes over 100 ms'
       description: Every write waits for an fsync on a quorum. The disk is too slow, or another workload is saturating it.
-      runbook: docs/operations/runbook.md#dssfsyncslow
+      runbook: docs/reference/runbook.md#dssfsyncslow
   - alert: DssDiskStalled
     expr: max_over_time(dss_node_problem{cause="disk_stalled"}[5m]) == 1
     for: 1m
@@ -82,7 +82,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: the disk of {{ $labels.node }} has stalled'
       description: Within the last five minutes, a sync did not finish in time. If the other nodes can take over, the node refuses requests, and exits when the stall has lasted 30 seconds.
-      runbook: docs/operations/runbook.md#dssdiskstalled
+      runbook: docs/reference/runbook.md#dssdiskstalled
   - alert: DssNodeImpaired
     expr: dss_node_problem{cause!~"disk_stalled|memory_full|no_tokens|store_.*"} == 1
     for: 2m
@@ -91,7 +91,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: {{ $labels.node }} reports {{ $labels.cause }}'
       description: The node is running, but has found a problem with itself.
-      runbook: docs/operations/runbook.md#dssnodeimpaired
+      runbook: docs/reference/runbook.md#dssnodeimpaired
   - alert: DssLoopLag
     expr: histogram_quantile(0.99, sum by (namespace, cluster, node, le) (rate(dss_event_loop_lag_seconds_bucket[2m]))) > 0.25
     for: 5m
@@ -100,7 +100,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: the event loop of {{ $labels.node }} lags by over 250 ms'
       description: The process is short of CPU, or something blocks its event loop. Late heartbeats can cause elections.
-      runbook: docs/operations/runbook.md#dsslooplag
+      runbook: docs/reference/runbook.md#dsslooplag
   - alert: DssServerErrors
     expr: sum by (namespace, cluster, node) (rate(dss_http_request_duration_seconds_count{status=~"50[04]",route=~".*"}[5m]) or rate(dss_stream_errors_total{status=~"50[04]"}[5m])) > 0.1 or sum by (namespace, cluster, node) (rate(dss_http_request_duration_seconds_count{status=~"503",route=~"/v1/.*"}[1m]) or rate(dss_stream_errors_total{status=~"503"}[1m])) > 0.1
     for: 3m
@@ -109,7 +109,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: {{ $labels.node }} responds with 500, 503 or 504'
       description: Requests over HTTP or the SDK's streams keep failing. Status 500 indicates a bug or corrupt data. 503 means that a quorum, another node or the backing store is unavailable, and 504 that the outcome of a write is unknown. Client errors, backpressure (429) and readiness probes do not count.
-      runbook: docs/operations/runbook.md#dssservererrors
+      runbook: docs/reference/runbook.md#dssservererrors
   - alert: DssQueueBacklogGrowing
     expr: quantile_over_time(0.5, sum by (namespace, cluster, queue) (dss_queue_messages{state=~"ready|behind"})[5m:1m]) > 100 and quantile_over_time(0.5, sum by (namespace, cluster, queue) (dss_queue_messages{state=~"ready|behind"})[5m:1m]) - quantile_over_time(0.5, sum by (namespace, cluster, queue) (dss_queue_messages{state=~"ready|behind"})[5m:1m] offset 5m) > 10 and sum by (namespace, cluster, queue) (max_over_time(dss_queue_messages{state=~"ready|leased"}[1m])) > 0 unless max by (namespace, cluster, queue) (max_over_time(dss_queue_paused[5m])) == 1
     for: 15m
@@ -118,7 +118,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: the backlog of queue {{ $labels.queue }} keeps growing'
       description: More than 100 messages are waiting, and their number grows by more than 10 every 5 minutes, so the consumers do not keep up. Delayed messages and paused queues do not count.
-      runbook: docs/operations/runbook.md#dssqueuebackloggrowing
+      runbook: docs/reference/runbook.md#dssqueuebackloggrowing
   - alert: DssQueueNoConsumers
     expr: sum by (namespace, cluster, queue) (max_over_time(dss_queue_messages{state=~"ready"}[1m])) > 0 and sum by (namespace, cluster, queue) (max_over_time(dss_queue_consumers[1m])) == 0 unless sum by (namespace, cluster, queue) (increase(dss_queue_received_total[5m])) > 0 unless sum by (namespace, cluster, queue) (max_over_time(dss_queue_messages{state=~"leased"}[1m])) > 0 unless max by (namespace, cluster, queue) (max_over_time(dss_queue_paused[5m])) == 1
     for: 5m
@@ -127,7 +127,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: queue {{ $labels.queue }} has messages but no consumers'
       description: Messages are ready, but no consumer is connected, holds a message, or has received one recently. Delayed messages and paused queues do not count.
-      runbook: docs/operations/runbook.md#dssqueuenoconsumers
+      runbook: docs/reference/runbook.md#dssqueuenoconsumers
   - alert: DssQueueMessagesOld
     expr: max by (namespace, cluster, queue) (max_over_time(dss_queue_oldest_ready_age_seconds[1m])) > 900 unless max by (namespace, cluster, queue) (max_over_time(dss_queue_paused[5m])) == 1
     for: 5m
@@ -136,7 +136,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: messages in queue {{ $labels.queue }} have waited for over 15 minutes'
       description: The oldest ready message has waited for a consumer for over 15 minutes. Delayed messages and paused queues do not count.
-      runbook: docs/operations/runbook.md#dssqueuemessagesold
+      runbook: docs/reference/runbook.md#dssqueuemessagesold
   - alert: DssDeadLetters
     expr: sum by (namespace, cluster, queue) (max_over_time(dss_queue_messages{state=~"dead"}[1m])) > 0
     for: 1m
@@ -145,7 +145,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: queue {{ $labels.queue }} has dead letters'
       description: A consumer rejected messages, or they reached the queue's delivery limit without being acknowledged.
-      runbook: docs/operations/runbook.md#dssdeadletters
+      runbook: docs/reference/runbook.md#dssdeadletters
   - alert: DssQueueNodeFilling
     expr: dss_queue_used_bytes >= 0.6 * dss_queue_capacity_bytes
     for: 1m
@@ -154,7 +154,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: {{ $labels.node }} has used 60% of its {{ $labels.resource }} for messages'
       description: A backlog is growing, or the node's disk is filling up. At about 90% the node refuses sends to the largest queue with 429 `queue_full`.
-      runbook: docs/operations/runbook.md#dssqueuenodefilling
+      runbook: docs/reference/runbook.md#dssqueuenodefilling
   - alert: DssQueueSendsRefused
     expr: sum by (namespace, cluster, resource) (increase(dss_queue_refused_total[5m])) > 0
     for: 0s
@@ -163,7 +163,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: sends are refused because a queue node lacks {{ $labels.resource }}'
       description: Producers get 429 `queue_full`. No message is lost, and consumers still work.
-      runbook: docs/operations/runbook.md#dssqueuesendsrefused
+      runbook: docs/reference/runbook.md#dssqueuesendsrefused
   - alert: DssPayloadsDamaged
     expr: increase(dss_raft_payload_damaged_total[1h]) > 0
     for: 0s
@@ -172,7 +172,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: {{ $labels.node }} found a damaged or missing payload file'
       description: The node's disk has corrupted or lost stored messages. The node repairs the file from another replica, and never delivers a damaged message.
-      runbook: docs/operations/runbook.md#dsspayloadsdamaged
+      runbook: docs/reference/runbook.md#dsspayloadsdamaged
   - alert: DssPayloadsUnrepaired
     expr: dss_raft_payload_damaged_total > dss_raft_payload_repaired_total
     for: 15m
@@ -181,7 +181,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: {{ $labels.node }} cannot repair a payload file'
       description: No reachable replica has an intact copy of some messages, or the node cannot write the repaired file.
-      runbook: docs/operations/runbook.md#dsspayloadsunrepaired
+      runbook: docs/reference/runbook.md#dsspayloadsunrepaired
   - alert: DssPayloadsUnreadable
     expr: increase(dss_queue_unreadable_total[5m]) > 0
     for: 0s
@@ -190,7 +190,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: {{ $labels.node }} cannot read messages that it should deliver'
       description: No reachable replica supplied an intact payload. Each failed delivery uses up one of the message's attempts, so the message eventually becomes a dead letter.
-      runbook: docs/operations/runbook.md#dsspayloadsunreadable
+      runbook: docs/reference/runbook.md#dsspayloadsunreadable
   - alert: DssPartitionsShort
     expr: sum by (namespace, cluster) (dss_queue_partitions_short) > 0
     for: 15m
@@ -199,7 +199,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: queue partitions are under-replicated'
       description: A queue node is down, lost its disk, or is still receiving data. The partitions stay available while a majority of their replicas is up, but tolerate fewer failures.
-      runbook: docs/operations/runbook.md#dsspartitionsshort
+      runbook: docs/reference/runbook.md#dsspartitionsshort
   - alert: DssCacheDown
     expr: (sum by (namespace, cluster) (up{job="dss-cache"}) or sum by (namespace, cluster) (up{job="dss-lock"}) * 0) == 0
     for: 2m
@@ -208,7 +208,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: no cache node is up'
       description: All cache requests fail, and no node reports on the backing store.
-      runbook: docs/operations/runbook.md#dsscachedown
+      runbook: docs/reference/runbook.md#dsscachedown
   - alert: DssStoreUnreachable
     expr: min by (namespace, cluster, job) (dss_cache_store_reachable) == 0
     for: 1m
@@ -217,7 +217,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: a cache node cannot use the backing store'
       description: The store is down, cut off or rejects the node's credentials, or a Redis pair has no primary. Cache writes fail, and so do reads of values that no cache node holds.
-      runbook: docs/operations/runbook.md#dssstoreunreachable
+      runbook: docs/reference/runbook.md#dssstoreunreachable
   - alert: DssStoreServerDown
     expr: group by (namespace, cluster, node) ((max by (namespace, cluster, node) (dss_operator_member_ready{node=~"redis-.*"}) == 0 or (label_replace(label_replace(max by (namespace, cluster, server) (dss_cache_store_server_up), "node", "$1", "server", "(.*)"), "node", "$1", "server", "[^.]+-(redis-[12])[.][^.]+[.]svc") == 0 unless on (namespace, cluster) dss_cache_store_pair_state{state="single"} == 1) and on (namespace, cluster, node) max by (namespace, cluster, node) (dss_operator_member_ready{node=~"redis-.*"}) or (label_replace(label_replace(max by (namespace, cluster, server) (dss_cache_store_server_up), "node", "$1", "server", "(.*)"), "node", "$1", "server", "[^.]+-(redis-[12])[.][^.]+[.]svc") == 0 unless on (namespace, cluster) dss_cache_store_pair_state{state="single"} == 1) unless on (namespace, cluster) max by (namespace, cluster, node) (dss_operator_member_ready{node=~"redis-.*"})) unless on (namespace, cluster, node) label_replace(label_replace(max by (namespace, cluster, server) (dss_cache_store_server_up), "node", "$1", "server", "(.*)"), "node", "$1", "server", "[^.]+-(redis-[12])[.][^.]+[.]svc") == 1)
     for: 2m
@@ -226,7 +226,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: the Redis server {{ $labels.node }} is down'
       description: The server is stopped or unreachable, or its pod is missing or Pending. A pair keeps serving with its other server.
-      runbook: docs/operations/runbook.md#dssstoreserverdown
+      runbook: docs/reference/runbook.md#dssstoreserverdown
   - alert: DssStoreAlone
     expr: max by (namespace, cluster, job) (dss_node_problem{cause="store_alone"}) == 1
     for: 10m
@@ -235,7 +235,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: the primary of the Redis pair runs without a standby'
       description: The cache works, but new writes are on one server only. If that server fails, the store waits for it to return.
-      runbook: docs/operations/runbook.md#dssstorealone
+      runbook: docs/reference/runbook.md#dssstorealone
   - alert: DssStoreFilling
     expr: max by (namespace, cluster, job) (dss_node_problem{cause="store_full"}) == 1
     for: 5m
@@ -244,7 +244,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: the backing store is full or nearly full'
       description: The store has reached 90% of its limit and cannot evict values, or it keeps refusing writes. A store that makes room by evicting does not count as full.
-      runbook: docs/operations/runbook.md#dssstorefilling
+      runbook: docs/reference/runbook.md#dssstorefilling
   - alert: DssStoreWritesRefused
     expr: sum by (namespace, cluster, job) (increase(dss_cache_store_writes_refused_total[5m])) > 0
     for: 0s
@@ -253,7 +253,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: the backing store is full and refuses writes'
       description: Cache writes get 503 `memory_full`, so sessions and task results cannot be stored. Reads and deletes still work.
-      runbook: docs/operations/runbook.md#dssstorewritesrefused
+      runbook: docs/reference/runbook.md#dssstorewritesrefused
   - alert: DssStoreDataLost
     expr: sum by (namespace, cluster, job) (increase(dss_cache_memory_regressed_total[1h])) > 0
     for: 0s
@@ -262,7 +262,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: the backing store has lost data'
       description: Within the last hour, a cache node found that acknowledged writes are missing. Users may be logged out, task results and chords may be lost, and revoked tasks may run.
-      runbook: docs/operations/runbook.md#dssstoredatalost
+      runbook: docs/reference/runbook.md#dssstoredatalost
   - alert: DssDiskReplaced
     expr: sum by (namespace, cluster, job) (increase(dss_raft_replaced_disk_responses_total[5m]) or increase(dss_raft_mismatched_incarnations_total[5m])) > 0
     for: 0s
@@ -271,7 +271,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: the {{ $labels.job }} nodes reject a member whose disk was replaced'
       description: A member of a Raft group restarted under its usual node id, but its DATA_DIR is empty or is not the one that it used before. That member must not vote, so the Raft group has one voter fewer.
-      runbook: docs/operations/runbook.md#dssdiskreplaced
+      runbook: docs/reference/runbook.md#dssdiskreplaced
   - alert: DssElectionStuck
     expr: dss_operator_election_stuck > 0
     for: 1m
@@ -280,7 +280,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: an election of the lock nodes is stuck'
       description: Raft candidates keep splitting the vote. The operator tries to resolve the election, unless `spec.remediation.mode` is `DryRun` or `Off`.
-      runbook: docs/operations/runbook.md#dsselectionstuck
+      runbook: docs/reference/runbook.md#dsselectionstuck
   - alert: DssRemediationGaveUp
     expr: sum by (namespace, cluster) (dss_operator_remediation_decisions_total{action="alert"}) - (sum by (namespace, cluster) (dss_operator_remediation_decisions_total{action="alert"} offset 10m) or sum by (namespace, cluster) (dss_operator_remediation_decisions_total{action="alert"}) * 0) > 0
     for: 0s
@@ -289,7 +289,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: the operator cannot resolve a stuck election'
       description: All of the operator's remediation steps failed, or it reached its limit of actions per hour. The operator takes no further action.
-      runbook: docs/operations/runbook.md#dssremediationgaveup
+      runbook: docs/reference/runbook.md#dssremediationgaveup
   - alert: DssNoValidTokens
     expr: dss_auth_tokens == 0
     for: 0s
@@ -298,7 +298,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: {{ $labels.node }} has no valid token and refuses all requests'
       description: The node's token file was emptied or deleted, or all its tokens have expired. The node has closed its clients' connections, and keeps replicating.
-      runbook: docs/operations/runbook.md#dssnovalidtokens
+      runbook: docs/reference/runbook.md#dssnovalidtokens
   - alert: DssTokensNotReloaded
     expr: dss_auth_tokens_reload_failed == 1
     for: 1m
@@ -307,7 +307,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: {{ $labels.node }} cannot reload its token file'
       description: The token file is invalid or unreadable. The node still accepts its previous tokens, including any that the last edit was meant to revoke.
-      runbook: docs/operations/runbook.md#dsstokensnotreloaded
+      runbook: docs/reference/runbook.md#dsstokensnotreloaded
   - alert: DssClusterNotReady
     expr: dss_operator_cluster_ready == 0
     for: 2m
@@ -316,7 +316,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: the cluster is not ready'
       description: The lock, queue or cache service has too few ready nodes, or a new cluster has not started.
-      runbook: docs/operations/runbook.md#dssclusternotready
+      runbook: docs/reference/runbook.md#dssclusternotready
   - alert: DssMachineUnresponsive
     expr: max by (namespace, cluster, machine) (dss_operator_machine_unresponsive) == 1
     for: 0s
@@ -325,7 +325,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: the machine {{ $labels.machine }} does not respond'
       description: A machine with pods of the cluster is down or cut off. Kubernetes does not move those pods until the machine returns or is declared lost.
-      runbook: docs/operations/runbook.md#dssmachineunresponsive
+      runbook: docs/reference/runbook.md#dssmachineunresponsive
   - alert: DssSharedMachine
     expr: max by (namespace, cluster, component, machine) (dss_operator_shared_machine) == 1
     for: 5m
@@ -334,7 +334,7 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: the {{ $labels.component }} pods depend on the machine {{ $labels.machine }}'
       description: One machine holds a quorum of the component's members, or both Redis servers. If it fails, the service stops. If its disk is lost too, so is data.
-      runbook: docs/operations/runbook.md#dsssharedmachine
+      runbook: docs/reference/runbook.md#dsssharedmachine
   - alert: DssBackupOld
     expr: dss_operator_backup_due_timestamp_seconds < time()
     for: 5m
@@ -343,4 +343,4 @@ groups:
     annotations:
       summary: '{{ $labels.namespace }}/{{ $labels.cluster }}: the DSSBackup {{ $labels.backup }} has no recent backup'
       description: The schedule has had no successful backup for longer than `spec.maxAgeHours`.
-      runbook: docs/operations/runbook.md#dssbackupold
+      runbook: docs/reference/runbook.md#dssbackupold

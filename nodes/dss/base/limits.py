@@ -496,7 +496,7 @@ reconnect.
 """
 STREAM_WATCHES_MAX: Final = 10_000
 """One WebSocket stream notifies its client of lost locks for at most this many sessions. Further
-sessions learn of a lost lock from their next keepalive.
+sessions learn of their expiry from their next keepalive, and of a force-release only from `verify`.
 """
 EVENT_STREAMS_MAX: Final = 1_000
 """The number of lock event subscriptions on a node (`locks:events`, or `events` on a stream). Each

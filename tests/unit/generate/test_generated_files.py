@@ -216,6 +216,12 @@ def test_alerts__each_has_a_rule_and_a_runbook() -> None:
         assert f"## {rule['alert']}" in FILES[page].splitlines()
 
 
+def test_alerts__links_of_released_rules_lead_to_the_runbook() -> None:
+    old_page = FILES["docs/operations/runbook.md"].splitlines()
+    for alert in ALERTS:
+        assert f"## [{alert.name}](../reference/runbook.md#{alert.name.lower()})" in old_page
+
+
 def test_alerts__query_only_metrics_that_exist() -> None:
     known = {each.name for part in (*node_metrics().values(), operator_metrics()) for each in part}
     asked = {name for alert in ALERTS for name in re.findall(r"dss_[a-z_]+", alert.expr)}

@@ -13,7 +13,7 @@ from dss_operator.status import CONDITIONS
 ROOT = Path(__file__).parents[3]
 PAGE = "".join(
     (ROOT / "docs" / name).read_text()
-    for name in ("operations/kubernetes.md", "reference/conditions.md")
+    for name in ("operations/kubernetes.md", "reference/conditions.md", "reference/operator.md")
 )
 
 
@@ -61,7 +61,8 @@ def test_backup_page__has_every_reason_of_a_dssbackup() -> None:
     files = map(str, (ROOT / "operator/dss_operator/backup").glob("*.py"))
     reasons = _found(r'State\(\s*"(\w+)"', *files) | {*GOOD, *ALARMING}
     assert {"Running", "Suspended", "PreviousCluster"} <= reasons
-    assert _missing(reasons, (ROOT / "docs/operations/backup.md").read_text()) == []
+    section = (ROOT / "docs/reference/conditions.md").read_text().partition("\n## Backups\n")[2]
+    assert _missing(reasons, section) == []
 
 
 def test_page__has_every_user_facing_setting() -> None:

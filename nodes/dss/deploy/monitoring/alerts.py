@@ -29,7 +29,7 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True):
     summary: str
     meaning: str
     check: str
-    """How to find the cause, as Markdown for the runbook page. Links are relative to that page."""
+    """How to find the cause, as Markdown for the runbook. Links start from docs/operations."""
     action: str
     """What to do about the alert, as Markdown for the runbook page."""
     operator: bool = False

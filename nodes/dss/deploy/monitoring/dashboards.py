@@ -160,7 +160,7 @@ OVERVIEW: Final = Dashboard(
             _stat("Dead letters", "Messages that failed for good, in all queues.",
                   'sum(dss_queue_messages{state="dead"})', thresholds=_SUSPECT, empty="No queues"),
         ), (
-            _table("Firing alerts", "docs/operations/runbook.md has an entry for each alert.",
+            _table("Firing alerts", "docs/reference/runbook.md has an entry for each alert.",
                    Query('ALERTS{alertname=~"Dss.*",alertstate="firing"}'),
                    labels=("alertname", "severity", "job", "node", "queue", "machine"),
                    empty="No alert is firing"),
