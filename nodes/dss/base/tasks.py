@@ -36,6 +36,10 @@ class TaskSet:
         task.add_done_callback(self._on_done)
         return task
 
+    def is_running(self, name: str) -> bool:
+        """Return True if a task with this name has not ended yet. This scans all tasks."""
+        return any(task.get_name() == name and not task.done() for task in self._tasks)
+
     def cancel(self) -> None:
         """Cancel all tasks without waiting for them."""
         for task in self._tasks:
@@ -57,3 +61,23 @@ class TaskSet:
             task.get_loop().call_exception_handler(
                 {"message": "a background task failed", "exception": error, "task": task}
             )
+
+
+class BackgroundService:
+    """A node service that runs `_run` in a task from `start` until `stop`."""
+
+    def __init__(self) -> None:
+        self._tasks = TaskSet()
+
+    async def start(self) -> None:
+        self._tasks.spawn(self._run(), type(self).__name__)
+
+    async def stop(self) -> None:
+        await self._tasks.stop()
+
+    def readiness(self) -> str | None:
+        """Return None: by default, a background task does not affect readiness."""
+        return None
+
+    async def _run(self) -> None:
+        raise NotImplementedError

@@ -26,8 +26,10 @@ from typing import Final
 
 import msgspec
 
+from dss.base.backoff import Backoff
 from dss.base.errors import DssError, Invalid
 from dss.base.ids import LOCK_GROUP, META_GROUP
+from dss.base.tasks import TaskSet
 from dss.config.nodes import NodeConfig
 from dss.consensus.host import Host
 from dss.consensus.seeding import Seeding
@@ -35,7 +37,6 @@ from dss.core.machine import Machine
 from dss.core.metadata.commands import Origin
 from dss.core.metadata.machine import MetaMachine
 from dss.core.raft.messages import Configuration, Member
-from dss.observe.logs import log_unexpected
 from dss.transport.links import Links
 from dss.transport.ports import Peer
 
@@ -49,8 +50,7 @@ RESTORE: Final = "found.restore"
 It carries the initial members, the backup's name and the starting value for fencing tokens.
 """
 JOIN: Final = "found.join"
-POLL_INTERVAL_S: Final = 0.1
-POLL_INTERVAL_S_MAX: Final = 2.0
+POLL: Final = Backoff(0.1, 2.0)
 CALL_TIMEOUT_MS: Final = 1_000
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -108,8 +108,7 @@ class Bootstrap:
         self._machines = machines
         self._voters = sorted(peer.id for peer in config.raft_peers)
         self._coordinator = self._voters[0]
-        self._task: asyncio.Task[None] | None = None
-        self._adopting: dict[asyncio.Task[None], None] = {}
+        self._tasks = TaskSet()
         self._lost: dict[str, str] = {}
         self.bootstrapped = asyncio.Event()
         self.waiting_for = "the other lock nodes to respond"
@@ -128,16 +127,10 @@ class Bootstrap:
                 log.warning("completing an interrupted bootstrap")
             await self._create(self._host.engine.groups[opened[0]].configuration)
         if self._config.node_id == self._coordinator:
-            self._task = asyncio.get_running_loop().create_task(self._coordinate())
-            self._task.add_done_callback(_log_task_failure)
+            self._tasks.spawn(self._coordinate())
 
     async def stop(self) -> None:
-        tasks = list(self._adopting)
-        if self._task is not None:
-            tasks.append(self._task)
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await self._tasks.stop()
 
     def readiness(self) -> str | None:
         """Return why this node is not ready, or None if it is a caught-up member of its groups."""
@@ -196,12 +189,7 @@ class Bootstrap:
         me = Member(self._config.node_id, self._host.incarnation)
         if peer.node_id == self._coordinator and same_backup and not self.bootstrapped.is_set():
             if me in configuration.voters:
-                task = asyncio.get_running_loop().create_task(
-                    self._adopt(configuration, origin, reply)
-                )
-                self._adopting[task] = None
-                task.add_done_callback(self._adopting.pop)
-                task.add_done_callback(_log_task_failure)
+                self._tasks.spawn(self._adopt(configuration, origin, reply))
                 return
             else:
                 log.error(
@@ -223,10 +211,7 @@ class Bootstrap:
             reply(200, self._status())
             return
         log.info("joining the cluster at the request of %s", peer.node_id)
-        task = asyncio.get_running_loop().create_task(self._adopt(Configuration(()), None, reply))
-        self._adopting[task] = None
-        task.add_done_callback(self._adopting.pop)
-        task.add_done_callback(_log_task_failure)
+        self._tasks.spawn(self._adopt(Configuration(()), None, reply))
 
     async def _adopt(
         self,
@@ -260,16 +245,16 @@ class Bootstrap:
 
     async def _coordinate(self) -> None:
         """Bootstrap the cluster if necessary, then send the initial member list to all members."""
-        delay_s = POLL_INTERVAL_S
+        retries = 0
         while True:
             statuses = await self._statuses(self._host.others(LOCK_GROUP, self._voters))
             if not self.bootstrapped.is_set():
                 await self._try_bootstrap(statuses)
             if self.bootstrapped.is_set() and await self._distribute_record(statuses):
                 return
-            await asyncio.sleep(delay_s)
+            await asyncio.sleep(POLL.delay_s(retries))
             if self.bootstrapped.is_set():
-                delay_s = min(delay_s * 2, POLL_INTERVAL_S_MAX)
+                retries += 1
 
     async def _statuses(self, others: list[str]) -> dict[str, BootstrapStatus]:
         futures = [self._links.call(node_id, STATUS, b"", CALL_TIMEOUT_MS) for node_id in others]
@@ -383,8 +368,3 @@ class Bootstrap:
                 status.incarnation[:8],
                 member.incarnation[:8],
             )
-
-
-def _log_task_failure(task: asyncio.Task[None]) -> None:
-    if not task.cancelled() and (error := task.exception()) is not None:
-        log_unexpected(log, "bootstrap", error)

@@ -25,6 +25,7 @@ from dss.base.errors import (
     Unavailable,
 )
 from dss.base.levels import BASE_LEVEL
+from dss.base.tasks import TaskSet
 from dss.config.nodes import NodeConfig
 from dss.consensus.bootstrap import CALL_TIMEOUT_MS, GROUPS, JOIN, BootstrapStatus
 from dss.consensus.group_views import CHANGE_TIMEOUT_MS
@@ -63,16 +64,14 @@ class RaftMembers:
         self._config = config
         self._host = host
         self._links = links
-        self._tasks: dict[asyncio.Task[None], None] = {}
+        self._tasks = TaskSet()
         links.on_call(METHOD, self._on_call)
 
     async def start(self) -> None:
         """Do nothing, because this service has no background task."""
 
     async def stop(self) -> None:
-        for task in list(self._tasks):
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._tasks.stop()
 
     def readiness(self) -> str | None:
         return None
@@ -185,9 +184,7 @@ class RaftMembers:
         step = _step.decode(body)
         if self._role_of(peer.node_id) != "lock":
             raise Invalid(f"{peer.node_id} is not a lock node")
-        task = asyncio.get_running_loop().create_task(self._reply(step, reply))
-        self._tasks[task] = None
-        task.add_done_callback(self._tasks.pop)
+        self._tasks.spawn(self._reply(step, reply))
 
     async def _reply(self, step: _Step, reply: Callable[[int, bytes], None]) -> None:
         try:

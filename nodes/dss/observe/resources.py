@@ -14,6 +14,8 @@ from typing import Final
 
 import msgspec
 
+from dss.base.tasks import BackgroundService
+
 SAMPLE_EVERY_S: Final = 0.2
 TRIM_EVERY_SAMPLES: Final = 5
 """Free heap pages are returned to the kernel only once per this many memory samples.
@@ -128,7 +130,7 @@ class DiskProbe:
         return used, free
 
 
-class ResourceMonitor:
+class ResourceMonitor(BackgroundService):
     """Samples this process's memory and disk usage periodically, into `resources`.
 
     When memory is scarce, it also calls `malloc_trim` to return freed memory to the kernel. Python
@@ -137,20 +139,13 @@ class ResourceMonitor:
     """
 
     def __init__(self, data_dir: str, limit: int) -> None:
+        super().__init__()
         self.resources = Resources(limit)
         self._data_dir = data_dir
-        self._task: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
         await asyncio.to_thread(self._sample)
-        self._task = asyncio.get_running_loop().create_task(self._run())
-
-    async def stop(self) -> None:
-        if self._task is not None:
-            self._task.cancel()
-
-    def readiness(self) -> str | None:
-        return None
+        await super().start()
 
     async def _run(self) -> None:
         while True:

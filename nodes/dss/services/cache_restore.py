@@ -18,6 +18,7 @@ from typing import Final
 from dss.base.errors import DssError, Unavailable
 from dss.base.ids import META_GROUP
 from dss.base.limits import BACKUP_IDLE_MS_MAX
+from dss.base.tasks import BackgroundService
 from dss.config.nodes import NodeConfig
 from dss.core.metadata.commands import Sync
 from dss.core.metadata.machine import MetaMachine
@@ -33,32 +34,23 @@ WARN_AFTER_FAILURES: Final = 40
 """Every this many failed attempts are logged, because cache nodes take a while to start."""
 
 
-class CacheRestore:
-    """Restores the cache files in this lock node's data directory, and then deletes them."""
+class CacheRestore(BackgroundService):
+    """Restores the cache files in this lock node's data directory, and then deletes them.
+
+    The node is ready meanwhile, because locks work, and a Redis pair needs the lock nodes.
+    """
 
     def __init__(
         self, seed: CacheSeed, consensus: Consensus, transport: Transport, config: NodeConfig
     ) -> None:
+        super().__init__()
         self._seed = seed
         self._consensus = consensus
         self._transport = transport
         self._config = config
         self._sent = 0
         self._failures = 0
-        self._task: asyncio.Task[None] | None = None
         self.is_pending = True
-
-    async def start(self) -> None:
-        self._task = asyncio.create_task(self._run())
-
-    async def stop(self) -> None:
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
-
-    def readiness(self) -> str | None:
-        """Return None, because locks work meanwhile, and a Redis pair needs the lock nodes."""
-        return None
 
     async def _run(self) -> None:
         seed, manifest = self._seed, self._seed.manifest

@@ -19,15 +19,17 @@ from typing import Final
 
 from dss.base.errors import ConfigProblem
 from dss.base.limits import SETTING_FILE_BYTES_MAX, SETTING_FILE_POLL_S
-from dss.observe.logs import log_unexpected
+from dss.base.tasks import BackgroundService
 
 EMPTY_POLLS: Final = 3
 
 log = logging.getLogger("dss.node")
 
 
-class WatchedFile:
+class WatchedFile(BackgroundService):
     """Polls a file, and calls `on_change` with its text whenever the text changes.
+
+    The node stays ready if the file breaks, because the last valid value stays in use.
 
     Args:
         name: the setting's environment variable, for log messages.
@@ -46,6 +48,7 @@ class WatchedFile:
         on_empty: Callable[[], object] | None = None,
         poll_s: float = SETTING_FILE_POLL_S,
     ) -> None:
+        super().__init__()
         self._name = name
         self._path = Path(path)
         self._on_change = on_change
@@ -56,20 +59,6 @@ class WatchedFile:
         self._stamp: tuple[int, int, int] | None = None
         self._text: str | None = None
         self._problem = ""
-        self._task: asyncio.Task[None] | None = None
-
-    async def start(self) -> None:
-        self._task = asyncio.create_task(self._run(), name=f"watch-{self._name}")
-        self._task.add_done_callback(self._on_task_done)
-
-    async def stop(self) -> None:
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
-
-    def readiness(self) -> str | None:
-        """Return None (always ready): the last valid value stays in use if the file breaks."""
-        return None
 
     @property
     def is_failing(self) -> bool:
@@ -127,7 +116,3 @@ class WatchedFile:
         if problem != self._problem:  # log each problem once, not on every poll
             self._problem = problem
             log.error("%s The node keeps the previous value.", problem)
-
-    def _on_task_done(self, task: asyncio.Task[None]) -> None:
-        if not task.cancelled() and (error := task.exception()) is not None:
-            log_unexpected(log, f"watching {self._path}", error)

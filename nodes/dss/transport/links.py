@@ -17,9 +17,11 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any, Final
 
+from dss.base.backoff import Backoff
 from dss.base.errors import DssError
 from dss.base.limits import PEER_HANDSHAKES_MAX
 from dss.base.socket_reads import ReadRunner, parse_only
+from dss.base.tasks import TaskSet
 from dss.config.nodes import NodeSpec
 from dss.pki.names import Names, identity_problem
 from dss.transport.accept import (
@@ -41,8 +43,7 @@ from dss.transport.wire import Call, Cast, Message
 
 log = logging.getLogger("dss.transport")
 
-REDIAL_MIN_S: Final = 0.05
-REDIAL_MAX_S: Final = 0.4
+REDIAL: Final = Backoff(0.05, 0.4)
 """The upper limit of the exponential backoff between dials.
 
 Even with jitter, the delay is shorter than an election timeout. Peers therefore reconnect to a
@@ -101,7 +102,7 @@ class Links:
         self._server: TcpListener | None = None
         self._unauthenticated: dict[Link, float] = {}
         """Maps accepted, unauthenticated connections to their accept times, oldest first."""
-        self._dialers: dict[str, asyncio.Task[None]] = {}
+        self._dialers = TaskSet()
         self._stopping = False
         self._refusals: dict[str, None] = {}
         self._renewals = Renewals(self)
@@ -124,9 +125,7 @@ class Links:
 
     async def stop(self) -> None:
         self._stopping = True
-        for task in self._dialers.values():
-            task.cancel()
-        await asyncio.gather(*self._dialers.values(), return_exceptions=True)
+        await self._dialers.stop()
         await self._renewals.stop()
         if self._server is not None:
             self._server.close()
@@ -161,10 +160,9 @@ class Links:
         return EVICTION_DELAY_S
 
     def _dial(self, node_id: str) -> None:
-        if node_id not in self._dialers:
+        if not self._dialers.is_running(node_id):
             dialing = self._keep_dialing if node_id < self._me.id else self._dial_as_fallback
-            task = self._dialers[node_id] = self.loop.create_task(dialing(node_id))
-            task.add_done_callback(lambda task: self._dialers.pop(node_id))
+            self._dialers.spawn(dialing(node_id), node_id)
 
     def learn(self, nodes: Iterable[NodeSpec]) -> None:
         listed = self._peers.keys() - self.learned.keys()
@@ -205,7 +203,7 @@ class Links:
 
         This runs for each peer with a lower id, because normally the node with the higher id dials.
         """
-        delay_s = REDIAL_MIN_S
+        retries = 0
         while node_id in self._peers:
             existing = self.up.get(node_id)
             if existing is not None:
@@ -215,7 +213,7 @@ class Links:
             try:
                 link = await self.dial(node_id, partial(Link, self, node_id))
                 await link.established
-                delay_s = REDIAL_MIN_S
+                retries = 0
                 await link.closed
             except (OSError, ValueError) as error:  # ValueError: invalid host name
                 reason = link.reason if link else describe_error(error)
@@ -224,8 +222,8 @@ class Links:
             if link is not None and not link.closed.done():
                 link.close("dial abandoned")
             # Jitter prevents nodes that started together from dialing in lockstep.
-            await asyncio.sleep(delay_s * (0.5 + random.random()))  # noqa: S311
-            delay_s = min(delay_s * 2, REDIAL_MAX_S)
+            await asyncio.sleep(REDIAL.delay_s(retries) * (0.5 + random.random()))  # noqa: S311
+            retries += 1
 
     async def _dial_as_fallback(self, node_id: str) -> None:
         """Dial a peer with a higher id whenever that peer has not established the link itself."""

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from dss.base.limits import SECRET_OVERLAP_S
+from dss.base.tasks import TaskSet
 from dss.transport.link import Link, describe_error
 
 if TYPE_CHECKING:
@@ -38,7 +39,7 @@ class Renewals:
     def __init__(self, links: Links) -> None:
         self._links = links
         self._timer: asyncio.TimerHandle | None = None
-        self._dials: dict[str, asyncio.Task[None]] = {}
+        self._dials = TaskSet()
         self._overlap_ends_s = 0.0
         links.on_cast(RENEW, lambda peer, _: self._renew(peer.node_id, upgrade_only=False))
 
@@ -49,9 +50,7 @@ class Renewals:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        for task in self._dials.values():
-            task.cancel()
-        await asyncio.gather(*self._dials.values(), return_exceptions=True)
+        await self._dials.stop()
 
     def use_secret(self, secret: bytes) -> bool:
         """Rotate to `secret`, and return True if it differs from the current one.
@@ -128,13 +127,12 @@ class Renewals:
     def _renew(self, node_id: str, *, upgrade_only: bool) -> None:
         """Start to renew the link to `node_id`. With `upgrade_only`, the new one must use TLS."""
         old = self._links.up.get(node_id)
-        if old is None or old.predecessor is not None or node_id in self._dials:
+        if old is None or old.predecessor is not None or self._dials.is_running(node_id):
             return
         if node_id not in self._links.known or self._timer is None:
             return
         may_be_plain = old.tls_context is None and not upgrade_only
-        task = self._dials[node_id] = self._links.loop.create_task(self._dial(old, may_be_plain))
-        task.add_done_callback(lambda _: self._dials.pop(node_id))
+        self._dials.spawn(self._dial(old, may_be_plain), node_id)
 
     async def _dial(self, old: Link, may_be_plain: bool) -> None:
         try:

@@ -7,14 +7,17 @@ import logging
 
 from dss.base.errors import ConfigProblem
 from dss.base.limits import SETTING_FILE_POLL_S
+from dss.base.tasks import BackgroundService
 from dss.config.nodes import NodeConfig
 from dss.observe.logs import log_unexpected
 
 log = logging.getLogger("dss.transport")
 
 
-class Tls:
+class Tls(BackgroundService):
     """Holds the certificates of a node whose TLS is not `off`, and reloads them when they change.
+
+    The node stays ready if the files break, because the previous certificates stay in use.
 
     Raises:
         ConfigProblem: the certificate files are not valid for this node.
@@ -24,26 +27,14 @@ class Tls:
         # A node without TLS saves the memory and time that importing `cryptography` takes.
         from dss.transport import certificates
 
+        super().__init__()
         self._config = config
         self._loader = certificates
         self._files = certificates.read_files(config)
-        self._task: asyncio.Task[None] | None = None
         self.required = config.tls == "require"
         self.certificates = certificates.load_certificates(config, self._files)
         self.problem = ""
         """Why the files on disk are not in use, or "" if they are."""
-
-    async def start(self) -> None:
-        self._task = asyncio.create_task(self._watch(), name="watch-TLS")
-
-    async def stop(self) -> None:
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
-
-    def readiness(self) -> str | None:
-        """Return None (always ready): the previous certificates stay in use if the files break."""
-        return None
 
     def reload(self) -> None:
         """Switch to the files' content if it has changed and is valid. This blocks.
@@ -63,7 +54,7 @@ class Tls:
                 log.error("%s The node keeps its previous certificate.", problem.message)
             self.problem = problem.message
 
-    async def _watch(self) -> None:
+    async def _run(self) -> None:
         while True:
             await asyncio.sleep(SETTING_FILE_POLL_S)
             try:

@@ -288,7 +288,7 @@ def test_bad_host_name__dialer_keeps_retrying():
         b = make_links("b", nodes)
         await b.start()
         await until(lambda: b.links()["a"]["reason"] != "not connected yet")
-        assert not b._dialers["a"].done()
+        assert b._dialers.is_running("a")
         await stop(b)
 
     run(scenario())

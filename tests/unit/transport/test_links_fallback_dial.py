@@ -89,7 +89,7 @@ def test_learned_node_is_forgotten__is_no_longer_dialed(monkeypatch):
         await b.start()
         for _ in range(2):
             b.learn([nodes[0], nodes[2]])
-            assert b.links().keys() == b._dialers.keys() == {"a", "c"}
+            assert b.links().keys() == {task.get_name() for task in b._dialers} == {"a", "c"}
             b.learn([])
             assert b.links() == {}
             await until(lambda: not b._dialers)

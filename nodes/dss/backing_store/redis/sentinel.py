@@ -13,6 +13,7 @@ from redis.exceptions import AuthenticationError, RedisError, ResponseError
 
 from dss.backing_store.redis.pipeline import FAILURES, TIMED_OUT, Pipeline
 from dss.backing_store.redis.server import Address, RedisServer
+from dss.base.tasks import TaskSet
 from dss.config.memory_url import Credentials, RedisLocation
 
 POLL_S: Final = 0.25
@@ -41,17 +42,16 @@ class SentinelServer(RedisServer):
         """For each Sentinel, its epoch and primary, or why it names none."""
         self._connected: tuple[int, Address] | None = None
         self._all_polled = asyncio.Event()
-        self._tasks: list[asyncio.Task[None]] = []
+        self._tasks = TaskSet()
+        self._unwatched = list(place.hosts)
 
     def close(self) -> None:
         super().close()
-        for task in self._tasks:
-            task.cancel()
+        self._tasks.cancel()
 
     async def connect(self) -> Connection:
-        self._tasks = self._tasks or [
-            asyncio.create_task(self._watch(each), name="sentinel") for each in self._place.hosts
-        ]
+        while self._unwatched:
+            self._tasks.spawn(self._watch(self._unwatched.pop(0)), "sentinel")
         await self._all_polled.wait()
         reasons = [report for report in self._reports.values() if isinstance(report, str)]
         candidates = self._candidates()

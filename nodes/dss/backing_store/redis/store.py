@@ -16,7 +16,6 @@ from __future__ import annotations
 import asyncio
 import re
 import time
-from collections.abc import Coroutine
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
@@ -44,6 +43,7 @@ from dss.base.clock import boottime_ms
 from dss.base.control_keys import is_control_key
 from dss.base.errors import DssError, Invalid
 from dss.base.slots import SLOTS
+from dss.base.tasks import TaskSet
 from dss.config.memory_url import Credentials, RedisLocation
 
 RECONNECT_BACKOFF_MS: Final = 200
@@ -106,11 +106,11 @@ class RedisMemory(OperationQueue):
         self._loop: asyncio.AbstractEventLoop | None = None
         """The event loop, between `start` and `stop`."""
         self._is_busy = False
-        """True while a batch is scheduled or in flight, or while `_task` runs. Each of those ends
+        """True while a batch is scheduled or in flight, or while a task runs. Each of those ends
         with a call of `_send_next`.
         """
         self._flush_due = False
-        self._task: asyncio.Task[None] | None = None
+        self._tasks = TaskSet()
 
     async def start(self) -> None:
         self._loop = asyncio.get_running_loop()
@@ -118,9 +118,7 @@ class RedisMemory(OperationQueue):
 
     async def stop(self) -> None:
         self._loop, self._is_busy = None, False
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
+        await self._tasks.stop()
         self._server.close()
         self.abandon_all(_CLOSED)
         with suppress(RedisError):  # closing TLS waits for the server, which may not respond
@@ -162,10 +160,7 @@ class RedisMemory(OperationQueue):
         ):
             self._send(pipeline)
         else:
-            self._start_task(self._connect_and_send())
-
-    def _start_task(self, work: Coroutine[Any, Any, None]) -> None:
-        self._task = asyncio.create_task(work, name="memory-redis")
+            self._tasks.spawn(self._connect_and_send(), "redis-store")
 
     def _send(self, pipeline: Pipeline) -> None:
         batch = self.take()
@@ -205,7 +200,7 @@ class RedisMemory(OperationQueue):
         if self._loop is None:
             self.abandon_all(_CLOSED)
         elif problem or is_demoted:  # a replica cannot write, so look up the primary again
-            self._start_task(self._reset(problem))
+            self._tasks.spawn(self._reset(problem), "redis-store")
         else:
             self._send_next()
 

@@ -25,6 +25,7 @@ from dss.backing_store.ports import (
 from dss.base import limits
 from dss.base.errors import DssError
 from dss.base.slots import SLOTS
+from dss.base.tasks import TaskSet
 from dss.core.mesi.effects import (
     AcquireSlots,
     DeleteMemory,
@@ -92,14 +93,12 @@ class BackingStoreDriver:
         self._epoch = epoch
         self._emit = emit
         self._clock_ms = clock_ms
-        self._acquire_task: asyncio.Task[None] | None = None
+        self._tasks = TaskSet()
         self._refresh_order = cycle(self._slots_of(node_id))
 
     async def stop(self) -> None:
         """Cancel the startup task that registers this node as its keys' owner in the store."""
-        if self._acquire_task is not None:
-            self._acquire_task.cancel()
-            await asyncio.gather(self._acquire_task, return_exceptions=True)
+        await self._tasks.stop()
 
     def retire(self) -> None:
         """Stop reporting the results of backing store operations, and stop acquiring hash slots.
@@ -107,8 +106,7 @@ class BackingStoreDriver:
         Call this when the coherence state machine that requested the operations is replaced.
         """
         self._emit = lambda event: None
-        if self._acquire_task is not None:
-            self._acquire_task.cancel()
+        self._tasks.cancel()
 
     def execute(self, effect: Any, now_ms: int) -> None:
         """Start the backing store operation `effect`, which the coherence state machine requested.
@@ -117,7 +115,7 @@ class BackingStoreDriver:
         """
         kind = type(effect)
         if kind is AcquireSlots:
-            self._acquire_task = asyncio.create_task(self._acquire_slots(), name="cache-claim")
+            self._tasks.spawn(self._acquire_slots(), "cache-acquire-slots")
             return
         if kind is TakeOverSlots:
             self._take_over_slots(effect)

@@ -25,6 +25,7 @@ from dss.base import limits
 from dss.base.clock import boottime_ms
 from dss.base.levels import CACHE_HAND_OVER_LEVEL, CACHE_WATCH_LEVEL
 from dss.base.slots import slot_of
+from dss.base.tasks import TaskSet
 from dss.config.nodes import NodeConfig
 from dss.core.mesi.effects import (
     FOREVER_MS,
@@ -96,9 +97,9 @@ class CacheProcess:
     __slots__ = (
         "_agent", "_agreement", "_below_level_4", "_clock_ms", "_configured_nodes", "_failure",
         "_inbox", "_lease_ms", "_level", "_loop", "_next_ref", "_older_nodes", "_peers", "_pending",
-        "_refresh_task", "_rejecting", "_restart_task", "_ring", "_scheduled", "_start_task",
-        "_stopped", "_store_driver", "_target_nodes", "_timer", "_timer_ms", "_transport",
-        "capacity_bytes", "core", "memory", "near", "node_id", "waits",
+        "_rejecting", "_restart_task", "_ring", "_scheduled", "_stopped", "_store_driver",
+        "_target_nodes", "_tasks", "_timer", "_timer_ms", "_transport", "capacity_bytes", "core",
+        "memory", "near", "node_id", "waits",
     )  # fmt: skip
 
     def __init__(
@@ -130,8 +131,7 @@ class CacheProcess:
         connected.
         """
         self._set_peers(self._target_nodes, cache_list)
-        self._start_task: asyncio.Task[None] | None = None
-        self._refresh_task: asyncio.Task[None] | None = None
+        self._tasks = TaskSet()
         self._make_core(boot_id)
         self.near = NearStreams(
             self.core.near,
@@ -199,9 +199,9 @@ class CacheProcess:
         for node_id in self._peers:
             if node_id != self.node_id and self._transport.peer(node_id) is not None:
                 self._on_link(node_id, True, "")
-        self._start_task = self._loop.create_task(self._start_when_agreed(), name="cache-begin")
+        self._tasks.spawn(self._start_when_agreed(), "cache-start")
         if self._level >= CACHE_HAND_OVER_LEVEL:
-            self._refresh_task = self._loop.create_task(self._refresh_slots(), name="cache-tend")
+            self._tasks.spawn(self._refresh_slots(), "cache-refresh-slots")
 
     async def _refresh_slots(self) -> None:
         """Periodically restore lost records that name this node as the owner of its hash slots.
@@ -240,7 +240,7 @@ class CacheProcess:
 
         The wait for that node is bounded.
         """
-        await self._cancel_background_tasks()
+        await self._tasks.stop()
         await self._hand_over_keys()
         await self.waits.close()
 
@@ -284,7 +284,7 @@ class CacheProcess:
         """Stop serving, fail all open requests with 504, and close the backing store."""
         self._stopped = True
         await self.waits.close()
-        await self._cancel_background_tasks()
+        await self._tasks.stop()
         await self._store_driver.stop()
         if self._timer is not None:
             self._timer.cancel()
@@ -333,7 +333,7 @@ class CacheProcess:
         self._target_nodes = nodes
         if self._restart_task is not None:
             self._restart_task.cancel()
-        self._restart_task = self._loop.create_task(self._reconfigure(nodes), name="cache-change")
+        self._restart_task = self._tasks.spawn(self._reconfigure(nodes), "cache-reconfigure")
 
     async def _reconfigure(self, nodes: Collection[str]) -> None:
         log.info("the cache nodes are now %s: restarting the cache", ", ".join(sorted(nodes)))
@@ -370,15 +370,8 @@ class CacheProcess:
         self._failure = ""
         if self._agreement.started:
             self._schedule()
-        elif self._start_task is None or self._start_task.done():
-            self._start_task = self._loop.create_task(self._start_when_agreed(), name="cache-begin")
-
-    async def _cancel_background_tasks(self) -> None:
-        """Cancel the tasks for startup, restart and hash slot refresh, before a shutdown."""
-        for task in (self._start_task, self._restart_task, self._refresh_task):
-            if task is not None:
-                task.cancel()
-                await asyncio.gather(task, return_exceptions=True)
+        elif not self._tasks.is_running("cache-start"):
+            self._tasks.spawn(self._start_when_agreed(), "cache-start")
 
     def _complete_all(self, result: CacheResult) -> None:
         for future in self._pending.values():
@@ -453,7 +446,7 @@ class CacheProcess:
             if self._restart_task is not None:
                 self._restart_task.cancel()
             restart = self._restart(self._target_nodes)
-            self._restart_task = self._loop.create_task(restart, name="cache-come-back")
+            self._restart_task = self._tasks.spawn(restart, "cache-restart")
         if node_id not in self._peers or (
             up and self._agreement.conflicting_list(node_id) is not None
         ):
@@ -503,9 +496,7 @@ class CacheProcess:
             self._set_timer(now_ms + TIMER_SLACK_MS, now_ms)
         serving = self.core.handover.stage is Stage.SERVING
         if self.core.directory.withdrawal_reason and serving and self._restart_task is None:
-            self._restart_task = self._loop.create_task(
-                self._recover_from_failover(), name="cache-come-back"
-            )
+            self._restart_task = self._tasks.spawn(self._recover_from_failover(), "cache-restart")
 
     def _execute(self, effects: list[Effect], now_ms: int) -> None:
         outboxes: dict[str, list[CacheMessage]] = {}

@@ -17,6 +17,7 @@ from typing import Final
 
 from dss.base import limits
 from dss.base.errors import Overloaded, Unavailable
+from dss.base.tasks import TaskSet
 from dss.observe.logs import log_unexpected
 
 log = logging.getLogger("dss.cache")
@@ -51,7 +52,7 @@ class KeyWaits:
         self.waited_keys = 0
         """The total number of keys in all pending requests."""
         self._requests: dict[_Target, dict[_Request, None]] = {}
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = TaskSet()
         self._reads = 0
         self._queued_reads: deque[asyncio.Future[None]] = deque()
         self._closed = False
@@ -105,9 +106,7 @@ class KeyWaits:
         for requests in self._requests.values():
             for request in requests:
                 request.done.set()
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._tasks.stop()
 
     def _admit(self, targets: list[_Target]) -> None:
         if self._closed:
@@ -126,9 +125,7 @@ class KeyWaits:
         requests = self._requests.get(target)
         if requests is None:
             requests = self._requests[target] = {}
-            task = asyncio.create_task(self._watch(target, requests, check), name="cache-watch")
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
+            self._tasks.spawn(self._watch(target, requests, check), "cache-watch")
         requests[request] = None
         return requests
 

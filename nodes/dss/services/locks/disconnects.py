@@ -16,6 +16,7 @@ from typing import Any, Final
 from dss.base.errors import DssError
 from dss.base.ids import LOCK_GROUP
 from dss.base.limits import RECONNECT_GRACE_MS
+from dss.base.tasks import TaskSet
 from dss.core.locks.commands import Acquire, AcquireMany, Cancel, Release, Upgrade
 from dss.core.machine import Result
 from dss.engine.ports import Consensus
@@ -36,18 +37,18 @@ class DisconnectCleanup:
 
     Args:
         write: proposes a lock command (`LockService.write`).
-        spawn: runs a coroutine as a background task that is cancelled when the service stops.
+        tasks: holds the background tasks, and cancels them when the service stops.
     """
 
     def __init__(
         self,
         consensus: Consensus,
         write: Callable[[Any, str], Awaitable[Result]],
-        spawn: Callable[[Coroutine[Any, Any, None]], None],
+        tasks: TaskSet,
     ) -> None:
         self._consensus = consensus
         self._write = write
-        self._spawn = spawn
+        self._tasks = tasks
         self.stopped = False
 
     def on_http_disconnect(
@@ -85,7 +86,7 @@ class DisconnectCleanup:
 
         def begin() -> None:
             if not self.stopped:
-                self._spawn(work(before_ms))
+                self._tasks.spawn(work(before_ms))
 
         asyncio.get_running_loop().call_later(RECONNECT_GRACE_MS / 1_000, begin)
 

@@ -8,7 +8,7 @@ snapshot, but each item in it was accurate at some moment after the read began.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -17,6 +17,7 @@ from dss.base.errors import Conflict, DssError, Indeterminate, Invalid, NoQuorum
 from dss.base.ids import LOCK_GROUP
 from dss.base.limits import FORWARDED_READ_RETRY_MS
 from dss.base.session_ids import short_id
+from dss.base.tasks import TaskSet
 from dss.core.locks.commands import (
     CLIENT_CODEC,
     EVERY_NAME,
@@ -66,7 +67,7 @@ class LockReads:
     """Serves lock reads: executes them if this node is the leader, and otherwise forwards them.
 
     Args:
-        spawn: runs a coroutine as a background task that is cancelled when the service stops.
+        tasks: holds the background tasks, and cancels them when the service stops.
         timeout_ms: how long a read tries to reach a leader before failing with 503 `no_quorum`.
     """
 
@@ -74,12 +75,12 @@ class LockReads:
         self,
         consensus: Consensus,
         transport: Transport,
-        spawn: Callable[[Coroutine[Any, Any, None]], None],
+        tasks: TaskSet,
         timeout_ms: int,
     ) -> None:
         self._consensus = consensus
         self._transport = transport
-        self._spawn = spawn
+        self._tasks = tasks
         self._timeout_ms = timeout_ms
         self._scan_mutex = asyncio.Lock()
 
@@ -198,7 +199,7 @@ class LockReads:
         ]
         if not self._consensus.is_leader(LOCK_GROUP):
             raise self._no_quorum()
-        self._spawn(self._reply(reads, reply))
+        self._tasks.spawn(self._reply(reads, reply))
 
     async def _reply(self, reads: Sequence[Read], reply: Callable[[int, bytes], None]) -> None:
         try:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import secrets
-from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from hashlib import blake2b
 from typing import Any, Final, Protocol, get_args
 
@@ -20,6 +20,7 @@ from dss.base.limits import (
     BATCH_ITEMS_MAX,
     STREAM_IN_FLIGHT_MAX,
 )
+from dss.base.tasks import TaskSet
 from dss.core.locks.commands import (
     CLIENT_CODEC,
     KEYED_CODEC,
@@ -81,11 +82,11 @@ class LockService:
         self._consensus = consensus
         self.run_read = consensus.run_read
         self._read_timeout_ms = read_timeout_ms
-        self._tasks: dict[asyncio.Task[None], None] = {}
+        self._tasks = TaskSet()
         self.events = LockEvents(consensus)
         self._subscriptions = Subscriptions(self.events)
-        self.disconnects = DisconnectCleanup(consensus, self.write, self._spawn)
-        self._reads = LockReads(consensus, transport, self._spawn, read_timeout_ms)
+        self.disconnects = DisconnectCleanup(consensus, self.write, self._tasks)
+        self._reads = LockReads(consensus, transport, self._tasks, read_timeout_ms)
 
     async def start(self) -> None:
         """Start serving reads that other nodes forward, and start publishing lock events.
@@ -102,12 +103,7 @@ class LockService:
         """
         self.disconnects.stopped = True
         self.events.stop()
-        tasks = list(self._tasks)
-        for task in tasks:
-            task.cancel()
-        for task in tasks:
-            with contextlib.suppress(asyncio.CancelledError):
-                await task
+        await self._tasks.stop()
 
     async def end_waits(self) -> None:
         """Cancel the waiting acquire requests of this node's clients, so that they retry elsewhere.
@@ -228,7 +224,7 @@ class LockService:
         if commands:
             self._consensus.submit(LOCK_GROUP, request_ids, items, commands, sink)
         if reads:
-            self._spawn(self._serve_reads(sink, reads))
+            self._tasks.spawn(self._serve_reads(sink, reads))
 
     def stream_ended(self, sink: LockSink, waits: Mapping[int, Waiting]) -> None:
         """Clean up after a client's WebSocket connection has closed.
@@ -254,11 +250,6 @@ class LockService:
         for (request_id, _), (status, body) in zip(reads, results, strict=True):
             sink.respond(request_id, status, body)
         sink.flush()
-
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        task = asyncio.ensure_future(work)
-        self._tasks[task] = None
-        task.add_done_callback(self._tasks.pop)
 
     # --- single requests (HTTP) ---------------------------------------------------------
 

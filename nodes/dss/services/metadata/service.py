@@ -16,6 +16,7 @@ import msgspec
 
 from dss.base.errors import Invalid, Unavailable
 from dss.base.ids import META_GROUP
+from dss.base.tasks import TaskSet
 from dss.config.nodes import NodeConfig
 from dss.core.machine import join_items
 from dss.core.metadata.commands import (
@@ -116,7 +117,7 @@ class MetadataService:
         """Returns True while the partition table must wait for a backup's cache values."""
         self._waiting_for = ""
         self._announcing: asyncio.Future[tuple[int, Any]] | None = None
-        self._announcer: asyncio.Task[None] | None = None
+        self._tasks = TaskSet()
 
     async def start(self) -> None:
         self._transport.on_call(WATCH, self._on_watch)
@@ -126,12 +127,10 @@ class MetadataService:
         self._consensus.on_applied(META_GROUP, self._applied)
         self._consensus.on_role(self._role_changed)
         self._applied()  # Process any state that was restored from a snapshot.
-        self._announcer = asyncio.get_running_loop().create_task(self._announce_loop())
+        self._tasks.spawn(self._announce_loop())
 
     async def stop(self) -> None:
-        if self._announcer is not None:
-            self._announcer.cancel()
-            await asyncio.gather(self._announcer, return_exceptions=True)
+        await self._tasks.stop()
         for node_id in list(self._watchers):
             self._respond_to_watcher(node_id, b"")
 

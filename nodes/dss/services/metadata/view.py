@@ -15,7 +15,9 @@ from typing import Any, Final
 
 import msgspec
 
+from dss.base.backoff import Backoff
 from dss.base.errors import DssError
+from dss.base.tasks import TaskSet
 from dss.config.nodes import NodeConfig
 from dss.core.metadata.commands import (
     Address,
@@ -47,8 +49,7 @@ log = logging.getLogger("dss.metadata")
 
 WATCH_TIMEOUT_MS: Final = WATCH_MS + 5_000
 CALL_TIMEOUT_MS: Final = 5_000
-RETRY_MIN_S: Final = 0.05
-RETRY_MAX_S: Final = 1.0
+RETRY: Final = Backoff(0.05, 1.0)
 ADDRESS_CHECK_INTERVAL_S: Final = 5.0
 CATCH_UP_S: Final = 2.0
 """How long this node waits for its copy of the metadata to reflect a committed change."""
@@ -68,7 +69,7 @@ class MetadataView:
         self._nodes = config
         """The configuration, with its peer lists extended by the nodes found in the metadata."""
         self._next = 0
-        self._tasks: list[asyncio.Task[None]] = []
+        self._tasks = TaskSet()
         self._listeners: list[Callable[[], None]] = []
         self._updated = asyncio.Event()
         self._link_up = asyncio.Event()
@@ -133,14 +134,12 @@ class MetadataView:
         return self._registered_at is not None and self.version >= self._registered_at
 
     async def start(self) -> None:
-        loop = asyncio.get_running_loop()
         self._transport.on_link(self._on_link)
-        self._tasks = [loop.create_task(self._register()), loop.create_task(self._follow())]
+        self._tasks.spawn(self._register())
+        self._tasks.spawn(self._follow())
 
     async def stop(self) -> None:
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._tasks.stop()
 
     def readiness(self) -> str | None:
         return self.problem or None
@@ -216,17 +215,16 @@ class MetadataView:
         assert error is not None, "the lock nodes' list is never empty"
         raise error
 
-    async def _backoff(self, delay_s: float) -> float:
-        """Sleep for `delay_s` or until a lock node connects. Return the next, doubled delay."""
+    async def _backoff(self, retries: int) -> None:
+        """Sleep until the next retry is due, or until a lock node connects."""
         self._link_up.clear()
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(delay_s):
+            async with asyncio.timeout(RETRY.delay_s(retries)):
                 await self._link_up.wait()
-        return min(delay_s * 2, RETRY_MAX_S)
 
     async def _register(self) -> None:
         """Register with the lock nodes, and again if the metadata lacks this node's address."""
-        delay_s = RETRY_MIN_S
+        retries = 0
         address = address_of(self._config.me)
         while True:
             try:
@@ -252,7 +250,8 @@ class MetadataView:
                     self._changed()
                     await self._wait_until_replaced()
                     continue
-            delay_s = await self._backoff(delay_s)
+            await self._backoff(retries)
+            retries += 1
 
     async def _wait_until_address_missing(self, address: Address) -> None:
         """Wait until this node needs to register again because the metadata lacks its address.
@@ -273,10 +272,10 @@ class MetadataView:
         me = (self._config.node_id, self.incarnation)
         # This needs an administrator's action, so polling once a second is enough.
         while me not in ((m.node_id, m.incarnation) for m in self.state.members):  # noqa: ASYNC110
-            await asyncio.sleep(RETRY_MAX_S)
+            await asyncio.sleep(RETRY.max_s)
 
     async def _follow(self) -> None:
-        delay_s = RETRY_MIN_S
+        retries = 0
         number = 0
         while True:
             lock_nodes = self._lock_nodes
@@ -287,9 +286,10 @@ class MetadataView:
                 )
             except DssError:
                 number += 1
-                delay_s = await self._backoff(delay_s)
+                await self._backoff(retries)
+                retries += 1
                 continue
-            delay_s = RETRY_MIN_S
+            retries = 0
             if body:
                 self._adopt(_decode_state(body))
             else:

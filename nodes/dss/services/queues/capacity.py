@@ -39,6 +39,7 @@ from dss.base.limits import (
     NODE_BASE_BYTES,
     PAYLOAD_BUFFER_DIVISOR,
 )
+from dss.base.tasks import TaskSet
 from dss.core.queues.machine import QueueMachine
 from dss.engine.ports import Consensus
 from dss.observe.resources import Resources
@@ -147,17 +148,17 @@ class Capacity:
         self._peers: dict[str, Report] = {}
         self._sent: dict[str, Report] = {}
         """The last usage report sent to each peer over its current connection."""
-        self._tasks: list[asyncio.Task[None]] = []
+        self._tasks = TaskSet()
         # A peer reports as soon as its link is up, which can be before `start`.
         transport.on_cast(REPORT, self._on_report)
         transport.on_link(self._on_link)
 
     def start(self) -> None:
-        self._tasks = [self._loop.create_task(job) for job in (self._report(), self._housekeep())]
+        self._tasks.spawn(self._report())
+        self._tasks.spawn(self._housekeep())
 
     def stop(self) -> None:
-        for task in self._tasks:
-            task.cancel()
+        self._tasks.cancel()
 
     def own(self) -> Report:
         """Return this node's memory and disk usage."""

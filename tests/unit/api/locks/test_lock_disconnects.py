@@ -12,6 +12,7 @@ from waiting import run, until
 
 from dss.api.locks import routes as api
 from dss.api.locks.stream import LockStream
+from dss.base.tasks import TaskSet
 from dss.core.locks.commands import (
     Acquire,
     AcquireMany,
@@ -175,7 +176,7 @@ def test_release_without_a_quorum__is_retried(monkeypatch):
         return (503, {}) if len(tried) == 1 else (504, {}) if len(tried) == 2 else (200, {})
 
     async def scenario():
-        gone = disconnects.DisconnectCleanup(FakeConsensus(), write, asyncio.ensure_future)
+        gone = disconnects.DisconnectCleanup(FakeConsensus(), write, TaskSet())
         gone.on_undelivered_grant(Acquire(sid(1), "a"), {"token": 3})
         await asyncio.sleep(0.2)
 

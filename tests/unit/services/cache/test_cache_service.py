@@ -211,7 +211,7 @@ def test_stop_before_the_backing_store_is_reachable__stops_acquiring_slots(tmp_p
         node = await made.start("cache-1")
 
         def claims() -> bool:
-            return any(task.get_name() == "cache-claim" for task in asyncio.all_tasks())
+            return any(task.get_name() == "cache-acquire-slots" for task in asyncio.all_tasks())
 
         await until(claims)
         await node.service.hand_over()

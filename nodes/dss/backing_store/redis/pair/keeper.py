@@ -22,6 +22,7 @@ from dss.backing_store.redis.pipeline import FAILURES, TIMED_OUT
 from dss.backing_store.redis.server import RedisServer
 from dss.base.errors import Conflict, DssError, Invalid, Unavailable
 from dss.base.store_status import PairStatus
+from dss.base.tasks import TaskSet
 from dss.core.metadata.commands import StoreRoles
 
 log = logging.getLogger("dss.cache")
@@ -79,18 +80,17 @@ class Keeper:
         self._tls = tls
         self._probed = asyncio.Event()
         self._mutex = asyncio.Lock()
-        self._tasks: list[asyncio.Task[None]] = []
+        self._tasks = TaskSet()
         self._refreshed_at = 0.0
         self._step_error = ""
 
     def start(self) -> None:
-        loops = [self._run(), *(probe.run() for probe in self.probes.values())]
-        self._tasks = [asyncio.create_task(loop, name="redis-keeper") for loop in loops]
+        self._tasks.spawn(self._run(), "redis-keeper")
+        for probe in self.probes.values():
+            self._tasks.spawn(probe.run(), "redis-probe")
 
     async def stop(self) -> None:
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._tasks.stop()
         for probe in self.probes.values():
             probe.server.close()
 

@@ -25,6 +25,7 @@ import msgspec
 
 from dss.base.errors import DssError
 from dss.base.limits import BATCH_ITEMS_MAX, QUEUE_EXPIRES_MS_MIN, QUEUE_LENGTH_MAX
+from dss.base.tasks import TaskSet
 from dss.core.metadata.commands import QueueEntry
 from dss.core.queues.commands import DropDead
 from dss.services.metadata.view import MetadataView
@@ -88,7 +89,7 @@ class Maintenance:
         """
         self._seen_s: dict[str, float] = {}
         """When this node was last connected to each other queue node."""
-        self._task: asyncio.Task[None] | None = None
+        self._tasks = TaskSet()
 
     def start(self) -> None:
         self._transport.on_call(OLDEST_DEAD, self._on_oldest_dead)
@@ -96,14 +97,12 @@ class Maintenance:
         self._transport.on_call(CONTACTS, self._on_contacts)
         self._transport.on_link(self._on_link)
         self._view.on_change(self._view_changed)
-        loop = asyncio.get_running_loop()
-        self._started_s = self._expiry_checked_s = loop.time()
+        self._started_s = self._expiry_checked_s = asyncio.get_running_loop().time()
         self._view_changed()
-        self._task = loop.create_task(self._run())
+        self._tasks.spawn(self._run())
 
     def stop(self) -> None:
-        if self._task is not None:
-            self._task.cancel()
+        self._tasks.cancel()
 
     def used(self, entry: QueueEntry) -> None:
         """Reset the queue's idle timer, because a client has used the queue."""

@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import repeat
 from random import getrandbits
@@ -24,6 +24,7 @@ from msgspec.structs import replace
 
 from dss.base.errors import DssError, NotFound, Unavailable
 from dss.base.limits import QUEUES_MAX, RECEIVE_BYTES_MAX, RECEIVE_PARTITIONS_MAX
+from dss.base.tasks import TaskSet
 from dss.core.machine import Result
 from dss.core.metadata.commands import QueueEntry
 from dss.core.queues.commands import Delivered, Receive
@@ -141,15 +142,14 @@ class Receiver:
         """For each queue and peer, the time of the last receive that found no messages on that
         peer.
         """
-        self._tasks: dict[asyncio.Task[None], None] = {}
+        self._tasks = TaskSet()
         polls.on_hint(self._on_hint)
 
     def start(self) -> None:
         self._transport.on_call(RECEIVE, self._on_receive)
 
     def stop(self) -> None:
-        for task in self._tasks:
-            task.cancel()
+        self._tasks.cancel()
 
     async def receive(
         self,
@@ -285,12 +285,7 @@ class Receiver:
             delivery = (one.delivered.sequence, one.delivered.receipt_number)
             by_partition.setdefault(one.partition, []).append(delivery)
         for partition, deliveries in by_partition.items():
-            self._spawn(self._release(partition, queue, tuple(deliveries)))
-
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        task = asyncio.get_running_loop().create_task(work)
-        self._tasks[task] = None
-        task.add_done_callback(self._tasks.pop)
+            self._tasks.spawn(self._release(partition, queue, tuple(deliveries)))
 
     async def _release(
         self, partition: int, queue: str, deliveries: tuple[tuple[int, int], ...]
@@ -451,7 +446,7 @@ class Receiver:
             if is_complete(leased):
                 respond(leased)
             else:
-                self._spawn(read_and_respond(leased))
+                self._tasks.spawn(read_and_respond(leased))
 
         asyncio.gather(*(future for _, future in pending)).add_done_callback(done)
 

@@ -28,6 +28,7 @@ import msgspec
 from dss.base.errors import Conflict, DssError, Indeterminate, Unavailable
 from dss.base.ids import partition_group
 from dss.base.levels import BASE_LEVEL
+from dss.base.tasks import TaskSet
 from dss.core.raft.messages import Member
 from dss.core.ring.moves import ADD, TRANSFER, Step, next_step
 from dss.engine.ports import Consensus
@@ -91,8 +92,7 @@ class Moves:
         self._view = view
         self._partitions = partitions
         self._me = node_id
-        self._task: asyncio.Task[None] | None = None
-        self._reply_tasks: dict[asyncio.Task[None], None] = {}
+        self._tasks = TaskSet()
         self._changed = asyncio.Event()
         self._logged_errors: dict[int, str] = {}
         """The last error logged for each partition, so that it is not logged repeatedly."""
@@ -106,13 +106,10 @@ class Moves:
         self._transport.on_call(IS_MEMBER, self._on_is_member)
         self._transport.on_call(LED, self._on_led)
         self._view.on_change(self._changed.set)
-        self._task = asyncio.get_running_loop().create_task(self._run())
+        self._tasks.spawn(self._run())
 
     async def stop(self) -> None:
-        tasks = [*self._reply_tasks, *([self._task] if self._task is not None else [])]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await self._tasks.stop()
 
     def desired(self, partition: int) -> list[Member]:
         """Return the nodes that the metadata assigns to `partition`, preferred leader first."""
@@ -352,6 +349,4 @@ class Moves:
             except DssError as error:
                 reply(error.status, _encode(error.body()))
 
-        task = asyncio.get_running_loop().create_task(respond())
-        self._reply_tasks[task] = None
-        task.add_done_callback(self._reply_tasks.pop)
+        self._tasks.spawn(respond())

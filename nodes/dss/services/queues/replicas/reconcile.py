@@ -13,6 +13,7 @@ from functools import partial
 from itertools import islice
 from typing import Final
 
+from dss.base.tasks import TaskSet
 from dss.core.machine import Result
 from dss.core.metadata.commands import QueueEntry
 from dss.core.queues.commands import Configure, Drop
@@ -34,16 +35,15 @@ class Reconciler:
         self._partitions = partitions
         self._due = asyncio.Event()
         self._in_flight: dict[int, asyncio.Future[list[Result]]] = {}
-        self._task: asyncio.Task[None] | None = None
+        self._tasks = TaskSet()
 
     def start(self) -> None:
         self._view.on_change(self._due.set)
         self._partitions.on_lead = self._due.set
-        self._task = asyncio.get_running_loop().create_task(self._run())
+        self._tasks.spawn(self._run())
 
     def stop(self) -> None:
-        if self._task is not None:
-            self._task.cancel()
+        self._tasks.cancel()
 
     async def _run(self) -> None:
         while True:

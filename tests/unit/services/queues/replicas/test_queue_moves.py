@@ -41,7 +41,7 @@ PARTITIONS = 8
 @pytest.fixture(autouse=True)
 def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten the one-second polling intervals of idle leaders and of nodes with a lost disk."""
-    monkeypatch.setattr(view, "RETRY_MAX_S", 0.1)
+    monkeypatch.setattr(view, "RETRY", view.RETRY._replace(max_s=0.1))
     monkeypatch.setattr(moves, "IDLE_INTERVAL_S", 0.02)
     monkeypatch.setattr(moves, "BUSY_INTERVAL_S", 0.0)
 
